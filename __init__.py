@@ -12,3 +12,6 @@ else:
     def __getattr__(name: str) -> object:
         """Import the client once one of its names is wanted: nodes and the library do without."""
         return getattr(import_module("cute_logger.client"), name)
+
+    def __dir__() -> list[str]:
+        return [*globals(), *dir(import_module("cute_logger.client"))]

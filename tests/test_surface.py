@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import pytest
 
+import cute_logger
 from cute_logger import ClusterInfo, NodeInfo, client
 from support.surface.builds import facts_of
 from support.surface.released import breaks, corrected
+from tools.reference.modules import PUBLIC_MODULES
 
+ROOT = Path(__file__).parents[1]
 CORRECTED = "tests/surface/corrected.txt"
 
 
@@ -24,7 +28,15 @@ def test_released_names_remain_unless_a_correction_is_justified(tmp_path: Path) 
 
 
 def test_shells_complete_the_names_of_the_client() -> None:
-    assert {"AsyncClient", "Client", "Record"} <= {*dir(client)}
+    for module in (cute_logger, client):
+        assert {"AsyncClient", "Client", "Record"} <= {*dir(module)}
+
+
+def test_the_manual_imports_only_from_public_modules() -> None:
+    pages = [ROOT / "README.md", ROOT / "storage/README.md", *(ROOT / "docs").rglob("*.md")]
+    text = "\n".join(page.read_text() for page in pages)
+    imported = set(re.findall(r"(?:from|import) (cute_logger\.[\w.]+)", text))
+    assert set() < imported <= PUBLIC_MODULES.keys()
 
 
 def test_responses_can_be_constructed_with_the_fields_of_any_release() -> None:

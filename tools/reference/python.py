@@ -11,6 +11,7 @@ from cute_logger import client, history, testing
 from cute_logger.testing import sim
 
 from .docstrings import attributes, paragraphs
+from .modules import PUBLIC_MODULES
 
 SECTIONS: Final[Mapping[str, tuple[type, ...]]] = {
     "The client": (client.Client, history.HistoryClient),
@@ -84,6 +85,10 @@ _GLUE: Final = "\0"
 
 
 def sections() -> Iterator[str]:
+    yield "## Modules"
+    yield "Import only from these modules: their submodules and all others are internal."
+    rows = (f"| `{name}` | {contents} |" for name, contents in PUBLIC_MODULES.items())
+    yield "\n".join(("| module | contents |", "| --- | --- |", *rows))
     for title, kinds in SECTIONS.items():
         yield f"## {title}"
         for kind in kinds:

@@ -10,6 +10,7 @@ import sys
 from pathlib import Path
 
 from cute_logger.testing.cluster import ProcessCluster, Site
+from tools.reference.modules import PUBLIC_MODULES
 
 from .http_facts import http_facts
 
@@ -24,7 +25,10 @@ def facts_of(folder: Path, build: Path | None = None) -> dict[str, str]:
     """
     variables = {} if build is None else {"PYTHONPATH": str(build)}
     told = subprocess.run(
-        [sys.executable, _OF_CODE], env=os.environ | variables, stdout=subprocess.PIPE, check=True
+        [sys.executable, _OF_CODE, *PUBLIC_MODULES],
+        env=os.environ | variables,
+        stdout=subprocess.PIPE,
+        check=True,
     )
     prefix = ("env", *(f"{name}={value}" for name, value in variables.items()))
     cluster = ProcessCluster(folder, 2, sites={"n1": Site("127.0.0.1", folder, prefix)})

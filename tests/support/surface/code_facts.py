@@ -1,6 +1,7 @@
 """List a build's public names, signatures, flags, settings and exit codes, as JSON.
 
-This script runs with that build's packages, so it must not import the test helpers.
+This script runs with that build's packages, so it must not import the test helpers. Its arguments
+are the public modules.
 """
 
 from __future__ import annotations
@@ -18,7 +19,8 @@ from typing import Any, Final
 
 import click
 
-MODULES: Final = ("cute_logger.client", "cute_logger.storage", "cute_logger.testing")
+LAZY: Final = {"cute_logger.testing": ("CuteCluster",), "cute_logger.testing.sim": ("Sim",)}
+"""The exports of the modules that have no `__all__`."""
 PROTOCOLS: Final = (
     *("__aenter__", "__aiter__", "__anext__", "__await__", "__call__", "__contains__"),
     *("__enter__", "__eq__", "__getitem__", "__iter__", "__len__", "__next__"),
@@ -26,8 +28,8 @@ PROTOCOLS: Final = (
 """The special methods that a user's code calls implicitly."""
 
 
-def facts() -> Iterator[tuple[str, object]]:
-    for name in MODULES:
+def facts(modules: Sequence[str]) -> Iterator[tuple[str, object]]:
+    for name in modules:
         with suppress(ModuleNotFoundError):
             yield from _module(importlib.import_module(name))
     yield from _command("cute", importlib.import_module("cute_logger.node.cli.main").cute)
@@ -37,7 +39,7 @@ def facts() -> Iterator[tuple[str, object]]:
 
 def _module(module: Any) -> Iterator[tuple[str, object]]:
     short = module.__name__.removeprefix("cute_logger.")
-    exported = getattr(module, "__all__", ("CuteCluster",))
+    exported = LAZY.get(module.__name__) or module.__all__
     for name in exported:
         with suppress(AttributeError):
             value = getattr(module, name)
@@ -52,7 +54,7 @@ def _module(module: Any) -> Iterator[tuple[str, object]]:
 def _class(subject: str, kind: type, exported: Sequence[str]) -> Iterator[tuple[str, object]]:
     yield subject, "class"
     for base in kind.__mro__[1:-1]:
-        if base.__name__ in exported or base.__module__ == "builtins":
+        if base.__name__ in (*exported, "AsyncClient", "Client") or base.__module__ == "builtins":
             yield f"{subject} is a {base.__name__}", "class"
     yield from _parameters(subject, kind)
     fields = getattr(kind, "__dataclass_fields__", ())
@@ -60,7 +62,7 @@ def _class(subject: str, kind: type, exported: Sequence[str]) -> Iterator[tuple[
         if name[0] == "_" and name not in PROTOCOLS:
             continue
         owner = next((each for each in kind.__mro__ if name in vars(each)), kind)
-        if owner.__module__ == "builtins":
+        if not _is_ours(owner):
             continue
         value = inspect.getattr_static(kind, name, None)
         if isinstance(value, staticmethod | classmethod):
@@ -73,9 +75,14 @@ def _class(subject: str, kind: type, exported: Sequence[str]) -> Iterator[tuple[
             yield f"{subject}.{name}", "attribute"
 
 
+def _is_ours(kind: type) -> bool:
+    """Return False for base classes whose members change with Python or with `eventsourcing`."""
+    return kind.__module__.partition(".")[0] not in ("builtins", "eventsourcing")
+
+
 def _assigned(kind: type) -> set[str]:
     """Return the attributes that instances get on construction."""
-    bodies = [each.__init__ for each in kind.__mro__ if "__init__" in vars(each)]
+    bodies = [each.__init__ for each in kind.__mro__ if "__init__" in vars(each) and _is_ours(each)]
     steps = [step for body in bodies if inspect.isfunction(body) for step in get_instructions(body)]
     return {step.argval for step in steps if step.opname == "STORE_ATTR"}
 
@@ -159,4 +166,4 @@ def _settings() -> Iterator[tuple[str, object]]:
 
 
 if __name__ == "__main__":
-    json.dump(dict(facts()), sys.stdout)
+    json.dump(dict(facts(sys.argv[1:])), sys.stdout)

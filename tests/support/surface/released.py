@@ -65,13 +65,14 @@ def _is_refusal(detail: str) -> bool:
 
 def _is_inherited(subject: str, facts: Mapping[str, str]) -> bool:
     """Return whether the class inherits this member from another listed class."""
-    member = re.match(r"(\w+\.)(\w+)([.( ].+)", subject)
+    member = re.match(r"((?:[a-z]+\.)+)([A-Z]\w*)([.( ].+)", subject)
     if member is None:
         return False
     module, name, rest = member.groups()
     start = f"{module}{name} is a "
     bases = [other.removeprefix(start) for other in facts if other.startswith(start)]
-    return any(facts.get(f"{module}{base}{rest}") == facts[subject] for base in bases)
+    inherited = (f"{home}{base}{rest}" for home in (module, "client.") for base in bases)
+    return any(facts.get(each) == facts[subject] for each in inherited)
 
 
 def breaks(facts: Mapping[str, str]) -> Iterator[tuple[str, str]]:
