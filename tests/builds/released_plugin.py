@@ -1,4 +1,4 @@
-"""A pytest plugin for a release's tests: seeds them, imports moved modules, and applies exclusions.
+"""A pytest plugin for a release's tests: imports moved modules, and applies exclusions.
 
 The variable `RELEASED_TESTS` names the release's TOML file in this folder.
 """
@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import importlib
 import os
-import random
 import sys
 import tomllib
 from importlib.machinery import ModuleSpec
@@ -15,7 +14,6 @@ from pathlib import Path
 from types import ModuleType
 
 import pytest
-from hypothesis import settings
 
 TABLES = tomllib.loads(Path(os.environ["RELEASED_TESTS"]).read_text())
 MOVED = {f"cute_logger.{old}": f"cute_logger.{new}" for old, new in TABLES["moved"].items()}
@@ -39,17 +37,6 @@ class MovedModules:
 
 
 sys.meta_path.insert(0, MovedModules())
-
-# The release's `conftest.py` is imported later, and its profile inherits from this one.
-settings.register_profile(
-    "default", settings.get_profile("default"), derandomize=True, database=None
-)
-settings.load_profile("default")
-
-
-def pytest_runtest_setup(item: pytest.Item) -> None:
-    assert (settings().derandomize, settings().database) == (True, None)
-    random.seed(item.nodeid)
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:

@@ -12,7 +12,7 @@ from data_folders.histories import GROUP, STREAMS, VERSIONS, make, records_of, r
 
 from cute_logger.client import AsyncClient, Record
 from cute_logger.testing.cluster import ProcessCluster, Site
-from support.builds import command_of
+from support.builds import command_of, held_at_level
 from support.data_folders import contents, copied, facts_of
 from support.parquet import rows_in
 
@@ -21,6 +21,7 @@ async def check_continues(kept: Path, facts: Any, prefix: tuple[str, ...]) -> No
     """Take over the node and the location in `kept` with the build that `prefix` selects."""
     location, expected = kept / "history", facts["records"]
     assert await run_cute(prefix, "history", "ls", location) == facts["listed"]
+    streams = {name: count for name, count in STREAMS.items() if name in expected}
     before = contents(location / "stream=logs")
     node = ProcessCluster(kept, 1, sites={"n1": Site("127.0.0.1", kept, prefix)})
     server = f"--server={node.urls[0]}"
@@ -31,13 +32,13 @@ async def check_continues(kept: Path, facts: Any, prefix: tuple[str, ...]) -> No
             for partition in expected:
                 receipt = await client.produce(partition, "from the other build")
                 expected[partition] += await records_of(client, partition, receipt.first_offset)
-            copy = "history", "copy", ",".join(STREAMS), location, GROUP, server
+            copy = "history", "copy", ",".join(streams), location, GROUP, server
             done = await run_cute(prefix, *copy, "--trim-older-than=1ms")
             assert [each["records"] for each in done["streams"]] == [1] * len(expected)
             assert all(each["trimmed"] for each in done["streams"])
             assert before.items() < contents(location / "stream=logs").items()
             await run_cute(prefix, "history", "verify", location)
-            for name, partitions in STREAMS.items():
+            for name, partitions in streams.items():
                 await client.create_stream(f"new-{name}", partitions=partitions)
                 options = ["--generation=1", "--generation=2"] if name == "recreated" else []
                 folder = location / f"stream={name}"
@@ -54,12 +55,16 @@ async def test_this_build_continues_the_history_of_a_release(version: str, tmp_p
 
 
 async def test_newest_release_continues_the_history_of_this_build(tmp_path: Path) -> None:
-    await check_continues(*await make(tmp_path, ()), command_of(BUILDS[VERSIONS[-1]]))
+    kept, facts = await make(tmp_path, held_at_level(7, tmp_path / "held"))
+    await check_continues(kept, facts, command_of(BUILDS[VERSIONS[-1]]))
 
 
-async def test_builds_alternate_on_one_location_with_trims_and_expiry(tmp_path: Path) -> None:
-    """The node is of the release, so it cannot list the groups of one partition."""
-    old, location = command_of(BUILDS[VERSIONS[-1]]), tmp_path / "history"
+@pytest.mark.parametrize("version", VERSIONS)
+async def test_builds_alternate_on_one_location_with_trims_and_expiry(
+    version: str, tmp_path: Path
+) -> None:
+    """The node is of the release. One of 0.5.0 cannot list the groups of one partition."""
+    old, location = command_of(BUILDS[version]), tmp_path / "history"
     node = ProcessCluster(tmp_path, 1, sites={"n1": Site("127.0.0.1", tmp_path, old)})
     copy = "history", "copy", "*", location, f"--server={node.urls[0]}", "--trim-older-than=1d"
     node.start()
@@ -79,4 +84,5 @@ async def test_builds_alternate_on_one_location_with_trims_and_expiry(tmp_path: 
         node.stop()
     assert [row.offset for row in rows_in(location, "logs")] == [1, 3, 5, 7]
     listed = await run_cute((), "history", "verify", location)
-    assert listed == await run_cute(old, "history", "verify", location, "--expire-after=30d")
+    options = ["--expire-after=30d"] if version == "0.5.0" else []
+    assert listed == await run_cute(old, "history", "verify", location, *options)

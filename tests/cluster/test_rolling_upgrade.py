@@ -15,7 +15,7 @@ import pytest
 from cute_logger.client import AsyncClient, ConditionFailed, NoMatch, Record, TxAppend
 from cute_logger.replication.levels import FIRST_LEVEL, NEWEST_LEVEL, build_version
 from cute_logger.testing.cluster import ProcessCluster
-from support.builds import LEVEL_1, LEVEL_5, LEVEL_6, LEVEL_7, RELEASE_0_5, command_of
+from support.builds import LEVEL_1, LEVEL_5, LEVEL_6, LEVEL_7, RELEASE_0_5, RELEASE_0_6, command_of
 from support.extent import beyond_sample
 from support.history import load_on, served_by
 from support.kafka import batch, kafka, of, one
@@ -108,7 +108,8 @@ async def refusal_of_kafka_batch(cluster: MixedCluster, leader: str, stream: str
         beyond_sample(LEVEL_5, 5, "0.2.0"),
         beyond_sample(LEVEL_6, 6, "0.3.0"),
         beyond_sample(LEVEL_7, 7, "0.4.0"),
-        (RELEASE_0_5, 7, "0.5.0"),
+        beyond_sample(RELEASE_0_5, 7, "0.5.0"),
+        (RELEASE_0_6, 7, "0.6.0"),
     ],
 )
 async def test_rolling_upgrade_rollback_and_second_upgrade(
@@ -135,14 +136,33 @@ async def test_rolling_upgrade_rollback_and_second_upgrade(
                 assert await level_of(cluster.url(name)) in (None, level)
             await history.wait_acknowledged(len(history.acknowledged) + 50)
         await until_level(cluster, NEWEST_LEVEL)
-        if build in (LEVEL_7, RELEASE_0_5):  # the level has not risen, so all nodes can go back
-            await until_versions(cluster, build_version())
-            for name in ("n1", "n2", "n3"):
-                cluster.downgrade(name)
-                await cluster.restart(name)
-                await history.wait_acknowledged(len(history.acknowledged) + 50)
-            await until_versions(cluster, version)
+        await until_versions(cluster, build_version())
     assert "refused a connection" not in cluster.log_of("n3"), "it was sent what it cannot read"
+
+
+@pytest.mark.parametrize(
+    ("build", "version"),
+    [beyond_sample(LEVEL_7, "0.4.0"), beyond_sample(RELEASE_0_5, "0.5.0"), (RELEASE_0_6, "0.6.0")],
+)
+async def test_rollback_while_an_older_member_holds_the_level_at_7(
+    make: Callable[..., MixedCluster], build: Path, version: str
+) -> None:
+    cluster = make("n3", build=build, settings=SMALL_LOG)
+    await cluster.leader()
+    async with load_on(cluster) as history, AsyncClient(cluster.urls) as client:
+        await until_level(cluster, 7)
+        await client.transfer_leadership("n1")
+        first = await client.produce("once", "a", create=True, idempotency_key="k")
+        for name in ("n1", "n2"):
+            await client.transfer_leadership(name)
+            await history.wait_acknowledged(len(history.acknowledged) + 50)
+            cluster.downgrade(name)
+            await cluster.restart(name)
+        await until_versions(cluster, version)
+        await client.transfer_leadership("n1")
+        await history.wait_acknowledged(len(history.acknowledged) + 50)
+        again = await client.produce("once", "a", idempotency_key="k")
+        assert (again.first_offset, again.duplicate) == (first.first_offset, True)
 
 
 async def claim(client: AsyncClient, name: str) -> None:
@@ -197,8 +217,10 @@ async def test_number_like_text_stays_text_on_both_builds(
         beyond_sample(LEVEL_6, "n1", "n3"),
         beyond_sample(LEVEL_7, "n3", "n1"),
         beyond_sample(LEVEL_7, "n1", "n3"),
-        (RELEASE_0_5, "n3", "n1"),
-        (RELEASE_0_5, "n1", "n3"),
+        beyond_sample(RELEASE_0_5, "n3", "n1"),
+        beyond_sample(RELEASE_0_5, "n1", "n3"),
+        (RELEASE_0_6, "n3", "n1"),
+        (RELEASE_0_6, "n1", "n3"),
     ],
 )
 async def test_a_snapshot_is_fetched_from_the_other_build(

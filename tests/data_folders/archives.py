@@ -31,7 +31,7 @@ from support.kafka import kafka
 
 from . import backups, busy, level_6
 
-VERSIONS: Final = ("0.4.0", "0.5.0")
+VERSIONS: Final = ("0.4.0", "0.5.0", "0.6.0")
 
 
 async def facts(client: AsyncClient) -> dict[str, Any]:

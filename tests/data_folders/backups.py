@@ -24,13 +24,19 @@ from zlib import crc32
 
 from cute_logger.client import AsyncClient, Record
 from cute_logger.testing.cluster import CUTE, ProcessCluster
-from support.builds import LEVEL_5, LEVEL_6, LEVEL_7, RELEASE_0_5, command_of
+from support.builds import LEVEL_5, LEVEL_6, LEVEL_7, RELEASE_0_5, RELEASE_0_6, command_of
 from support.data_folders import commit
 from support.kafka import kafka
 
 from . import busy, level_6
 
-BUILDS: Final = {"0.2.0": LEVEL_5, "0.3.0": LEVEL_6, "0.4.0": LEVEL_7, "0.5.0": RELEASE_0_5}
+BUILDS: Final = {
+    "0.2.0": LEVEL_5,
+    "0.3.0": LEVEL_6,
+    "0.4.0": LEVEL_7,
+    "0.5.0": RELEASE_0_5,
+    "0.6.0": RELEASE_0_6,
+}
 AGE_S: Final = 730 * 86_400
 TWO_YEARS_AGO: Final = f"""
 import time

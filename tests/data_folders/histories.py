@@ -2,8 +2,9 @@
 
 `history-VERSION.tar.xz` has the location in `history/`, and the folder of its node in `n1/`. `logs`
 has two partitions with odd records of several days, and was trimmed by the copy. `gapped` lost a
-record before it was copied, and `recreated` has two generations. `history-VERSION.json` has the
-copied records as the node served them, and the output of `cute history ls`.
+record before it was copied, and `recreated` has two generations. From 0.6.0 on, the oldest files
+of `expired` were removed by `cute history expire`. `history-VERSION.json` has the remaining records
+as the node served them, and the output of `cute history ls`.
 
     PYTHONPATH=tests python -m data_folders.histories VERSION
 
@@ -26,11 +27,12 @@ from cute_logger.testing.cluster import ProcessCluster, Site
 from support.builds import command_of
 from support.command import cute
 from support.data_folders import commit
+from support.parquet import rows_in
 
 from .backups import BUILDS
 
-VERSIONS: Final = ("0.5.0",)
-STREAMS: Final = {"logs": 2, "gapped": 1, "recreated": 1}
+VERSIONS: Final = ("0.5.0", "0.6.0")
+STREAMS: Final = {"logs": 2, "gapped": 1, "recreated": 1, "expired": 1}
 """The number of partitions, by stream."""
 GROUP: Final = "--group=history-moved"
 """The default group depends on the location's path, which differs in each test."""
@@ -83,6 +85,9 @@ async def fill(url: str, location: Path, prefix: tuple[str, ...]) -> dict[str, A
         await run_cute(prefix, *copy, "--new-generation", code=1)  # reports the gap
         await run_cute(prefix, *copy, "--trim-older-than=7d")
         assert (await client.stream("logs@1")).log_start_offset == 2
+    await run_cute(prefix, "history", "expire", location, "expired", "--older-than=30d")
+    records["expired"] = [records["expired"][row.offset] for row in rows_in(location, "expired")]
+    assert 0 < len(records["expired"]) < len(ODD)
     return {"records": records, "listed": await run_cute(prefix, "history", "ls", location)}
 
 

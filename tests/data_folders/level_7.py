@@ -3,7 +3,7 @@ stream with `delete.idle.ms`, one that this setting deleted, deletions that are 
 their prefix, a job that was assigned with its append, and a group of Kafka's consumer protocol.
 
 The node was killed, and its index files are included. `level-7.json` has its reported contents.
-`release-0.5.0.tar.xz` and its JSON file have the same from 0.5.0.
+`release-VERSION.tar.xz` and its JSON file have the same from 0.5.0 and 0.6.0.
 
     PYTHONPATH=tests python -m data_folders.level_7 NAME
 
@@ -22,7 +22,7 @@ from typing import Any, Final
 from cute_logger.client import AsyncClient
 from cute_logger.replication.state.global_order.removals import DELETIONS_MAX
 from cute_logger.testing.cluster import ProcessCluster
-from support.builds import LEVEL_7, RELEASE_0_5, command_of
+from support.builds import LEVEL_7, RELEASE_0_5, RELEASE_0_6, command_of
 from support.consumer_protocol import Member
 from support.data_folders import commit
 from support.kafka import KafkaEnd, kafka
@@ -30,7 +30,7 @@ from support.processes import http
 
 from . import busy, level_5, level_6
 
-BUILDS: Final = {"level-7": LEVEL_7, "release-0.5.0": RELEASE_0_5}
+BUILDS: Final = {"level-7": LEVEL_7, "release-0.5.0": RELEASE_0_5, "release-0.6.0": RELEASE_0_6}
 CENTURY_MS: Final = 100 * 365 * 86_400_000
 
 

@@ -59,6 +59,18 @@ def command_of(build: Path, folder: Path | None = None) -> tuple[str, ...]:
     return "env", f"PYTHONPATH={folder}"
 
 
+def held_at_level(level: int, folder: Path) -> tuple[str, ...]:
+    """Return a command prefix that runs this checkout with `level` as its highest feature level.
+
+    Such nodes store what they would in a cluster with an older member. Creates `folder`.
+    """
+    folder.mkdir()
+    (folder / "sitecustomize.py").write_text(
+        f"from cute_logger.replication import levels\nlevels.NEWEST_LEVEL = {level}\n"
+    )
+    return "env", f"PYTHONPATH={folder}"
+
+
 def _unpack(build: Path, folder: Path) -> None:
     extract(build, folder)
     _join_kafka_writes(folder)

@@ -19,6 +19,7 @@ from data_folders import archives, busy
 from data_folders.backups import BUILDS, facts, records_of
 
 from cute_logger.client import AsyncClient
+from cute_logger.replication.engine import engine
 from cute_logger.testing.cluster import CUTE, ProcessCluster, Site
 from support.archives import following, until_archived
 from support.builds import command_of
@@ -227,8 +228,10 @@ async def released_backup(*words: str) -> Any:
 
 
 async def test_newest_release_restores_a_backup_and_an_archive_of_this_build(
-    node: Any, tmp_path: Path
+    start_node: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(engine, "NEWEST_LEVEL", 7)
+    node = await start_node()
     url = str(tmp_path / "backups")
     async with AsyncClient([node.config.http_url]) as client:
         for name in ("orders", "invoices", "unused"):

@@ -1,0 +1,35 @@
+"""`cute ship` of this build and of the releases continue from each other's positions."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from data_folders.backups import BUILDS
+from data_folders.positions import VERSIONS, ship
+
+from cute_logger import Client
+from cute_logger.testing.cluster import ProcessCluster, Site
+from support.builds import command_of
+from support.data_folders import copied, facts_of
+from support.log_files import messages, numbered, rotate, write
+
+
+@pytest.mark.parametrize("version", VERSIONS)
+async def test_builds_alternate_on_the_positions_of_a_release(version: str, tmp_path: Path) -> None:
+    """The unpacked files have new paths and inodes, so only their contents identify them."""
+    kept, lines = copied(f"positions-{version}", tmp_path), facts_of(f"positions-{version}")
+    files, old = kept / "files", command_of(BUILDS[version])
+    node = ProcessCluster(kept, 1, sites={"n1": Site("127.0.0.1", kept, ())})
+    node.start()
+    try:
+        await node.leader()
+        with Client(node.urls) as log:
+            for build in ((), old, ()):
+                lines += write(files / "app.log", numbered(len(lines), 20))
+                await ship(build, node.urls[0], files / "*")
+                assert sorted(messages(log)) == sorted(lines)
+                lines += write(files / "app.log", numbered(len(lines), 3))
+                rotate(files / "app.log", copies=False, compresses=True)
+    finally:
+        node.stop()
