@@ -16,6 +16,7 @@ SLOW: Final = (
     "cluster/",
     "node/ui/",
     "node/test_unfit_nodes.py",
+    "node/test_lagging_nodes.py",
     "node/kafka/test_cut_off_node.py",
     "test_released_tests.py",
     "testing/sim/",
