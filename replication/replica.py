@@ -36,6 +36,7 @@ from .api.indexes import Indexes
 from .api.jobs import Jobs
 from .api.members import TRANSFER_TIMEOUT_S, Members
 from .api.open_transactions import OpenTransactions
+from .api.probe import WriteProbe
 from .api.producers import Producers
 from .api.reads import Reads
 from .api.status import Status
@@ -100,6 +101,7 @@ class Replica:
         self.logged_status = self.status.cluster
         """The source of the status whose findings are logged; the owner may add its own facts."""
         self.members = Members(self.writes, self.status)
+        self.probe = WriteProbe(self.writes)
 
     @classmethod
     async def start(cls, config: ReplicaConfig, *, files: FileSystem = OS_FILES) -> Replica:
@@ -163,6 +165,7 @@ class Replica:
             self.backups,
             self.status,
             self.members,
+            self.probe,
         ):
             part.attach(self._engine)
 

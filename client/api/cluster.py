@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from ..arguments import checked_items
 from ..errors import Refused
-from ..models.cluster import NodeInfo, leader_from, node_from
+from ..models.cluster import ClusterInfo, NodeInfo, cluster_from, leader_from, node_from
 from ..protocol import wire
 from ..transport.call import Call
 from ..transport.retry import refusal_or_unknown
@@ -88,3 +88,17 @@ class ClusterCalls(Calls):
             # The retry of a removal that was applied finds nothing.
             if error.code != "not_found" or not attempts.unanswered:
                 raise refusal_or_unknown(error, unanswered=attempts.unanswered) from None
+
+
+class ProbeCalls(Calls):
+    """The calls of `cute cluster can-stop`."""
+
+    async def probe_cluster(self) -> ClusterInfo:
+        """Return the status, and ask the leader for a test write.
+
+        Raises InvalidRequest if the node is older than 0.7.0.
+        """
+        call = Call("GET", wire.build_path("v1", "cluster"), {"probe": 1}, leader_first=True)
+        info = await self._caller.call(call, self._new_attempts(None), cluster_from)
+        self._caller.update_cluster_view(info)
+        return info

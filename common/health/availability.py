@@ -21,6 +21,8 @@ from .status import (
 
 CATCH_UP_MS: Final = 10_000
 """Time after its start in which a node is expected to catch up."""
+ELECTABLE_MS: Final = 1_000
+"""Round-trip time up to which voters elect a leader with the default timeouts."""
 
 
 def findings(status: ClusterInfo, views: Sequence[ClusterInfo]) -> Iterator[Finding]:
@@ -84,7 +86,16 @@ def why_cannot_acknowledge(status: ClusterInfo, node: NodeInfo) -> str | None:
     # Once any disk is full, the leader admits appends only if a connected majority has space.
     if node.disk_is_short and any(map(has_full_disk, voters_of(status))):
         return "is low on disk space"
+    if _is_too_far(status, node):
+        return "has round trips that are too long for an election"
     return None
+
+
+def _is_too_far(status: ClusterInfo, node: NodeInfo) -> bool:
+    links = node.links_ms or {}
+    nearest_ms = min(filter(None, (links.get(each.id) for each in voters_of(status))), default=0)
+    timeout_ms = (node.settings or {}).get("election_timeout_max", 0)
+    return nearest_ms > max(ELECTABLE_MS, timeout_ms) and not node.links_are_full
 
 
 def _cannot_write(node: NodeInfo) -> bool:

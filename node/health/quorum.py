@@ -2,10 +2,21 @@
 
 from __future__ import annotations
 
+import asyncio
+from contextlib import suppress
 from dataclasses import dataclass
+from time import monotonic
+from typing import Final
 
+from cute_logger.client.api.cluster import ProbeCalls
+from cute_logger.client.errors import InvalidRequest, NoLeader
 from cute_logger.common.health.availability import why_cannot_acknowledge
 from cute_logger.common.health.status import ClusterInfo, NodeInfo, quorum_size
+from cute_logger.replication import levels
+
+CATCH_UP_S: Final = 3.0
+"""Longest wait for nodes that are catching up."""
+_POLL_S: Final = 0.05
 
 
 @dataclass(frozen=True, slots=True)
@@ -14,6 +25,31 @@ class Verdict:
 
     can_stop: bool
     reason: str
+
+
+async def check_can_stop(client: ProbeCalls, node: str) -> Verdict:
+    """Check whether `node` can stop, giving the others time to catch up. Raises NoLeader.
+
+    The others must store a new entry, because an idle node does not know that its disk hangs.
+    """
+    until = monotonic() + CATCH_UP_S
+    info, is_probed = await _probe(client)
+    commit_index = info.commit_index
+    while info.leader is not None:
+        verdict = stop_verdict(info, node, commit_index + 1 if is_probed else commit_index)
+        if verdict.can_stop or monotonic() > until:
+            return verdict
+        await asyncio.sleep(_POLL_S)
+        info, is_probed = await _probe(client)
+    raise NoLeader("nobody leads, so nothing is appended anyway")
+
+
+async def _probe(client: ProbeCalls) -> tuple[ClusterInfo, bool]:
+    """Return the status, and whether a test write follows; older clusters make none."""
+    with suppress(InvalidRequest):
+        info = await client.probe_cluster()
+        return info, (info.feature_level or 1) >= levels.LOG_TIME
+    return await client.cluster(), False
 
 
 def stop_verdict(info: ClusterInfo, node: str, commit_index: int) -> Verdict:

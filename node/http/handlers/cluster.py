@@ -18,6 +18,13 @@ from ..responses import respond
 from .status import assessed_status
 
 
+class StatusQuery(Query, frozen=True, kw_only=True):
+    probe: Literal[0, 1] = 0
+    """With 1, an idle leader then replicates an entry that changes no data, at most four times a
+    second. Each node's `match_index` in a later response shows whether it can write.
+    """
+
+
 class LeaderBody(msgspec.Struct, forbid_unknown_fields=True):
     node: str | UnsetType = UNSET
     """Id of the new leader; by default the best candidate."""
@@ -49,9 +56,12 @@ class Removed(msgspec.Struct):
     """Id of the removed node."""
 
 
-async def get_cluster(request: Request, query: Query) -> web.Response:
+async def get_cluster(request: Request, query: StatusQuery) -> web.Response:
     """Describe the cluster, as this node sees it."""
-    return respond(request, assessed_status(request.context, request.caller))
+    status = assessed_status(request.context, request.caller)
+    if query.probe:
+        request.context.live_replica().probe.send()
+    return respond(request, status)
 
 
 async def transfer_leadership(
