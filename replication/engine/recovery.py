@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Iterator
 from contextlib import ExitStack
 from typing import NamedTuple
 
@@ -88,7 +89,7 @@ def _recover(
     machine = StateMachine(BatchCache(limits.cache_bytes), limits.unwritten_bytes)
     finish_install(files, folder)
     sections = checkpoint.load(files, folder.path)
-    states = snapshot.restore(sections, machine) if sections is not None else {}
+    states = snapshot.restore(_drained(sections), machine) if sections is not None else {}
     streams.open(states, keeps_others=is_fetching(files, folder))
     _check_log_exists(folder, files)
     wal = Wal.open(
@@ -122,6 +123,13 @@ def _recover(
         durable=config.index_folder is None,
     )
     return Recovered(folder, machine, streams, wal, members, index_files)
+
+
+def _drained(sections: list[bytes]) -> Iterator[bytes]:
+    """Yield and remove each section, so that the state can reuse its memory."""
+    sections.reverse()
+    while sections:
+        yield sections.pop()
 
 
 def _check_log_exists(folder: DataFolder, files: FileSystem) -> None:

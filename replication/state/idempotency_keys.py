@@ -6,14 +6,14 @@ only in apply, expires by log time, and evicts in log order, so every replica ha
 
 from __future__ import annotations
 
-from collections import OrderedDict
-
 import msgspec
 import xxhash
 from msgspec.structs import replace
 
 from ...storage.filesystem import Buffer
 from ..errors import IdempotencyConflict, Refused
+from .commands import Timestamp
+from .packed_keys import PackedKeys
 
 
 def body_digest(body: Buffer) -> bytes:
@@ -31,33 +31,28 @@ class AppendRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     first_offset: int
     count: int
-    timestamp: int
+    timestamp: Timestamp
     term: int
     index: int
     digest: bytes
-    log_time: int = 0
+    log_time: Timestamp = 0
     """Log time of the append; 0 in the checkpoints of older builds."""
     epoch: int = 0
     """The producer's epoch."""
 
 
-class KeyTable:
+class KeyTable(PackedKeys[AppendRecord]):
     """The idempotency keys of one stream, oldest first."""
 
+    __slots__ = ("entries_max", "forgotten_until", "window_ms")
+    decoder = msgspec.msgpack.Decoder(tuple[str, AppendRecord])
+
     def __init__(self, window_ms: int, entries_max: int) -> None:
+        super().__init__()
         self.window_ms = window_ms
         self.entries_max = entries_max
         self.forgotten_until = 0
         """Log time of the newest key that was evicted before its window ended."""
-        self._entries: OrderedDict[str, AppendRecord] = OrderedDict()
-
-    def __len__(self) -> int:
-        return len(self._entries)
-
-    @property
-    def oldest_at(self) -> int:
-        """Log time at which the oldest key was used; the table must not be empty."""
-        return next(iter(self._entries.values())).log_time
 
     def resize(self, window_ms: int, entries_max: int, log_time: int) -> None:
         """Change the deduplication window and the key limit; expired keys stay expired."""
@@ -70,22 +65,23 @@ class KeyTable:
         return max(log_time - self.window_ms, self.forgotten_until)
 
     def find(self, key: str, log_time: int) -> AppendRecord | None:
-        known = self._entries.get(key)
-        if known is None or known.log_time < log_time - self.window_ms:
+        found = self.look_up(key)
+        if found is None or found[1].log_time < log_time - self.window_ms:
             return None
-        return known
+        return found[1]
 
     def has_any(self, log_time: int) -> bool:
         """Return whether any key is still within its window."""
-        newest = next(reversed(self._entries), None)
-        return newest is not None and self.find(newest, log_time) is not None
+        return self.count > 0 and self.time_at(self.count - 1) >= log_time - self.window_ms
 
     def find_duplicate(
         self, key: str, digest: bytes, log_time: int
     ) -> AppendRecord | Refused | None:
         """Return the original append with `key`, a refusal if its records differ, or None."""
-        known = self.find(key, log_time)
-        if known is not None and known.digest != digest:
+        found = self.look_up(key)
+        if found is None or (known := found[1]).log_time < log_time - self.window_ms:
+            return None
+        if known.digest != digest:
             return IdempotencyConflict(
                 "this Idempotency-Key was used for different records",
                 first_offset=known.first_offset,
@@ -93,29 +89,36 @@ class KeyTable:
         return known
 
     def remember(self, key: str, appended: AppendRecord, log_time: int) -> None:
-        entries = self._entries
-        entries.pop(key, None)
-        entries[key] = appended
-        while len(entries) > max(self.entries_max, 0):
-            _, oldest = entries.popitem(last=False)
-            self.forgotten_until = max(self.forgotten_until, oldest.log_time)
+        """Add a key that `find` does not return, and drop the excess and the expired ones."""
         horizon = log_time - self.window_ms
-        while entries and next(iter(entries.values())).log_time < horizon:
-            entries.popitem(last=False)
+        is_full = self.count >= self.entries_max
+        former = self.look_up(key) if is_full and self.oldest_at < horizon else None
+        self.add(key, appended)
+        if is_full:
+            excess = self.count - max(self.entries_max, 0)
+            if former is not None and former[0] >= excess - 1:
+                excess -= 1  # the key's expired row makes room, which is not an eviction
+            if excess:
+                self.forgotten_until = max(self.forgotten_until, self.time_at(excess - 1))
+                self.drop_oldest(excess)
+        if self.oldest_at < horizon:
+            self.expire(log_time)
+
+    def expire(self, log_time: int) -> None:
+        """Drop the keys whose window has ended."""
+        self.drop_oldest(self.count_before(log_time - self.window_ms))
+
+    def merge(self, newer: dict[str, AppendRecord], log_time: int) -> None:
+        """Remember keys that may replace unexpired ones. Slow: for restores, never for apply."""
+        self.replace_all([row for row in self.dump() if row[0] not in newer])
+        for key, appended in newer.items():
+            self.remember(key, appended, log_time)
 
     def clamp_times(self, now: int) -> None:
-        """Clamp all log times to at most `now`."""
         self.forgotten_until = min(self.forgotten_until, now)
-        for key, appended in reversed(self._entries.items()):
-            if appended.log_time <= now:
-                break
-            self._entries[key] = replace(appended, log_time=now)
-
-    def dump(self) -> list[tuple[str, AppendRecord]]:
-        return list(self._entries.items())
+        super().clamp_times(now)
 
     def load(self, rows: list[tuple[str, AppendRecord]]) -> None:
-        self._entries = OrderedDict(
-            (key, each if each.log_time else replace(each, log_time=each.timestamp))
-            for key, each in rows
-        )
+        """Add the rows of one checkpoint section."""
+        for key, each in rows:
+            self.add(key, each if each.log_time else replace(each, log_time=each.timestamp))

@@ -10,7 +10,7 @@ from .. import levels
 from ..model.epochs import Epochs
 from ..model.partitions import base_stream_name, partitions_of
 from .commands import AddPartitions, AppendBatch, Command, CreateStream, encode_commands
-from .idempotency_keys import body_digest, kafka_digest
+from .idempotency_keys import AppendRecord, body_digest, kafka_digest
 from .machine import StateMachine
 
 
@@ -31,6 +31,8 @@ class RollForward:
             for stream in later.streams.values()
             for key, appended in stream.keys.dump()
         }
+        self._new_keys: dict[str, dict[str, AppendRecord]] = {}
+        """The idempotency keys of the appended batches, by stream."""
         self._last = (machine.applied_index, machine.applied_term)
         self._rechained: set[int] = set()
 
@@ -59,11 +61,13 @@ class RollForward:
         )
         self.extended.add(stream.name)
         if key is not None:
-            stream.keys.remember(key, appended, machine.log_time)
+            self._new_keys.setdefault(stream.name, {})[key] = appended
         self._last = max(self._last, (batch.index, batch.term))
 
     def finish(self) -> None:
-        """Make the newest appended batch's entry the last applied one."""
+        """Remember the appended batches' keys, and make the newest entry the last applied one."""
+        for name, keys in self._new_keys.items():
+            self._machine.streams[name].keys.merge(keys, self._machine.log_time)
         self._machine.applied_index, self._machine.applied_term = self._last
 
     def incomplete_streams(self, ends: Mapping[int, int]) -> set[str]:

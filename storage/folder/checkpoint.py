@@ -13,10 +13,10 @@ It is written under another name, fsynced and renamed: a crash leaves the old on
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from contextlib import closing
 from dataclasses import dataclass
-from typing import Protocol
+from typing import Protocol, TypeAlias
 
 from crc32c import crc32c
 
@@ -30,6 +30,9 @@ _LENGTH = struct.Struct("<Q")
 _COUNT = struct.Struct("<I")
 _TRAILER_LENGTH = 2**64 - 1
 _WRITE_BYTES = 256 * 1024
+
+Pieces: TypeAlias = list[bytes]
+"""A section whose bytes are joined only when it is written."""
 
 
 class _Readable(Protocol):
@@ -57,7 +60,11 @@ class SectionCursor:
     """The number of sections read."""
 
 
-def save(files: FileSystem, folder: str, sections: Iterable[bytes]) -> None:
+def joined(section: bytes | Pieces) -> bytes:
+    return b"".join(section) if isinstance(section, list) else section
+
+
+def save(files: FileSystem, folder: str, sections: Iterable[bytes | Pieces]) -> None:
     """Replace the checkpoint in `folder` by one of `sections`, durable on return.
 
     Everything that it records as durable must already be durable. An iterator's sections are
@@ -91,7 +98,14 @@ def path_in(folder: str) -> str:
 
 def read(files: FileSystem, path: str) -> list[bytes]:
     """Return the sections of the checkpoint in the file `path`. Raises Damaged, OSError."""
-    return [section for _, section in read_with_positions(files, path)]
+    return list(read_lazily(files, path))
+
+
+def read_lazily(files: FileSystem, path: str) -> Iterator[bytes]:
+    """Like `read`, but one section at a time. The file is known to be intact only at its end."""
+    with closing(files.open(path)) as file:
+        for _, section in _read(file, path):
+            yield section
 
 
 def parse(data: bytes, path: str) -> list[bytes]:
@@ -102,7 +116,7 @@ def parse(data: bytes, path: str) -> list[bytes]:
 def read_with_positions(files: FileSystem, path: str) -> list[tuple[int, bytes]]:
     """Return (position, section) for each section in the file `path`. Raises Damaged, OSError."""
     with closing(files.open(path)) as file:
-        return _read(file, path)
+        return list(_read(file, path))
 
 
 def check_next(files: FileSystem, path: str, at: SectionCursor) -> SectionCursor | None:
@@ -115,12 +129,12 @@ def check_next(files: FileSystem, path: str, at: SectionCursor) -> SectionCursor
     return found[1] if found is not None else None
 
 
-def _write(file: File, sections: Iterable[bytes]) -> None:
+def _write(file: File, sections: Iterable[bytes | Pieces]) -> None:
     file.write_at(0, [_MAGIC])
     waiting, position = bytearray(), len(_MAGIC)
     waiting_max = _WRITE_BYTES if isinstance(sections, list) else 0
     crc = count = 0
-    for section in sections:
+    for section in map(joined, sections):
         crc = _next_crc(crc, _LENGTH.pack(len(section)), section)
         waiting += _SECTION.pack(len(section), crc)
         if len(waiting) + len(section) < waiting_max:
@@ -134,15 +148,13 @@ def _write(file: File, sections: Iterable[bytes]) -> None:
     file.write_at(position, [waiting, _SECTION.pack(_TRAILER_LENGTH, crc), number])
 
 
-def _read(file: _Readable, path: str) -> list[tuple[int, bytes]]:
+def _read(file: _Readable, path: str) -> Iterator[tuple[int, bytes]]:
     size = file.size()
-    sections: list[tuple[int, bytes]] = []
     at = SectionCursor()
     while (found := _next_section(file, path, size, at)) is not None:
         body, following = found
-        sections.append((at.position or len(_MAGIC), body))
+        yield at.position or len(_MAGIC), body
         at = following
-    return sections
 
 
 def _next_section(

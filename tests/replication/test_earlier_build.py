@@ -45,7 +45,7 @@ from cute_logger.replication.state.sections import Snapshot
 from cute_logger.replication.state.tokens import Token
 from cute_logger.storage.log.log import LogState
 from support.applied import Applied
-from support.builds import LEVEL_1, LEVEL_5, LEVEL_6, LEVEL_7, RELEASE_0_5, command_of
+from support.builds import LEVEL_1, LEVEL_5, LEVEL_6, LEVEL_7, RELEASE_0_5, RELEASE_0_6, command_of
 from support.extent import beyond_sample
 
 HOUR_MS = 3_600_000
@@ -56,7 +56,7 @@ SETTINGS = {
     "segment.ms": (0, 1_000, HOUR_MS),
     "retention.ms": (-1, 5_000),
     "dedupe.window.ms": (1_000, 24 * HOUR_MS),
-    "dedupe.max.entries": (1, 100),
+    "dedupe.max.entries": (1, 2, 3, 100),
     "max.message.bytes": (50, 1_000),
     "cleanup.policy": ("delete", "compact"),
     "immutable": (False, False, False, True),
@@ -230,7 +230,8 @@ class Life:
         beyond_sample(LEVEL_5, 5),
         (LEVEL_6, 6),
         beyond_sample(LEVEL_7, 7),
-        (RELEASE_0_5, 7),
+        beyond_sample(RELEASE_0_5, 7),
+        (RELEASE_0_6, 7),
     ],
 )
 def test_the_same_entries_make_the_same_state(build: Path, level: int) -> None:

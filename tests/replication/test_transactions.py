@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from typing import Any
-from unittest.mock import Mock
 
 import pytest
 from hypothesis import given, settings
@@ -152,29 +151,25 @@ def test_the_newest_keys_are_remembered(feed: GroupFeed, monkeypatch: pytest.Mon
     assert [key for key, _ in copy.machine.transactions.dump()] == ["d", "e"]
 
 
-def test_a_checkpoint_encodes_each_transaction_once(feed: GroupFeed, monkeypatch) -> None:
+def test_checkpoint_has_the_remembered_transactions(feed: GroupFeed, monkeypatch) -> None:
     monkeypatch.setattr(transactions, "REMEMBERED_PARTS_MAX", 3 * 10)
     monkeypatch.setattr(sections, "ROWS_PER_SECTION", 4)
-    monkeypatch.setattr(sections, "_encoder", encoder := Mock(wraps=sections._encoder))
 
-    def encoded_after(keys: str) -> str:
-        """Commit transactions; return the keys of the rows that the next checkpoint encodes."""
+    def saved_after(keys: str) -> str:
+        """Commit transactions; return the keys in the next checkpoint."""
         for key in keys:
             feed.transact([feed.batch(b"x")], [], key=key)
-        encoder.reset_mock()
-        written = saved(feed.machine)
-        rows = [call.args[0] for call in encoder.encode.call_args_list]
         copy = feed.copy().machine
         assert copy.transactions.dump() == feed.machine.transactions.dump()
-        assert saved(copy) == written, "the sections do not depend on earlier checkpoints"
-        return "".join(row[0] for row in rows if isinstance(row, tuple))
+        assert copy.transactions.weight == feed.machine.transactions.weight
+        assert saved(copy) == saved(feed.machine), "the sections do not depend on dropped rows"
+        return "".join(key for key, _ in copy.transactions.dump())
 
-    assert encoded_after("abcdef") == "abcdef"
-    assert encoded_after("") == ""
-    assert encoded_after("ghijklm") == "ghijklm"  # the first three are evicted
-    assert encoded_after("nopqrstuvwxy") == "pqrstuvwxy"
+    assert saved_after("abcdef") == "abcdef"
+    assert saved_after("ghijklm") == "defghijklm"
+    assert saved_after("nopqrstuvwxy") == "pqrstuvwxy"
     feed.now += 25 * HOUR_MS
-    assert encoded_after("uz") == "uz"  # an expired key is used again
+    assert saved_after("uz") == "uz"  # an expired key is used again
 
 
 def test_producer_sequences_continue_within_and_after_a_transaction(feed: GroupFeed) -> None:

@@ -69,7 +69,12 @@ class GroupFeed(Applied):
 
 def saved(machine: StateMachine) -> list[bytes]:
     """Return the checkpoint's sections, which contain all replicated state."""
-    logs = {
+    return list(snapshot.Snapshot(machine).sections(log_states_of(machine)))
+
+
+def log_states_of(machine: StateMachine) -> dict[int, LogState]:
+    """Return the state of each stream's files once everything is written."""
+    return {
         stream.id: LogState(
             stream.log_start_offset,
             stream.next_offset,
@@ -77,4 +82,3 @@ def saved(machine: StateMachine) -> list[bytes]:
         )
         for stream in machine.with_staging_streams()
     }
-    return list(snapshot.Snapshot(machine).sections(logs))

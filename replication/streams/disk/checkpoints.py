@@ -293,8 +293,8 @@ class Persistence:
         self, snapshot: Snapshot, states: Mapping[int, LogState]
     ) -> Generator[_Step, None, bool]:
         """Save a checkpoint; return False if the disk is full, leaving the previous one."""
-        sections, size = list[bytes](), 0
-        for section in snapshot.sections(states):
+        sections, size = list[bytes | checkpoint.Pieces](), 0
+        for section in snapshot.sections_in_pieces(states):
             sections.append(section)
             size += max(len(section), STEP_BYTES // STEP_SECTIONS)
             if size >= STEP_BYTES:

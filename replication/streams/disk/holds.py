@@ -21,7 +21,7 @@ from cute_logger.storage.segments.names import SegmentName, segment_paths, store
 
 from ...runtime import clock
 from ...runtime.runtime import Jobs, WorkerThread
-from ...state.sections import decode_meta, log_states
+from ...state.sections import decode_meta, is_meta_or_stream, log_states
 
 logger = logging.getLogger(__name__)
 
@@ -97,7 +97,7 @@ class Holds:
         path = checkpoint.path_in(self._folder.path)
         if not self._files.exists(path):
             return None
-        sections = checkpoint.read(self._files, path)
+        sections = list(filter(is_meta_or_stream, checkpoint.read_lazily(self._files, path)))
         meta = decode_meta(sections)
         segments = {
             stream_id: tuple(

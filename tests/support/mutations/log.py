@@ -25,6 +25,7 @@ from cute_logger.replication.state import sections as snapshot
 from cute_logger.replication.state.commands import AppendBatch, Command
 from cute_logger.replication.state.idempotency_keys import KeyTable
 from cute_logger.replication.state.machine import StateMachine
+from cute_logger.replication.state.packed_keys import EncodedRows
 from cute_logger.replication.state.producers import ProducerTable
 from cute_logger.replication.streams.disk.stream_files import StreamFiles
 from cute_logger.storage.log.log import LogState
@@ -166,9 +167,9 @@ def _(patch: pytest.MonkeyPatch) -> None:
 # ---- the state
 
 
-@mutation("keys are not in the checkpoint", "KeyTable.dump", "crashes", is_rare=True)
+@mutation("keys are not in the checkpoint", "KeyTable.encoded", "crashes", is_rare=True)
 def _(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(KeyTable, "dump", lambda self: [])
+    patch.setattr(KeyTable, "encoded", lambda self: EncodedRows())
 
 
 @mutation("producers are not in the checkpoint", "ProducerTable.dump", "crashes")

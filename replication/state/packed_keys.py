@@ -1,0 +1,208 @@
+"""A compact queue of idempotency keys and their results, with look-up by key.
+
+Rows are kept in the encoding that a checkpoint stores, in immutable blocks. So a key needs no
+Python object, and a checkpoint neither copies nor encodes it.
+
+The index is a hash table whose chains lead from newer rows to older ones, and no operation visits
+all rows. Dropped rows are not unlinked: a chain ends at the first one. The table doubles by
+repeating its slots, so two slots share the chain of the rows that were added before.
+
+Hashes and block boundaries differ between nodes. No result depends on them.
+"""
+
+from __future__ import annotations
+
+from array import array
+from bisect import bisect_left
+from collections.abc import Iterator
+from functools import cache
+from typing import ClassVar, Final, Generic, Protocol, TypeVar
+
+import msgspec
+
+BLOCK_ROWS: Final = 32
+REPACK_ROWS_MAX: Final = 64
+"""Largest queue that is rebuilt to release the space of dropped rows (about 0.2 ms)."""
+_SLOTS_MIN: Final = 8
+_MASK: Final = 2**30 - 1
+"""Hashes and row numbers have 30 bits.
+
+After the numbers wrap around, a long unused slot may lead to another slot's chain. That only costs
+a few comparisons.
+"""
+
+_encode = msgspec.msgpack.Encoder().encode
+_split = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
+
+
+class Timed(Protocol):
+    @property
+    def log_time(self) -> int: ...
+
+
+Result = TypeVar("Result", bound=Timed)
+
+
+class EncodedRows(msgspec.Struct, frozen=True, gc=False):
+    """An immutable copy of a queue: the rows `[start, end)` of `blocks`."""
+
+    blocks: tuple[bytes, ...] = ()
+    start: int = 0
+    end: int = 0
+
+    def arrays(self, rows_max: int) -> Iterator[list[bytes]]:
+        """Yield the rows as msgpack arrays of up to `rows_max`, each in pieces to be joined."""
+        for start in range(self.start, self.end, rows_max):
+            end = min(start + rows_max, self.end)
+            pieces = [_array_header(end - start)]
+            for base in range(start - start % BLOCK_ROWS, end, BLOCK_ROWS):
+                block, count = self.blocks[base // BLOCK_ROWS], min(BLOCK_ROWS, self.end - base)
+                if base < start or base + count > end:
+                    block = b"".join(_rows_of(block, count)[max(start - base, 0) : end - base])
+                pieces.append(block)
+            yield pieces
+
+
+_NO_ROWS: Final = EncodedRows()
+
+
+class PackedKeys(Generic[Result]):
+    """Keys and their results in the order of log time. A row's *rank* counts from the oldest, 0.
+
+    A subclass sets `decoder`, and decides when rows are dropped.
+    """
+
+    __slots__ = ("_base", "_blocks", "_links", "_slots", "_start", "_times", "count", "oldest_at")
+    decoder: ClassVar[msgspec.msgpack.Decoder]  # type: ignore[type-arg]
+    """Decoder of one row, `tuple[str, Result]`."""
+
+    def __init__(self) -> None:
+        self.count = 0
+        self.oldest_at = 0
+        """Log time of the oldest row; 0 if there is none."""
+
+    def _allocate(self) -> None:
+        """Create the storage, which exists only while there are rows: most streams have none."""
+        self._blocks: list[bytes] = []
+        self._times = array("q")
+        """Log time of each row in `_blocks`."""
+        self._links = array("I")
+        """Two numbers for each row: its key's hash, and the distance to the next in its chain."""
+        self._slots = array("I", [_MASK]) * _SLOTS_MIN
+        """Number of the newest row of each chain."""
+        self._base = 0
+        """Number of the first row in `_blocks`."""
+        self._start = 0
+        """Count of dropped rows that are still in `_blocks`."""
+
+    def __len__(self) -> int:
+        return self.count
+
+    def look_up(self, key: str) -> tuple[int, Result] | None:
+        """Return the rank and the result of the newest row with `key`, even if it has expired."""
+        if not self.count:
+            return None
+        hashed, slots, links, start = hash(key) & _MASK, self._slots, self._links, self._start
+        at = (slots[hashed % len(slots)] - self._base) & _MASK
+        if at >= start + self.count:
+            return None
+        while at >= start:
+            if links[2 * at] == hashed:
+                known, result = self.decoder.decode(self._block_at(at)[at % BLOCK_ROWS])
+                if known == key:
+                    return at - start, result
+            at -= links[2 * at + 1]
+        return None
+
+    def _block_at(self, at: int) -> list[msgspec.Raw]:
+        number = at // BLOCK_ROWS
+        count = min(BLOCK_ROWS, len(self._times) - number * BLOCK_ROWS)
+        return _rows_of(self._blocks[number], count)
+
+    def time_at(self, rank: int) -> int:
+        return self._times[self._start + rank]
+
+    def count_before(self, log_time: int) -> int:
+        """Return the number of rows that are older than `log_time`."""
+        return bisect_left(self._times, log_time, self._start) - self._start if self.count else 0
+
+    def add(self, key: str, result: Result) -> None:
+        """Add a row, which must not be older than any other."""
+        if not self.count:
+            self._allocate()
+            self.oldest_at = result.log_time
+        at, slots = self._start + self.count, self._slots
+        self.count += 1
+        if at % BLOCK_ROWS:
+            self._blocks[-1] += _encode((key, result))
+        else:
+            self._blocks.append(_encode((key, result)))
+            while len(slots) < 2 * self.count:
+                slots *= 2
+        hashed, number = hash(key) & _MASK, (self._base + at) & _MASK
+        slot = hashed % len(slots)
+        self._times.append(result.log_time)
+        self._links.append(hashed)
+        self._links.append((number - slots[slot]) & _MASK or _MASK)
+        slots[slot] = number
+
+    def drop_oldest(self, count: int) -> None:
+        if count >= self.count:
+            self._clear()
+            return
+        self.count -= count
+        self._start = start = self._start + count
+        self.oldest_at = self._times[start]
+        if self.count <= REPACK_ROWS_MAX and (
+            start > 2 * self.count or len(self._slots) > 16 * self.count
+        ):
+            self.replace_all(self.dump())
+        elif start >= BLOCK_ROWS + self.count // 64:  # not for each block: it moves the arrays
+            blocks, self._start = divmod(start, BLOCK_ROWS)
+            rows = blocks * BLOCK_ROWS
+            del self._blocks[:blocks], self._times[:rows], self._links[: 2 * rows]
+            self._base += rows
+
+    def _clear(self) -> None:
+        if self.count:
+            del self._blocks, self._times, self._links, self._slots
+        self.count = self.oldest_at = 0
+
+    def replace_all(self, rows: list[tuple[str, Result]]) -> None:
+        self._clear()
+        for key, result in rows:
+            self.add(key, result)
+
+    def clamp_times(self, now: int) -> None:
+        """Clamp all log times to at most `now`."""
+        if self.count and self._times[-1] > now:
+            replace = msgspec.structs.replace
+            self.replace_all(
+                [
+                    (key, replace(each, log_time=min(each.log_time, now)))  # type: ignore[type-var]
+                    for key, each in self.dump()
+                ]
+            )
+
+    def dump(self) -> list[tuple[str, Result]]:
+        """Decode all rows; this takes about a second for a million."""
+        return [
+            self.decoder.decode(row)
+            for pieces in self.encoded().arrays(BLOCK_ROWS)
+            for row in _split(b"".join(pieces))
+        ]
+
+    def encoded(self) -> EncodedRows:
+        """Return the rows for a checkpoint, without copying their bytes."""
+        if not self.count:
+            return _NO_ROWS
+        return EncodedRows(tuple(self._blocks), self._start, self._start + self.count)
+
+
+@cache
+def _array_header(count: int) -> bytes:
+    return _encode([None] * count)[:-count]  # each None takes one byte
+
+
+def _rows_of(block: bytes, count: int) -> list[msgspec.Raw]:
+    return _split(_array_header(count) + block)
