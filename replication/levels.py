@@ -18,7 +18,7 @@ from msgspec import Meta
 
 FIRST_LEVEL: Final = 1
 """The feature level assumed for clusters and nodes that do not report one."""
-NEWEST_LEVEL: Final = 7
+NEWEST_LEVEL: Final = 8
 """The newest level that this build supports."""
 Level: TypeAlias = Annotated[int, Meta(ge=FIRST_LEVEL, le=NEWEST_LEVEL)]
 """A feature level stored in an entry or checkpoint; decoding rejects an unsupported level."""
@@ -86,6 +86,9 @@ LIFTED_FENCES: Final = 7
 
 JOBS_WITH_APPEND: Final = 7
 """The entry that appends a job can also assign it: `OfferJobs.if_next_offset`."""
+
+KEY_EXPIRY: Final = 8
+"""Quiet streams drop their expired idempotency keys: `ExpireKeys`."""
 
 
 @cache

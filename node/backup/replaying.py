@@ -19,6 +19,7 @@ from cute_logger.replication.state.commands import (
     Command,
     CompactStream,
     EndSegment,
+    ExpireKeys,
     Tick,
     TrimStream,
     decode_commands,
@@ -183,7 +184,7 @@ def time_at(archive: Archive, index: int) -> int | None:
 def _has_wall_time(command: Command) -> bool:
     if isinstance(command, TrimStream):
         return command.stream_id is None  # only retention sets it
-    return not isinstance(command, Tick | CompactStream | EndSegment)
+    return not isinstance(command, Tick | CompactStream | EndSegment | ExpireKeys)
 
 
 def _apply(machine: StateMachine, entry: Entry) -> None:

@@ -6,6 +6,7 @@
     repairs       damaged bytes are replaced from other nodes
     compactor     records that newer ones replace are removed
     indexer       secondary indexes follow what is applied
+    key expiry    quiet streams drop their expired idempotency keys
     leftovers     old copies of records in the data folder are removed
     capacity      the disk's free space
     reports       health and clocks, exchanged between nodes
@@ -45,6 +46,7 @@ from .follower_lag import FollowerLag
 from .handover import Handover
 from .idle_deletions import IdleDeletions
 from .idle_scan import IdleScan
+from .key_expiry import KeyExpiry
 from .leftovers import Leftovers
 from .reports import Reports
 from .service_watch import ServiceWatch
@@ -105,6 +107,7 @@ class Background:
             lambda now_ms: retention.next_expiry(self._machine.streams.values(), now_ms),
         )
         self.idle_deletions = IdleDeletions(self._machine, clocks)
+        self._key_expiry = KeyExpiry(self._machine, context.propose)
         self.inodes = Inodes(context, lambda: self.reports.health_by_node())
         self.capacity = Capacity(
             context.files,
@@ -184,6 +187,7 @@ class Background:
         self.idle_deletions.poll(now, is_leading=is_leading)
         if is_leading:
             self._propose_trims(now)
+            self._key_expiry.poll()
             self._propose_tick(now)
             self._step_down_if_drained(now)
         snapshots.poll()
@@ -236,7 +240,7 @@ class Background:
         self._jobs.run(WorkerThread.STREAMS, partial(self._folder.keep_fence, fence), on_persisted)
 
     def _propose_trims(self, now: float) -> None:
-        """Propose trims for the records that no retention setting keeps; delete idle streams."""
+        """Remove the records that no retention setting keeps, idle streams and expired keys."""
         if now < self._retention_at:
             return
         self._retention_at = now + self._limits.retention_period_s
@@ -248,6 +252,8 @@ class Background:
             self._propose(trim, 0, partial(_on_trimmed, trim.name, start))
         for command in self.idle_deletions.due(now_ms) if by_age else ():
             self._propose(command, 0, partial(_on_deleted, command.name))
+        if by_age:
+            self._key_expiry.scan(now_ms)
 
     def _propose_tick(self, now: float) -> None:
         """Propose a `Tick` periodically, so that log time survives a restart of all nodes.

@@ -372,6 +372,14 @@ class AbandonCluster(msgspec.Struct, frozen=True, array_like=True, tag=50):
     timestamp: Timestamp
 
 
+class ExpireKeys(msgspec.Struct, frozen=True, array_like=True, tag=51):
+    """Drop the expired idempotency keys of `streams` and of transactions. From feature level 8."""
+
+    streams: list[str]
+    timestamp: Timestamp
+    """Log time of the leader's scan. Apply uses the state's log time instead."""
+
+
 Command: TypeAlias = (
     AppendBatch
     | CreateStream
@@ -404,6 +412,7 @@ Command: TypeAlias = (
     | RefuseParts
     | EndTransaction
     | AbandonCluster
+    | ExpireKeys
 )
 
 _encoder = msgspec.msgpack.Encoder()
