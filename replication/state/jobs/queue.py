@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable, Mapping
-from heapq import heapify, heappop, heappush
+from heapq import heappop, heappush
 from itertools import islice, takewhile
 from typing import NamedTuple
 
@@ -76,8 +76,10 @@ class JobQueue:
         # The other fields are derived from `open`. The heaps may hold stale offsets too.
         self._free: list[int] = []
         """Heap of the offsets that may be handed out."""
-        self._later: list[tuple[int, list[int]]] = []
-        """Min-heap of (time, offsets): the jobs that become available at that time."""
+        self._later: dict[int, list[int]] = {}
+        """Offsets by the time at which their jobs become available."""
+        self._times: list[int] = []
+        """Heap of the keys of `_later`."""
         self._later_count = 0
         """Number of offsets in `_later`."""
         self._lines: dict[int, list[int] | deque[int]] = {}
@@ -101,7 +103,7 @@ class JobQueue:
 
     def free_at(self) -> int | None:
         """Return the earliest time at which a delayed or leased job may become available."""
-        return self._later[0][0] if self._later else None
+        return self._times[0] if self._times else None
 
     def has_changes(self) -> bool:
         """Return whether waiting workers should be woken.
@@ -153,9 +155,12 @@ class JobQueue:
 
     def _defer(self, free_at: int, offsets: list[int]) -> None:
         """Schedule the jobs at `offsets` to become available at time `free_at`."""
-        if offsets:
-            heappush(self._later, (free_at, offsets))
-            self._later_count += len(offsets)
+        if free_at in self._later:
+            self._later[free_at] += offsets
+        elif offsets:
+            self._later[free_at] = offsets
+            heappush(self._times, free_at)
+        self._later_count += len(offsets)
 
     def take(
         self, command: WorkJobs, lease: int, now: int, until: int, *, has_suspects: bool
@@ -271,24 +276,31 @@ class JobQueue:
 
     def free_due_jobs(self, now: int) -> None:
         """Make the jobs that are due by `now` available, and pop stale entries from `_later`."""
-        while self._later:
-            at, offsets = self._later[0]
-            while offsets:
-                job = self.open.get(offsets[-1])
-                if job is not None and job.free_at == at:
-                    if at > now:
+        find, free = self.open.get, self._free
+        while self._times:
+            at = self._times[0]
+            offsets = self._later[at]
+            if at <= now:
+                for offset in offsets:
+                    if (job := find(offset)) is not None and job.free_at == at:
+                        heappush(free, offset)
+                self._later_count -= len(offsets)
+            else:
+                while offsets:
+                    if (job := find(offsets[-1])) is not None and job.free_at == at:
                         return
-                    heappush(self._free, offsets[-1])
-                offsets.pop()
-                self._later_count -= 1
-            heappop(self._later)
+                    offsets.pop()
+                    self._later_count -= 1
+            del self._later[heappop(self._times)]
 
     def _rebuild_heap(self) -> None:
         blocked = self._blocked_offsets()
-        self._free = []
-        self._later = [(job.free_at, [at]) for at, job in self.open.items() if at not in blocked]
-        self._later_count = len(self._later)
-        heapify(self._later)
+        self._free, self._later = [], {}
+        for offset, job in self.open.items():
+            if offset not in blocked:
+                self._later.setdefault(job.free_at, []).append(offset)
+        self._later_count = len(self.open) - len(blocked)
+        self._times = sorted(self._later)
 
     def load(self, rows: Iterable[tuple[int, OpenJob]]) -> None:
         for offset, job in rows:
@@ -342,19 +354,27 @@ class JobQueue:
 
     def _count_states(self, now: int) -> JobCounts:
         """Count the jobs by state, in time proportional to the free and blocked jobs only."""
-        due = {*self._free}
-        heads = [0]
-        while heads:
-            at = heads.pop()
-            if at < len(self._later) and self._later[at][0] <= now:
-                due.update(self._later[at][1])
-                heads += (2 * at + 1, 2 * at + 2)
-        found = (self.open.get(offset) for offset in due)
-        free = [job for job in found if job is not None and job.free_at <= now]
-        taken = self._leased_count - sum(job.lease > 0 for job in free)
+        free = self._available_jobs(now)
+        taken = self._leased_count and self._leased_count - len([1 for job in free if job.lease])
         blocked = sum(len(self._lines[key]) - 1 for key in self._long_lines)
         delayed = len(self.open) - len(free) - taken - blocked
         return JobCounts(len(free), taken, delayed, blocked)
+
+    def _available_jobs(self, now: int) -> list[OpenJob]:
+        """Return the jobs that are due and not blocked."""
+        due, heads, many = self._free.copy(), [0], len(self.open) // 8
+        while heads and len(due) <= many:
+            at = heads.pop()
+            if at < len(self._times) and self._times[at] <= now:
+                due += self._later[self._times[at]]
+                heads += (2 * at + 1, 2 * at + 2)
+        if len(due) > many:  # a scan is faster than so many look-ups
+            blocked = self._blocked_offsets()
+            return [
+                job for at, job in self.open.items() if job.free_at <= now and at not in blocked
+            ]
+        found = map(self.open.get, set(due))
+        return [job for job in found if job is not None and job.free_at <= now]
 
     def describe(self, now: int, first: int, count: int) -> list[JobInfo]:
         """Describe up to `count` open jobs from offset `first` on."""
