@@ -89,6 +89,8 @@ JOBS_WITH_APPEND: Final = 7
 
 KEY_EXPIRY: Final = 8
 """Quiet streams drop their expired idempotency keys: `ExpireKeys`."""
+GRADUAL_PRODUCER_EXPIRY: Final = 8
+"""A new producer evicts a bounded number of idle ones, instead of all."""
 
 
 @cache

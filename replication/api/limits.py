@@ -76,16 +76,15 @@ def _indexes_use(machine: StateMachine) -> Usage:
 
 
 def _idempotency_keys_use(machine: StateMachine) -> Usage:
-    uses = (
-        Usage(
-            _recent_count(len(each.keys), each.keys.oldest_at, machine),
-            {"stream": name},
-            each.keys.entries_max,
-        )
-        for name, each in machine.streams.items()
-        if len(each.keys)
-    )
-    return max(uses, key=lambda use: use.used / (use.most or 1), default=Usage(0))
+    fullest, highest = Usage(0), -1.0
+    for name, stream in machine.streams.items():
+        keys = stream.keys
+        most = keys.entries_max or 1
+        if keys.count and keys.count / most > highest:
+            used = _recent_count(keys.count, keys.oldest_at, machine)
+            if used / most > highest:
+                fullest, highest = Usage(used, {"stream": name}, keys.entries_max), used / most
+    return fullest
 
 
 def _producers_use(machine: StateMachine) -> Usage:

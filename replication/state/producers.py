@@ -16,7 +16,7 @@ transaction, which distinguishes a lost one from a finished one.
 
 from __future__ import annotations
 
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from collections.abc import Iterator
 from enum import IntEnum
 from typing import Final, TypeAlias
@@ -39,14 +39,21 @@ from .idempotency_keys import AppendRecord
 PRODUCERS_MAX: Final = LIMITS["producers"].most
 PRODUCER_IDLE_MS: Final = 7 * 24 * 3600 * 1000
 """Time without an append after which a producer is forgotten."""
+EXPIRY_STEP: Final = 2_000
+"""One command stops evicting idle producers at this many producers and producer-stream pairs."""
 WINDOW_BATCHES: Final = 8
 """Newest receipts kept per producer and stream; a producer has fewer batches in flight."""
+UNPACKED_PAIRS_MAX: Final = 5_000
+"""Number of producer-stream pairs whose receipts are objects. Encoded, they take a fifth."""
 IMPLICIT_ID_LEAD: Final = 1_000_000
 """How far above `next_id` a producer may choose its own id, without registering."""
 KAFKA_EPOCH_MAX: Final = 2**15 - 2
 
 Sent: TypeAlias = tuple[tuple[int, AppendRecord], ...]
 """(sequence, result) of a producer's newest batches in one stream, oldest first."""
+_SentByStream: TypeAlias = dict[int, Sent | msgspec.Raw]
+"""Batches by stream id. Which of them are encoded differs between nodes."""
+_sent_decoder: msgspec.msgpack.Decoder[Sent] = msgspec.msgpack.Decoder(Sent)
 
 
 class TransactionState(IntEnum):
@@ -89,7 +96,7 @@ class Producer:
         self.epoch = epoch
         self.name = name
         self.last_seen = last_seen
-        self.streams: dict[int, Sent] = {}
+        self.streams: _SentByStream = {}
         self.transaction = TransactionState.NONE
         self.timeout_ms = 0
         """Transaction timeout; 0 if not specified, or if it registered below feature level 6."""
@@ -104,13 +111,13 @@ class Producer:
         only streams without a known batch; 0 covers none.
         """
 
-    def next_sequence(self, stream_id: int) -> int:
-        sent = self.streams.get(stream_id)
-        return sent[-1][0] + 1 if sent else 0
+    def sent_to(self, stream_id: int) -> Sent:
+        sent = self.streams.get(stream_id, ())
+        return sent if isinstance(sent, tuple) else _sent_decoder.decode(sent)
 
     def may_skip(self, stream_id: int) -> bool:
         """Return whether the producer's sequence may have a gap in this stream (`gaps_before`)."""
-        sent = self.streams.get(stream_id)
+        sent = self.sent_to(stream_id)
         return self.gaps_before > (sent[-1][1].index if sent else 0)
 
     def is_full(self, stream_id: int, feature_level: int) -> bool:
@@ -131,6 +138,10 @@ class ProducerTable:
         self.next_id = 1
         self._producers: OrderedDict[int, Producer] = OrderedDict()
         self._ids_by_name: dict[str, int] = {}
+        self._ids_by_stream: dict[int, dict[int, None]] = {}
+        """Ids of the producers that have batches in a stream, by stream id."""
+        self._unpacked: deque[tuple[Producer, int]] = deque()
+        """Producer and stream id of the pairs that are not encoded, oldest first."""
         self.pair_count = 0
         """Number of pairs of producer and stream."""
 
@@ -185,11 +196,10 @@ class ProducerTable:
                 producer.epoch += 1
                 producer.is_renewed = held is not None
                 producer.transaction, producer.has_writes = TransactionState.NONE, False
-                self.pair_count -= len(producer.streams)
-                producer.streams.clear()
+                self._forget_batches(known, producer)
                 self._touch(known, producer, log_time)
                 return known, producer.epoch
-            self.pair_count -= len(self._producers.pop(known).streams)
+            self._forget_batches(known, self._producers.pop(known))
         while base + self.next_id in self._producers:  # a client chose this id itself
             self.next_id += 1
         producer_id = base + self.next_id
@@ -205,15 +215,39 @@ class ProducerTable:
 
     def _evict(self, log_time: int) -> None:
         horizon = log_time - PRODUCER_IDLE_MS
+        is_gradual, evicted = self.feature_level >= levels.GRADUAL_PRODUCER_EXPIRY, 0
         while self._producers:
             oldest_id, oldest = next(iter(self._producers.items()))
             is_full = len(self._producers) > PRODUCERS_MAX or self._has_too_many_pairs()
-            if not is_full and oldest.last_seen >= horizon:
+            is_enough = is_gradual and evicted >= EXPIRY_STEP
+            if not is_full and (is_enough or oldest.last_seen >= horizon):
                 break
             del self._producers[oldest_id]
-            self.pair_count -= len(oldest.streams)
+            evicted += 1 + len(oldest.streams)
+            self._forget_batches(oldest_id, oldest)
             if oldest.name is not None:
                 del self._ids_by_name[oldest.name]
+
+    def _add_pair(self, producer_id: int, stream_id: int) -> None:
+        self._ids_by_stream.setdefault(stream_id, {})[producer_id] = None
+        self.pair_count += 1
+        self._mark_unpacked(self._producers[producer_id], stream_id)
+
+    def _mark_unpacked(self, producer: Producer, stream_id: int) -> None:
+        """Record that a pair's batches are objects, and encode the oldest pair beyond the limit."""
+        self._unpacked.append((producer, stream_id))
+        if len(self._unpacked) > UNPACKED_PAIRS_MAX:
+            oldest, its_stream = self._unpacked.popleft()
+            if isinstance(sent := oldest.streams.get(its_stream), tuple):
+                oldest.streams[its_stream] = msgspec.Raw(msgspec.msgpack.encode(sent))
+
+    def _forget_batches(self, producer_id: int, producer: Producer) -> None:
+        for stream_id in producer.streams:
+            del self._ids_by_stream[stream_id][producer_id]
+            if not self._ids_by_stream[stream_id]:
+                del self._ids_by_stream[stream_id]
+        self.pair_count -= len(producer.streams)
+        producer.streams.clear()
 
     def _has_too_many_pairs(self) -> bool:
         return (
@@ -240,10 +274,11 @@ class ProducerTable:
             return producer_fenced(producer_id, producer.epoch)
         if producer.is_full(stream_id, self.feature_level):
             return ProducerExpired(f"producer {producer_id} has appended to too many streams")
-        expected = producer.next_sequence(stream_id)
+        batches = producer.sent_to(stream_id)
+        expected = batches[-1][0] + 1 if batches else 0
         if sequence == expected:
             return None
-        for sent, appended in producer.streams.get(stream_id, ()):
+        for sent, appended in batches:
             if sent == sequence:
                 return self._check_same_digest(appended, digest, sequence)
         return out_of_order(producer_id, expected)
@@ -265,7 +300,7 @@ class ProducerTable:
             stream_id, self.feature_level
         ):
             return refusal("producer_streams", self.feature_level, {"producer": str(producer_id)})
-        sent, expected = producer.streams.get(stream_id, ()), 0
+        sent, expected = producer.sent_to(stream_id), 0
         current = max(producer.epoch, sent[-1][1].epoch if sent else 0)
         if epoch < current:
             return producer_fenced(producer_id, current)
@@ -315,10 +350,13 @@ class ProducerTable:
                 self.next_id = max(self.next_id, producer_id + 1)
             self._add(producer_id, producer)
         sent = producer.streams.get(stream_id, ())
+        if not isinstance(sent, tuple):
+            sent = producer.sent_to(stream_id)
+            self._mark_unpacked(producer, stream_id)
         producer.streams[stream_id] = (*sent, (sequence, appended))[-WINDOW_BATCHES:]
         self._touch(producer_id, producer, log_time)
         if not sent:
-            self.pair_count += 1
+            self._add_pair(producer_id, stream_id)
             if self._has_too_many_pairs():
                 self._evict(log_time)
 
@@ -360,13 +398,13 @@ class ProducerTable:
             producer.last_seen = min(producer.last_seen, now)
 
     def forget_stream(self, stream_id: int) -> None:
-        for producer in self._producers.values():
-            if producer.streams.pop(stream_id, None) is not None:
-                self.pair_count -= 1
-                if (
-                    self.feature_level >= levels.KAFKA_PRODUCER_IDS
-                ):  # its sequence continues in a recreated stream
-                    producer.gaps_before = max(producer.gaps_before, 1)
+        for producer_id in self._ids_by_stream.pop(stream_id, ()):
+            producer = self._producers[producer_id]
+            del producer.streams[stream_id]
+            self.pair_count -= 1
+            if self.feature_level >= levels.KAFKA_PRODUCER_IDS:
+                # Its sequence continues in a recreated stream.
+                producer.gaps_before = max(producer.gaps_before, 1)
 
     def fork(self, index: int) -> None:
         """Record a restore or forced recovery at Raft index `index`.
@@ -399,17 +437,19 @@ class ProducerTable:
             for producer_id, producer in self._producers.items()
         ]
 
-    def load(self, next_id: int, rows: list[ProducerRow]) -> None:
-        self.next_id = next_id
-        for row in rows:
-            producer = Producer(row.epoch, row.name, row.last_seen)
-            producer.transaction, producer.is_renewed = row.transaction, row.is_renewed
-            producer.gaps_before, producer.timeout_ms = row.gaps_before, row.timeout_ms
-            producer.has_writes, producer.streams = row.has_writes, dict(row.streams)
-            self.pair_count += len(producer.streams)
-            self._producers[row.id] = producer
-            if row.name is not None:
-                self._ids_by_name[row.name] = row.id
+    def load(self, row: ProducerRow) -> bool:
+        """Add a checkpoint's row; return False if its id or name is taken."""
+        if row.id in self._producers or row.name in self._ids_by_name:
+            return False
+        producer = self._producers[row.id] = Producer(row.epoch, row.name, row.last_seen)
+        producer.transaction, producer.is_renewed = row.transaction, row.is_renewed
+        producer.gaps_before, producer.timeout_ms = row.gaps_before, row.timeout_ms
+        producer.has_writes, producer.streams = row.has_writes, dict(row.streams)
+        for stream_id in producer.streams:
+            self._add_pair(row.id, stream_id)
+        if row.name is not None:
+            self._ids_by_name[row.name] = row.id
+        return True
 
 
 class ProducerRow(msgspec.Struct, frozen=True, array_like=True):
@@ -427,11 +467,18 @@ class ProducerRow(msgspec.Struct, frozen=True, array_like=True):
     has_writes: bool | None = msgspec.field(default=False, name="has_parts")
 
 
-Copy: TypeAlias = list[tuple[ProducerRow, dict[int, Sent]]]
+Copy: TypeAlias = list[tuple[ProducerRow, _SentByStream]]
 """A shallow copy of the producer table: each row without `streams`, and those separately."""
 
 
-def producer_rows(dumped: Copy) -> Iterator[ProducerRow]:
-    """Yield the producers' checkpoint rows; slow with up to 200,000 producer-stream pairs."""
+def producer_rows(dumped: Copy, size: int) -> Iterator[list[ProducerRow]]:
+    """Yield the checkpoint's rows in lists, each ending once it has `size` producers and pairs."""
+    rows, count = list[ProducerRow](), 0
     for row, streams in dumped:
-        yield msgspec.structs.replace(row, streams=list(streams.items()))
+        rows.append(msgspec.structs.replace(row, streams=list(streams.items())))
+        count += 1 + len(streams)
+        if count >= size:
+            yield rows
+            rows, count = [], 0
+    if rows:
+        yield rows

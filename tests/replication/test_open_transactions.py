@@ -137,6 +137,13 @@ def test_transaction_is_lost_when_its_stream_is_deleted(till: Till) -> None:
     assert till.written == before
 
 
+def test_refused_first_batch_of_a_stream_is_not_a_late_duplicate(till: Till) -> None:
+    till.send(0, stream="t")
+    till.end()
+    till.refuse(("s", 0))
+    assert isinstance(till.end(), TransactionEnded)
+
+
 def test_refused_write_must_be_resent(till: Till) -> None:
     till.refuse(("s", 0), ("g", "t"))
     size = till.feed.machine.open_transactions.size

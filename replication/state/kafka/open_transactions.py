@@ -295,8 +295,8 @@ class OpenTransactionTable:
         stream, sequence = self._streams.get(write[0]), write[1]
         if stream is None or not isinstance(sequence, int):
             return False
-        sent = self._producers[producer_id].streams.get(stream.id)
-        return sent is not None and not is_later(sequence, sent[-1][0])
+        sent = self._producers[producer_id].sent_to(stream.id)
+        return bool(sent) and not is_later(sequence, sent[-1][0])
 
     def _refusal_of_write(self, holder: tuple[int, int]) -> Refused | None:
         state = self._producers.transaction(holder)
