@@ -12,6 +12,7 @@ from cute_logger.replication.errors import ConditionFailed, LeaseLost, Refused
 from cute_logger.replication.state.commands import AcquireLease, CommitOffset, Transact
 from cute_logger.replication.state.groups import GroupMeta, GroupTable, Lease
 from cute_logger.replication.state.machine import StateMachine
+from cute_logger.replication.state.packed_keys import EncodedRows
 from cute_logger.replication.state.producers import ProducerTable, TransactionState
 from cute_logger.replication.state.stream import Stream
 from cute_logger.replication.state.transactions import DryRun, TransactionTable
@@ -127,9 +128,9 @@ def _(patch: pytest.MonkeyPatch) -> None:
     patch.setitem(StateMachine._HANDLERS, Transact, transact)
 
 
-@mutation("transactions' keys are not in the checkpoint", "TransactionTable.dump", CONSUMERS)
+@mutation("transactions' keys are not in the checkpoint", "TransactionTable.encoded", CONSUMERS)
 def _(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(TransactionTable, "dump", lambda self: [])
+    patch.setattr(TransactionTable, "encoded", lambda self: EncodedRows())
 
 
 @mutation("a transaction's key is not looked at", "TransactionTable.find_duplicate", CONSUMERS)
