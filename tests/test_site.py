@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
+from html.parser import HTMLParser
+from itertools import zip_longest
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
 import pytest
+from markdown_it import MarkdownIt
 
 from tools import site
 from tools.reference.pages import PAGES
@@ -15,9 +18,56 @@ from tools.reference.pages import PAGES
 VERSION = re.compile(r"(?<![\d.])0\.\d\.0\b|feature\s+level(?:\]\(\S+\))?\s+\d", re.IGNORECASE)
 
 
-@pytest.mark.timeout(900)  # seconds where nothing else runs
-def test_links_hold_and_each_page_of_the_menu_is_in_llms_txt() -> None:
+@pytest.fixture(scope="module")
+def built() -> None:
     site.main()
+
+
+class Outline(HTMLParser):
+    """The code blocks and list items of a page, each with the numbers of its enclosing items."""
+
+    def __init__(self, html: str) -> None:
+        super().__init__()
+        self.parts: list[tuple[tuple[int | None, ...], str]] = []
+        self._numbers: list[int | None] = []
+        self._text = ""
+        self.feed(html)
+
+    def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
+        if tag in ("ol", "ul"):
+            self._numbers.append(int(dict(attrs).get("start", 1)) - 1 if tag == "ol" else None)
+        elif tag == "li":
+            if self._numbers[-1] is not None:
+                self._numbers[-1] += 1
+            self.parts.append((tuple(self._numbers), "an item"))
+        elif tag == "pre":
+            self._text = ""
+
+    def handle_data(self, data: str) -> None:
+        self._text += data
+
+    def handle_endtag(self, tag: str) -> None:
+        if tag in ("ol", "ul"):
+            self._numbers.pop()
+        elif tag == "pre":
+            self.parts.append((tuple(self._numbers), self._text.rstrip().expandtabs(4)))
+
+
+def test_site_has_the_code_blocks_and_list_numbers_of_the_source(built: None) -> None:
+    names = [page.relative_to(site.PAGES) for page in site.PAGES.rglob("*.md")]
+    assert len(names) > 60
+    markdown, differences = MarkdownIt().enable("table"), []
+    for name in sorted(names):
+        folder = name.parent if name.stem == "README" else name.with_suffix("")
+        html = (site.SITE / folder / "index.html").read_text()
+        shown = Outline(html[html.index("<article") : html.index("</article>")]).parts
+        written = Outline(markdown.render((site.ROOT / name).read_text())).parts
+        pairs = [(one, other) for one, other in zip_longest(written, shown) if one != other]
+        differences += [f"{name}: expected {one}, got {other}" for one, other in pairs[:1]]
+    assert not differences, "\n".join(differences)
+
+
+def test_links_hold_and_each_page_of_the_menu_is_in_llms_txt(built: None) -> None:
     pages = re.findall(r"\]\((\S+)\)", (site.SITE / "llms.txt").read_text())
     assert len(pages) > 20
     assert all((site.SITE / page).exists() for page in pages)

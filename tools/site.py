@@ -14,6 +14,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final, TypeAlias
 
+from markdown_it import MarkdownIt
+
 ROOT: Final = Path(__file__).parents[1]
 PAGES: Final = ROOT / "build" / "pages"
 SITE: Final = ROOT / "build" / "site"
@@ -30,11 +32,40 @@ def main() -> None:
         if name and (ROOT / name).exists():
             (PAGES / name).parent.mkdir(parents=True, exist_ok=True)
             shutil.copy(ROOT / name, PAGES / name)
+    for page in PAGES.rglob("*.md"):
+        page.write_text(with_wide_lists(page.read_text()))
     subprocess.run(
         (sys.executable, "-m", "zensical", "build", "--strict", "--clean"), cwd=ROOT, check=True
     )
     shutil.copytree(PAGES, SITE, dirs_exist_ok=True)  # llms.txt links to the sources
     (SITE / "llms.txt").write_text("\n".join(llms_txt()) + "\n")
+
+
+def with_wide_lists(text: str) -> str:
+    """Rewrite a page's lists so that Zensical's parser, Python-Markdown, reads them as CommonMark.
+
+    It needs an item's content indented by four columns, whatever the width of the marker, and a
+    blank line after an item that contains one.
+    """
+    lines = text.split("\n")
+    items = [each for each in MarkdownIt().parse(text) if each.type == "list_item_open"]
+    needs_blank = set()
+    for item in reversed(items):  # inner items first
+        assert item.map is not None
+        first, end = item.map
+        marker = re.match(r"( *)(\d+\.|[-*+]) +", lines[first])
+        if marker is None:  # in a quotation
+            continue
+        start, width = marker[1] + f"{marker[2]} ".ljust(4), marker.end()
+        lines[first] = start + lines[first][width:]
+        for number in range(first + 1, end):
+            if lines[number].startswith(" " * width):
+                lines[number] = " " * len(start) + lines[number][width:]
+        if lines[end - 1] and "" in lines[first:end]:
+            needs_blank.add(end - 1)
+    for number in needs_blank:
+        lines[number] += "\n"
+    return "\n".join(lines)
 
 
 def llms_txt() -> Iterator[str]:
