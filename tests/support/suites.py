@@ -65,6 +65,7 @@ SLOW: Final = (
     "node/requests/writes/test_write_bounds.py",
     "node/ship/test_command.py",
     "node/ship/test_files.py",
+    "node/ship/test_journal.py",
     "node/test_alerts.py",
     "node/test_departing_clients.py",
     "node/test_host_names.py",
