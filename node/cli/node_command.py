@@ -121,6 +121,9 @@ def _run(config: NodeConfig, read: Callable[[], NodeConfig]) -> int:
         from ..event_loop import new_event_loop
         from ..logs import configure_logging
         from ..node import run_node
+        from ..preload import preload
+
+        preload()
 
     configure_logging(config.log_level, config.log_format)
     # A log write completes on a thread, which needs the GIL three times, and would wait for

@@ -225,6 +225,7 @@ def _serve(channel: socket.socket) -> tuple[dict[str, Any], list[int]]:
 def _import_modules(kind: str) -> None:
     from cute_logger.node.cli.main import COMMANDS
     from cute_logger.node.cli.node_command import quick_imports
+    from cute_logger.node.preload import preload
 
     del sys.modules[MAIN]  # it runs as `__main__`
     names = ["cute_logger.node.node"]
@@ -234,6 +235,8 @@ def _import_modules(kind: str) -> None:
     with quick_imports():
         for name in sorted(names):
             importlib.import_module(name, "cute_logger.node.cli")
+        if kind == "nodes":
+            preload()
 
 
 def main() -> None:
