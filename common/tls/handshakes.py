@@ -1,9 +1,11 @@
 """Accepted connections, until their TLS handshake is complete.
 
-Unauthenticated peers get bounded resources: at most `in_flight_max` handshakes are in progress on a
-port, and the oldest one makes room for the next; none takes longer than `HANDSHAKE_S`. A connection
-without TLS is recognised by the first byte. A handshake costs as much as many messages, so only one
-starts per event loop iteration: a burst of a hundred must not delay the leader's heartbeats.
+Unauthenticated peers get bounded resources: a limited number of handshakes are in progress on a
+port, and the oldest one makes room for the next; none waits for its peer above `HANDSHAKE_S`.
+A connection without TLS is recognised by the first byte.
+
+A handshake costs as much as many messages, so only one starts per event loop iteration: a burst of
+a hundred must not delay the leader's heartbeats.
 """
 
 from __future__ import annotations
@@ -14,7 +16,7 @@ import socket
 import ssl
 from collections.abc import Callable
 from functools import partial
-from typing import Final, TypeAlias, cast
+from typing import Any, Final, TypeAlias, cast
 
 from .protocol import TlsProtocol
 
@@ -30,6 +32,8 @@ CLOSING_S: Final = 5.0
 """Time that the other end has to confirm a TLS shutdown."""
 _HANDSHAKE_RECORD: Final = 22
 """The first byte of a TLS connection."""
+_FIRST_READ_BYTES: Final = 4096
+"""The most bytes held for a connection that waits for its handshake."""
 _SOCKET_BYTES: Final = 256 * 1024
 
 SpeaksClear: TypeAlias = Callable[[asyncio.Transport, bytes], None]
@@ -66,12 +70,21 @@ async def stop_listening(server: asyncio.Server) -> None:
 
 
 class Handshakes:
-    """The handshakes in progress on one port."""
+    """The handshakes in progress on one port.
+
+    Their limit is `in_flight_max`, plus `free_slots()`: the number of further connections that the
+    port may have. A burst of clients thus waits with the descriptors that it will use afterwards.
+    """
 
     def __init__(
-        self, context: Callable[[], ssl.SSLContext], speaks_clear: SpeaksClear, in_flight_max: int
+        self,
+        context: Callable[[], ssl.SSLContext],
+        speaks_clear: SpeaksClear,
+        in_flight_max: int,
+        free_slots: Callable[[], int] = lambda: 0,
     ) -> None:
         self._in_flight_max = in_flight_max
+        self._free_slots = free_slots
         self.context = context
         self.speaks_clear = speaks_clear
         self.buffer = bytearray(_SOCKET_BYTES)
@@ -81,10 +94,13 @@ class Handshakes:
         self._is_responding = False
 
     def begin(self, transport: asyncio.Transport) -> None:
-        if len(self._in_flight) >= self._in_flight_max:
+        while len(self._in_flight) >= self._in_flight_max + self._free_slots():
             oldest = next(iter(self._in_flight))
             self.end(oldest)
             oldest.abort()
+        self._start_timer(transport)
+
+    def _start_timer(self, transport: asyncio.Transport) -> None:
         timer = asyncio.get_running_loop().call_later(HANDSHAKE_S, transport.abort)
         self._in_flight[transport] = timer
 
@@ -95,6 +111,7 @@ class Handshakes:
             timer.cancel()
 
     def queue_response(self, transport: asyncio.Transport, respond: Callable[[], None]) -> None:
+        self._in_flight[transport].cancel()  # the client is not to blame for this wait
         self._responses[transport] = respond
         if not self._is_responding:
             self._is_responding = True
@@ -105,7 +122,11 @@ class Handshakes:
             self._is_responding = False
             return
         asyncio.get_running_loop().call_soon(self._respond)
-        self._responses.pop(next(iter(self._responses)))()
+        # In arrival order, a lasting flood would leave only clients that have given up to answer.
+        is_long = len(self._responses) > self._in_flight_max
+        transport = next(reversed(self._responses) if is_long else iter(self._responses))
+        self._start_timer(transport)
+        self._responses.pop(transport)()
 
     def close(self) -> None:
         for transport in self._in_flight:
@@ -122,6 +143,7 @@ class PendingConnection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
+        cast("Any", transport).max_size = _FIRST_READ_BYTES
         self._handshakes.begin(self._transport)
 
     def connection_lost(self, exc: Exception | None) -> None:

@@ -9,8 +9,10 @@ import logging
 import ssl
 from collections.abc import Awaitable, Callable
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock, call
 
 import pytest
 
@@ -280,16 +282,65 @@ def test_certificate_error_includes_the_file_path(folder, spoil, told) -> None:
         Certificates(files_of(folder, "n1"), "n1", HOST)
 
 
-async def test_stalled_handshakes_are_evicted(node, folder, monkeypatch) -> None:
+async def test_stalled_handshakes_are_evicted(start_node, folder, monkeypatch) -> None:
     """The oldest is evicted first, so that a fast client connects however
     many others are stalled."""
-    knocking = [await asyncio.open_connection(*node.config.http) for _ in range(260)]
+    monkeypatch.setattr(handshakes, "HANDSHAKE_S", 600)
+    node = await start_node(connections_max=16, **settings_of(folder, "n1"))
+    count = node.context.shares.strangers + 16 + 1
+    knocking = [await asyncio.open_connection(*node.config.http) for _ in range(count)]
     reader, _ = knocking[0]
     async with asyncio.timeout(60):
         assert await reader.read() == b""
     assert await certificate_of(node, folder)
     for _, writer in knocking:
         writer.transport.abort()
+
+
+async def test_burst_of_handshakes_uses_the_free_connection_slots(
+    node, folder, monkeypatch
+) -> None:
+    monkeypatch.setattr(handshakes, "HANDSHAKE_S", 600)
+    trust = ssl.create_default_context(cafile=folder / "ca.pem")
+    count = node.context.shares.strangers + 40
+    clients = [await asyncio.open_connection(*node.config.http) for _ in range(count)]
+
+    async def status(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> bytes:
+        try:
+            await writer.start_tls(trust, server_hostname=HOST)
+            writer.write(b"GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n")
+            return await reader.readline()
+        finally:
+            writer.transport.abort()
+
+    found = await asyncio.gather(*(status(*each) for each in clients), return_exceptions=True)
+    assert set(found) == {b"HTTP/1.1 200 OK\r\n"}
+
+
+async def test_long_queue_of_handshakes_is_answered_newest_first() -> None:
+    queue, answered = handshakes.Handshakes(None, None, 2, lambda: 10), []
+    for number in range(5):
+        queue.begin(transport := Mock())
+        queue.queue_response(transport, partial(answered.append, number))
+    await until(lambda: len(answered) == 5)
+    assert answered == [4, 3, 2, 0, 1]
+
+
+async def test_wait_in_the_queue_does_not_time_a_handshake_out(monkeypatch) -> None:
+    monkeypatch.setattr(handshakes, "HANDSHAKE_S", 0)
+    queue, transports = handshakes.Handshakes(None, None, 5), [Mock() for _ in range(5)]
+    for each in transports:
+        queue.begin(each)
+        queue.queue_response(each, each.respond)
+    await until(lambda: all(each.abort.called for each in transports))
+    assert all(each.mock_calls == [call.respond(), call.abort()] for each in transports)
+
+
+async def test_client_hello_may_exceed_the_first_read(node, folder) -> None:
+    trust = ssl.create_default_context(cafile=folder / "ca.pem")
+    trust.set_alpn_protocols(["http/1.1", *(f"{number:0200}" for number in range(50))])
+    async with node.http.get(node.url("/livez"), ssl=trust) as response:
+        assert response.status == 200
 
 
 async def test_handshake_has_a_timeout(node, monkeypatch) -> None:
