@@ -15,6 +15,9 @@ attempt is abandoned, and retried elsewhere, when
 
 The client keeps waiting for a leader that responds to other requests: a retry would only add to its
 load. A subscriber waits for its next page in the same way.
+
+Probes add to that load too, so a node is probed only every `STEADY_PERIOD_S` while the awaited
+nodes respond, and its own view shows no sign of a change of leader.
 """
 
 from __future__ import annotations
@@ -37,6 +40,10 @@ WAITED_S = 0.25
 """Time that an attempt waits before the nodes are probed."""
 PERIOD_S = 0.1
 """Shortest time between two probes of a node."""
+STEADY_PERIOD_S = 0.4
+"""The same while no change of leader is in sight. It is below the default election timeout."""
+DOUBT_MS = 150
+"""Time without a heartbeat, or a response of the leader's disk, that may precede such a change."""
 WAKE_S = 1.0
 """Shortest time after which a calling thread wakes the event loop to start the probes that are due.
 """
@@ -122,6 +129,8 @@ class LeaderWatch:
         self._learn = learn
         self._waiting: dict[Waiting, None] = {}
         self._heard_at: dict[str, float] = {}
+        self._steady_at: dict[str, float] = {}
+        """Start of each node's latest probe, if that showed a steady leader."""
         self._timer: asyncio.TimerHandle | None = None
         self._looks_at = 0.0
         """Time at which `_timer` fires."""
@@ -172,9 +181,17 @@ class LeaderWatch:
         if now >= late_at and len(self._endpoints.urls) > 1:
             best = self._endpoints.candidates(leader_first=True)
             everybody = dict.fromkeys([*best, *self._endpoints.urls])
+            spared = self._spared_nodes(now)
             for node in islice(everybody, ASKED_MAX):
-                self._start_probe(node, SILENT_S)
+                if node not in spared:
+                    self._start_probe(node, SILENT_S)
         self._schedule_probe(max(late_at, now + PERIOD_S))
+
+    def _spared_nodes(self, now: float) -> set[str]:
+        """Return the nodes that need no probe in this round."""
+        steady = {node for node, at in self._steady_at.items() if now - at < STEADY_PERIOD_S}
+        awaited = {each.node for each in self._waiting if now >= each.since + WAITED_S}
+        return steady if awaited <= steady else set()
 
     def _start_probe(self, node: str, timeout_s: float) -> None:
         if node not in self._asking and not self._lifetime.is_over:
@@ -182,6 +199,7 @@ class LeaderWatch:
 
     async def _probe_node(self, node: str, timeout_s: float) -> None:
         began = monotonic()
+        self._steady_at.pop(node, None)
         try:
             info = await self._ask(node, timeout_s)
         except ConnectionError as error:
@@ -197,6 +215,8 @@ class LeaderWatch:
         self._endpoints.record_latency(node, now - began, max(own, default=0))
         if info is not None:
             self._learn(info)
+            if _is_steady(info):
+                self._steady_at[node] = began
             gone = [each.id for each in info.nodes if (each.last_seen_ms or 0) >= NO_CONTACT_MS]
             unheard = [_url_in(info, each) for each in gone]
             self._abandon_stalled(View(node, info.term, _url_in(info, info.leader), unheard), now)
@@ -217,6 +237,14 @@ class LeaderWatch:
         for task in asking:
             task.cancel()
         await asyncio.gather(*asking, return_exceptions=True)
+
+
+def _is_steady(info: ClusterInfo) -> bool:
+    """Return whether the node leads, or has a leader whose heartbeats and disk are on time."""
+    return info.node == info.leader or any(
+        each.id == info.leader and max(each.last_seen_ms or 0, each.wal_wait_ms or 0) < DOUBT_MS
+        for each in info.nodes
+    )
 
 
 def _url_in(info: ClusterInfo, name: str | None) -> str | None:

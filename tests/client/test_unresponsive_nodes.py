@@ -120,13 +120,34 @@ async def test_a_slow_leader_is_waited_for(cluster: tuple[ScriptedNode, Scripted
         await log.produce("s", b"before")
         first.plays = [Plays.after(event)] * 20
         writing = [asyncio.create_task(log.produce("s", b"slow")) for _ in range(20)]
-        await second.wait_for_looks(25)
+        await second.wait_for_looks(8)  # longer than `LEADER_SILENT_S`
         assert not any(each.done() for each in writing)
         event.set()
         await asyncio.gather(*writing)
     assert len(first.appends) == 21
     assert second.appends == []
     assert first.looks_at_once == second.looks_at_once == 1
+
+
+@pytest.mark.parametrize("sign", ["last_seen_ms", "wal_wait_ms"])
+async def test_only_nodes_that_doubt_the_leader_are_probed_in_every_round(
+    cluster: tuple[ScriptedNode, ScriptedNode], monkeypatch: pytest.MonkeyPatch, sign: str
+) -> None:
+    for name in ("STEADY_PERIOD_S", "SILENT_S", "LEADER_SILENT_S"):
+        monkeypatch.setattr(leader_watch, name, 600.0)
+    monkeypatch.setattr("cute_logger.client.transport.endpoints.FAR_S", 60.0)
+    first, second = cluster
+    second.view["nodes"] = [each | {sign: 300} for each in second.view["nodes"]]
+    event = asyncio.Event()
+    async with AsyncClient([first.url, second.url]) as log:
+        await log.cluster()
+        await log.produce("s", b"before")
+        first.plays = [Plays.after(event)]
+        writing = asyncio.create_task(log.produce("s", b"slow"))
+        await second.wait_for_looks(12)
+        event.set()
+        await writing
+    assert first.looks <= 4
 
 
 async def test_idle_client_sends_no_probes(
