@@ -12,7 +12,6 @@ from cute_logger.client.api.cluster import ProbeCalls
 from cute_logger.client.errors import InvalidRequest, NoLeader
 from cute_logger.common.health.availability import why_cannot_acknowledge
 from cute_logger.common.health.status import ClusterInfo, NodeInfo, quorum_size
-from cute_logger.replication import levels
 
 CATCH_UP_S: Final = 3.0
 """Longest wait for nodes that are catching up."""
@@ -48,7 +47,7 @@ async def _probe(client: ProbeCalls) -> tuple[ClusterInfo, bool]:
     """Return the status, and whether a test write follows; older clusters make none."""
     with suppress(InvalidRequest):
         info = await client.probe_cluster()
-        return info, (info.feature_level or 1) >= levels.LOG_TIME
+        return info, info.feature_level != 1  # the first level has no entry without an effect
     return await client.cluster(), False
 
 
