@@ -172,7 +172,7 @@ LIMITS: Final[Mapping[str, Limit]] = {
         most_before=1_000,
     ),
     "producer_streams_in_all": Limit(
-        200_000,  # about 100 MB
+        200_000,  # about 150 MB
         "producer-stream pairs active in the last ten minutes",
         "A producer that has appended nothing for ten minutes must register again.",
         "let each producer append to fewer streams or partitions",
