@@ -40,6 +40,7 @@ from .api.probe import WriteProbe
 from .api.producers import Producers
 from .api.reads import Reads
 from .api.status import Status
+from .api.stream_sizes import StreamSizes
 from .api.tokens import Tokens
 from .api.writes import Writes
 from .config import Limits, ReplicaConfig, Timing, copy_settings
@@ -102,6 +103,7 @@ class Replica:
         """The source of the status whose findings are logged; the owner may add its own facts."""
         self.members = Members(self.writes, self.status)
         self.probe = WriteProbe(self.writes)
+        self.stream_sizes = StreamSizes()
 
     @classmethod
     async def start(cls, config: ReplicaConfig, *, files: FileSystem = OS_FILES) -> Replica:
@@ -166,6 +168,7 @@ class Replica:
             self.status,
             self.members,
             self.probe,
+            self.stream_sizes,
         ):
             part.attach(self._engine)
 

@@ -64,3 +64,32 @@ class Overload:
     """Number of requests that waited a second or more for their turn."""
     streams: dict[str, int]
     """Bytes of these requests for the streams with the most, if the caller may read them."""
+
+
+@dataclass(frozen=True, slots=True)
+class SlotUsage:
+    """The use of a node's limit on waiting reads or on connections."""
+
+    used: int
+    """Number in use."""
+    limit: int
+    """Largest number allowed."""
+    streams: dict[str, int]
+    """The number for the streams with the most, if the caller may read them."""
+
+
+@dataclass(frozen=True, slots=True)
+class StreamUsage:
+    """The disk space that streams use on each node. A stream includes its partitions, and is named
+    only if the caller may read it.
+    """
+
+    total_bytes: int
+    """Size of all streams."""
+    largest: dict[str, int]
+    """Sizes of the largest streams, in bytes."""
+    growing: dict[str, int]
+    """Bytes by which the fastest-growing streams grew in the last five to ten minutes."""
+    without_retention: dict[str, int]
+    """Sizes of the 20 largest streams that have no retention, and are not compacted or immutable.
+    """

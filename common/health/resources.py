@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from functools import partial
 from typing import Final, TypeAlias
 
 from ..units import approx_duration, approx_size
+from .load import disk_users
 from .model import Finding
 from .status import (
     ClusterInfo,
@@ -26,6 +28,11 @@ BEHIND_MS: Final = 60_000
 DISK_SOON_MS: Final = 72 * 3_600_000
 FILES_MIN: Final = 4_096
 FILES_USED_MAX: Final = 0.8
+CPU_SHARE: Final = 0.25
+"""Share of a slow operation's time that a node's timer delay must reach to explain it.
+
+A round trip or an fsync waits for the processor several times.
+"""
 
 _Found: TypeAlias = tuple[str, str, str] | None
 """The result of checking one node: the finding's code, reason and runbook, or None if it passed."""
@@ -41,7 +48,7 @@ def findings(status: ClusterInfo, views: Sequence[ClusterInfo]) -> Iterator[Find
         yield from _shortage_findings(view)
     for check in (
         _check_damage,
-        _check_disk_forecast,
+        partial(_check_disk_forecast, status),
         _check_inodes,
         _check_clock,
         _check_lag,
@@ -53,22 +60,44 @@ def findings(status: ClusterInfo, views: Sequence[ClusterInfo]) -> Iterator[Find
                 yield node_finding(node, *found)
 
 
+def notes(status: ClusterInfo) -> Iterator[Finding]:
+    for node in status.nodes:
+        if node.links_are_full:
+            reason = f"appends fill the network links of {node.id}, so its round trips are slow"
+            yield node_finding(node, "links_full", reason, "slow")
+
+
+def _blame_processor(symptom: str, taken_ms: float, *nodes: NodeInfo) -> str | None:
+    """Return a reason that names the nodes whose lack of CPU explains a slow operation, if any.
+
+    Late timers show every such lack: other processes, a quota, a hypervisor, the node's own work.
+    """
+    causes = [
+        f"{node.id} is short of CPU, and waits up to {node.timer_delay_ms} ms for a processor"
+        for node in nodes
+        if (node.timer_delay_ms or 0) >= CPU_SHARE * taken_ms
+    ]
+    return f"{'; '.join(causes)}: that is probably why {symptom}" if causes else None
+
+
 def _disk_findings(status: ClusterInfo, nodes: Sequence[NodeInfo]) -> Iterator[Finding]:
     short, is_refused = [node for node in nodes if node.disk_is_short], _is_refused(status)
     for node in short:
         free = approx_size(node.disk_free_bytes or 0)
         reserve = (node.settings or {}).get("disk_reserve")
         size = f" of {approx_size(reserve)} (`disk_reserve`)" if reserve else ""
+        users = disk_users(status)
         if has_fewer_inodes(node, reserves=1):
             free, size = f"{node.disk_free_inodes} inodes", f" of {node.disk_reserve_inodes}"
-        reason = f"the disk of {node.id} has {free} left, less than its reserve{size}"
+            users = ""
+        reason = f"the disk of {node.id} has {free} left, less than its reserve{size}{users}"
         if is_refused and node.role == "voter":
             reason = f"appends are refused: {reason}"
             yield node_finding(node, "appends_refused", reason, "disk-short", is_down=True)
         else:
             yield node_finding(node, "disk_short", reason, "disk-short")
     if is_refused and not any(node.role == "voter" for node in short):
-        reason = "appends are refused: too few voters have disk space"
+        reason = f"appends are refused: too few voters have disk space{disk_users(status)}"
         yield Finding("appends_refused", reason, "disk-short", is_down=True)
 
 
@@ -123,6 +152,8 @@ def _round_trip_findings(status: ClusterInfo, views: Sequence[ClusterInfo]) -> I
     voters = {voter.id: voter for voter in voters_of(status)}
     links = links_of(status, views)
     origin = status.leader if status.leader is not None and status.leader in links else status.node
+    if origin not in voters or voters[origin].links_are_full:
+        return
     trips = {
         (node, peer): ms
         for node, heard in links.items()
@@ -137,7 +168,9 @@ def _round_trip_findings(status: ClusterInfo, views: Sequence[ClusterInfo]) -> I
         else:
             other_end = f" from {origin}; either may be the slow one"
     for name, ms in sorted(slow.items()):
-        reason = f"the round trip to {name} takes {ms:.0f} ms{other_end}"
+        reason = f"the round trip to {name} takes {ms:.0f} ms"
+        ends = [voters[each] for each in dict.fromkeys((name, origin))]
+        reason = _blame_processor(reason, ms, *ends) or reason + other_end
         yield node_finding(voters[name], "slow_network", reason, "slow")
 
 
@@ -164,12 +197,12 @@ def _ranges(count: int) -> str:
     return "a damaged range" if count == 1 else f"{count} damaged ranges"
 
 
-def _check_disk_forecast(node: NodeInfo) -> _Found:
+def _check_disk_forecast(status: ClusterInfo, node: NodeInfo) -> _Found:
     if node.disk_full_in_ms is None or node.disk_full_in_ms > DISK_SOON_MS:
         return None
     when = approx_duration(node.disk_full_in_ms)
     reason = f"the disk of {node.id} will be full in {when}: usage has grown steadily for hours"
-    return "disk_soon", reason, "disk-short"
+    return "disk_soon", reason + disk_users(status), "disk-short"
 
 
 def _check_inodes(node: NodeInfo) -> _Found:
@@ -202,15 +235,15 @@ def _check_disk_latency(node: NodeInfo) -> _Found:
     if (wait_ms := node.disk_wait_ms or 0) > DISK_HUNG_MS:
         reason = f"the disk of {node.id} has not responded for {approx_duration(wait_ms)}"
         return "hung_disk", reason, "slow"
-    if (p99_ms := node.fsync_p99_ms or 0) > FSYNC_SLOW_MS:
-        reason = f"the p99 fsync latency of {node.id} is {p99_ms:.0f} ms"
-    elif (recent_ms := node.fsync_recent_ms or 0) > FSYNC_SLOW_MS:
-        reason = f"recent fsyncs of {node.id} took {recent_ms:.0f} ms"
-    elif (files_ms := node.files_wait_ms or 0) > FILES_SLOW_MS:
-        reason = f"reads and writes of stream files wait {files_ms} ms for the disk of {node.id}"
+    if (taken_ms := node.fsync_p99_ms or 0) > FSYNC_SLOW_MS:
+        reason = f"the p99 fsync latency of {node.id} is {taken_ms:.0f} ms"
+    elif (taken_ms := node.fsync_recent_ms or 0) > FSYNC_SLOW_MS:
+        reason = f"recent fsyncs of {node.id} took {taken_ms:.0f} ms"
+    elif (taken_ms := node.files_wait_ms or 0) > FILES_SLOW_MS:
+        reason = f"reads and writes of stream files wait {taken_ms} ms for the disk of {node.id}"
     else:
         return None
-    return "slow_disk", reason, "slow"
+    return "slow_disk", _blame_processor(reason, taken_ms, node) or reason, "slow"
 
 
 def _check_file_limit(node: NodeInfo) -> _Found:

@@ -10,7 +10,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from ..removed_jobs import RemovedJobs
-from .model import ConnectionFault, Finding, SpaceShortage
+from .model import ConnectionFault, Finding, Overload, SlotUsage, SpaceShortage, StreamUsage
 
 
 @dataclass(frozen=True, slots=True)
@@ -210,6 +210,14 @@ class ClusterInfo:
     """Problems that the responding node sees and the caller may see, the most serious first."""
     notes: list[Finding] = field(default_factory=list)
     """Findings that do not affect the verdict."""
+    overload: Overload | None = None
+    """Requests that the responding node cannot keep up with; None unless that has lasted 15 s."""
+    polls: SlotUsage | None = None
+    """Waiting reads at the responding node; None below 80 % of `polls_max`."""
+    connections: SlotUsage | None = None
+    """Connections to the responding node; None below 80 % of its limit."""
+    stream_usage: StreamUsage | None = None
+    """Disk space by stream; None until the responding node has caught up."""
 
     def __post_init__(self) -> None:
         if isinstance(self.feature_level, list):  # in 0.1.0, `nodes` was the seventh field

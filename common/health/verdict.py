@@ -10,7 +10,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from . import availability, maintenance, resources
+from . import availability, load, maintenance, resources
 from .model import Finding
 from .status import ClusterInfo
 
@@ -28,7 +28,9 @@ CODES: Final = (
     *("hung_disk", "slow_disk", "slow_network", "files_used", "few_files"),
     *("versions_differ", "settings_differ", "drained"),
     *("bootstraps_alone", "address_differs"),
-    *("two_voters", "log_lines", "group_gap", "never_verified", "verified"),
+    *load.CODES,
+    "links_full",
+    *("two_voters", "log_lines", "log_retention", "group_gap", "never_verified", "verified"),
 )
 """All kinds of findings and notes, in the order in which they are listed: causes first."""
 
@@ -65,7 +67,12 @@ def assess(status: ClusterInfo, now_ms: int, peers: Sequence[ClusterInfo] = ()) 
         *resources.findings(status, views),
         *maintenance.findings(status, views, now_ms),
     ]
-    notes = [*availability.notes(status), *maintenance.notes(status, views, now_ms)]
+    notes = [
+        *availability.notes(status),
+        *resources.notes(status),
+        *load.notes(status, views),
+        *maintenance.notes(status, views, now_ms),
+    ]
     is_down = any(each.is_down for each in findings)
     spare = 0 if is_down else availability.tolerable_failures(status)
     return Assessment(ranked(findings), ranked(notes), max(0, spare))

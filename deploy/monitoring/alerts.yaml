@@ -57,6 +57,8 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: The disk of the leader, or of a majority, is short. Appends are refused until there is room.
+          streams: >-
+            {{ range "max by (stream) (cute_heavy_stream{job='cute', resource='disk'})" | query }}{{ .Labels.stream }} {{ end }}
           runbook: docs/runbooks/disk-short.md
 
       - alert: CuteDiskFullSoon
@@ -65,7 +67,39 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The disk of {{ $labels.instance }} has filled steadily for hours, and is full in {{ $value | humanizeDuration }}."
+          streams: >-
+            {{ range "max by (stream) (cute_heavy_stream{job='cute', resource='disk'})" | query }}{{ .Labels.stream }} {{ end }}
           runbook: docs/runbooks/disk-short.md
+
+      - alert: CuteDiskFilling
+        expr: max by (node) (cute_finding{job="cute", code="disk_filling"})
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "Streams use over 80 % of the disk space that they can have on {{ $labels.node }}."
+          streams: >-
+            {{ range "max by (stream) (cute_heavy_stream{job='cute', resource='disk'})" | query }}{{ .Labels.stream }} {{ end }}
+          runbook: docs/runbooks/disk-short.md
+
+      - alert: CuteOverload
+        expr: cute_finding{job="cute", code="overload"}
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.node }} gets more requests than it can serve. They wait, time out or are refused."
+          streams: >-
+            {{ range printf "cute_heavy_stream{job='cute', instance=%q, resource='requests'}" $labels.instance | query }}{{ .Labels.stream }} {{ end }}
+          runbook: docs/runbooks/overload.md
+
+      - alert: CuteClientLimitNear
+        expr: cute_finding{job="cute", code=~"polls_used|connections_used"}
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.node }} is near its limit of waiting reads or connections: {{ $labels.code }}."
+          streams: >-
+            {{ range printf "max by (stream) (cute_heavy_stream{job='cute', instance=%q, resource=~'polls|connections'})" $labels.instance | query }}{{ .Labels.stream }} {{ end }}
+          runbook: docs/runbooks/overload.md
 
       - alert: CuteInodesLow
         expr: cute_disk_free_inodes{job="cute"} < 2 * cute_disk_reserve_inodes{job="cute"}

@@ -16,6 +16,7 @@ from cute_logger.common.health.availability import fenced_finding, foreign_node_
 from cute_logger.common.health.model import ConnectionFault, Finding
 from cute_logger.common.health.status import member_of, node_finding
 from cute_logger.common.health.verdict import CODES, Assessment, assess, kind_of, ranked
+from cute_logger.common.units import approx_size
 
 from .survey import Fenced, Survey, TlsFailed
 
@@ -44,7 +45,7 @@ def assess_survey(survey: Survey) -> Assessment:
         and not (each.code == "wrong_address" and each.address in wrong)
     ]
     findings += [*clusters, *addresses, *_unknown(view.findings for view in views)]
-    notes = [*inside.notes, *group_gap_findings(survey.groups)]
+    notes = [*inside.notes, *group_gap_findings(survey.groups), *_retention_notes(survey)]
     notes += _unknown(view.notes for view in views)
     (notes if info.leader else findings).extend(_unlisted_failures(survey, info))
     for url, view in {view.node: (url, view) for url, view in outsiders.items()}.values():
@@ -219,6 +220,15 @@ def _cluster_findings(survey: Survey, info: ClusterInfo) -> Iterator[Finding]:
     fenced = {view.node: (url, view) for url, view in survey.views.items() if view.fenced_by}
     for _, (url, view) in sorted(fenced.items()):
         yield replace(fenced_finding(view), address=url, is_down=info.fenced_by is not None)
+
+
+def _retention_notes(survey: Survey) -> Iterator[Finding]:
+    for name, size in survey.unbounded_logs.items():
+        reason = (
+            f"the stream {name} has {approx_size(size)} of log lines and no retention; to limit it,"
+            f" run `cute stream alter {name} --config retention.bytes=SIZE`"
+        )
+        yield Finding("log_retention", reason, "disk-short")
 
 
 def group_gap_findings(groups: Sequence[GroupInfo]) -> Iterator[Finding]:

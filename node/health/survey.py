@@ -14,11 +14,14 @@ from urllib.parse import urlsplit
 
 from cute_logger.client.api.cluster import ClusterCalls
 from cute_logger.client.api.groups import GroupCalls
+from cute_logger.client.api.reads import ReadCalls
 from cute_logger.client.errors import ClusterUnreachable, CuteError
 from cute_logger.client.models.cluster import ClusterInfo
 from cute_logger.client.models.groups import GroupInfo
 from cute_logger.client.transport.endpoints import without_password
 from cute_logger.client.transport.trust import failure_reason, load_ca_context, system_tls_context
+
+from .log_streams import find_log_streams
 
 T = TypeVar("T")
 
@@ -46,6 +49,8 @@ class Survey:
     """Expiry of certificates, seconds since the epoch, by address."""
     groups: Sequence[GroupInfo] = ()
     """The consumer groups, if the leader has listed them."""
+    unbounded_logs: Mapping[str, int] = field(default_factory=dict)
+    """Sizes in bytes of the streams of log lines that have no retention."""
 
     def best_view(self) -> ClusterInfo:
         """Return the leader's view, or else the most advanced one; replaced clusters rank last."""
@@ -104,16 +109,24 @@ async def _query_node(url: str) -> ClusterInfo | CuteError:
 
 
 async def survey_cluster(urls: list[str]) -> Survey:
-    """Query all nodes, and add the groups that the token may read if they are listed in time."""
+    """Query all nodes, and add the groups and log streams that the token can read in time."""
     survey = await query_nodes(urls)
     given = {without_password(url): url for url in urls}
     for url, view in survey.views.items():
         if view.leader == view.node:
             with suppress(CuteError):
-                ca = os.environ.get("CUTE_CA")
-                async with GroupCalls(given.get(url, url), ca=ca) as client:
-                    return replace(survey, groups=await client.groups(timeout=RESPONSE_S))
+                return await _with_replicated_state(survey, given.get(url, url), view)
     return survey
+
+
+async def _with_replicated_state(survey: Survey, url: str, view: ClusterInfo) -> Survey:
+    ca = os.environ.get("CUTE_CA")
+    async with GroupCalls(url, ca=ca) as client:
+        groups = await client.groups(timeout=RESPONSE_S)
+    sizes = view.stream_usage.without_retention if view.stream_usage else {}
+    async with ReadCalls(url, ca=ca) as reader:
+        logs = await find_log_streams(reader, sizes, RESPONSE_S)
+    return replace(survey, groups=groups, unbounded_logs=logs)
 
 
 def tls_context() -> ssl.SSLContext:

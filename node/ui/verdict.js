@@ -3,7 +3,8 @@
 import { capital, count, list, plural, word } from "./format.js";
 
 /** Codes of the findings that only the node concerned has in its status. */
-const LOCAL = /^(certificate|token_expires|old_copy|log_lines|cannot_forward|transaction_waits|apply_paused)/;
+const LOCAL =
+  /^(certificate|token_expires|old_copy|log_lines|cannot_forward|transaction_waits|apply_paused|overload|(polls|connections)_used)/;
 
 const OUTAGES = {
   not_founded: "No leader: this node has no cluster yet.",

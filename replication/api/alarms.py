@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from dataclasses import asdict, dataclass
 from typing import TypeAlias
 
+from ...common.health import load
 from ...common.health.model import Finding
 from ...common.health.resources import has_fewer_inodes
 from ...common.health.status import ClusterInfo, NodeInfo, is_starting_alone, member_of
@@ -87,10 +88,15 @@ class Alarms:
 def alerts(status: ClusterInfo, now_ms: int = 0) -> Iterator[Alert]:
     """Yield the log lines for the findings that are this node's to log.
 
-    Those are the findings about itself and its connections; the leader adds the cluster's.
+    Those are the findings about itself and its connections; the leader adds the cluster's. Of
+    the notes, only those about its load are logged.
     """
-    findings = status.findings if status.verdict else assess(status, now_ms).findings
-    for finding in findings:
+    found = status if status.verdict else assess(status, now_ms)
+    for note in found.notes:
+        if note.code in load.CODES and note.node == status.node:
+            facts: dict[str, object] = {"reason": note.reason, "code": note.code}
+            yield Alert(f"note: {note.code}", note.runbook, facts, note.node, REMIND_RARELY_S)
+    for finding in found.findings:
         worded = _worded(finding, status)
         for event, facts, node in worded or ():
             yield Alert(event, finding.runbook, {**facts, "code": finding.code}, node)

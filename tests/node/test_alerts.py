@@ -9,8 +9,10 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from cute_logger.client import AsyncClient
-from support.alerts import Phase, Scrape, check_history, check_raised, scrape_all
+from support.alerts import Phase, Scrape, check_history, check_raised, describe_alert, scrape_all
 
 GROWING = ("cute_group_lag_max", "cute_wal_written_bytes")
 NOWHERE = "http://127.0.0.1:1"
@@ -140,6 +142,27 @@ def test_findings_without_a_rule_of_their_own_raise_alerts(tmp_path: Path) -> No
     check_raised(tmp_path, set(), well, having(two_voters="note", drained="attention"))
     faulty = having(disk_short="attention", appends_stalled="down")
     check_raised(tmp_path, {"CuteNeedsAttention", "CuteDown"}, well, faulty)
+
+
+@pytest.mark.parametrize(
+    ("code", "resource", "alert"),
+    [
+        ("overload", "requests", "CuteOverload"),
+        ("polls_used", "polls", "CuteClientLimitNear"),
+        ("connections_used", "connections", "CuteClientLimitNear"),
+        ("disk_filling", "disk", "CuteDiskFilling"),
+    ],
+)
+def test_alerts_about_load_name_the_streams(
+    code: str, resource: str, alert: str, tmp_path: Path
+) -> None:
+    target = 'instance="n1", job="cute"'
+    figures = {
+        f'cute_finding{{code="{code}", node="n1", severity="note", {target}}}': 1.0,
+        f'cute_heavy_stream{{resource="{resource}", stream="chatter", {target}}}': 1.0,
+        f'cute_heavy_stream{{resource="another", stream="orders", {target}}}': 1.0,
+    }
+    assert 'streams="chatter "' in describe_alert(tmp_path, alert, Phase(10, figures))
 
 
 def test_open_files_near_the_limit_raise_an_alert(tmp_path: Path) -> None:

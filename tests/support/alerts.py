@@ -8,7 +8,7 @@ import shutil
 import ssl
 import subprocess
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, TypeAlias
@@ -107,25 +107,41 @@ def check_raised(
 def check_history(folder: Path, alerts: set[str], *phases: Phase, look_minutes: int = 1) -> None:
     """Fail unless exactly these alerts are raised during these phases. Call this last in a test,
     because it skips the test if promtool is missing. Rules are evaluated every `look_minutes`."""
+    minutes = sum(phase.minutes for phase in phases)
+    raised = f'group by (alertname) (max_over_time(ALERTS{{alertstate="firing"}}[{minutes}m]))'
+    expected = [{"labels": f'{{alertname="{name}"}}', "value": 1} for name in sorted(alerts)]
+    case = {"expr": raised, "eval_time": f"{minutes}m", "exp_samples": expected}
+    done = _run_promtool(folder, {"promql_expr_test": [case]}, phases, look_minutes)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+def describe_alert(folder: Path, alert: str, phase: Phase) -> str:
+    """Return the labels and annotations that `alert` has at the end of `phase`.
+
+    promtool prints them for an alert that it was told not to expect.
+    """
+    case = {"alertname": alert, "eval_time": f"{phase.minutes}m", "exp_alerts": []}
+    done = _run_promtool(folder, {"alert_rule_test": [case]}, [phase], 1)
+    return done.stdout + done.stderr
+
+
+def _run_promtool(
+    folder: Path, cases: Mapping[str, object], phases: Sequence[Phase], look_minutes: int
+) -> subprocess.CompletedProcess[str]:
     if shutil.which("promtool") is None:
         pytest.skip("all but the alerts was looked at: there is no promtool")
-    minutes = sum(phase.minutes for phase in phases)
     names = sorted({name for phase in phases for name in phase.figures})
     series = [
         {"series": name, "values": " ".join(_values(name, phase) for phase in phases)}
         for name in names
     ]
-    raised = f'group by (alertname) (max_over_time(ALERTS{{alertstate="firing"}}[{minutes}m]))'
-    expected = [{"labels": f'{{alertname="{name}"}}', "value": 1} for name in sorted(alerts)]
-    case = {"expr": raised, "eval_time": f"{minutes}m", "exp_samples": expected}
-    test = {"interval": "1m", "input_series": series, "promql_expr_test": [case]}
+    test = {"interval": "1m", "input_series": series, **cases}
     rules = {"rule_files": [str(RULES)], "evaluation_interval": f"{look_minutes}m"}
     file = folder / "alerts-test.yaml"
     file.write_text(json.dumps({**rules, "tests": [test]}))  # JSON is YAML, and faster to write
-    done = subprocess.run(
+    return subprocess.run(
         ["promtool", "test", "rules", str(file)], capture_output=True, text=True, check=False
     )
-    assert done.returncode == 0, done.stdout + done.stderr
 
 
 def _values(name: str, phase: Phase) -> str:

@@ -23,11 +23,31 @@ def finding_metrics(status: ClusterStatus) -> Iterator[Metric]:
     for labels, count in counts.items():
         found.add_metric(labels, count)
     yield found
+    yield _heavy_streams(status)
     yield GaugeMetricFamily(
         "cute_appends_refused",
         "The leader refuses appends for lack of disk space. Investigate when it is not 0.",
         value=any(each.code == "appends_refused" for each in status.findings),
     )
+
+
+def _heavy_streams(status: ClusterStatus) -> Metric:
+    heavy = GaugeMetricFamily(
+        "cute_heavy_stream",
+        "Always 1, for the few streams that alerts name. The resource is disk, for the largest and"
+        " fastest-growing ones; or requests, polls or connections, while these are scarce.",
+        labels=("resource", "stream"),
+    )
+    disk = status.stream_usage
+    for resource, streams in {
+        "disk": disk and disk.largest | disk.growing,
+        "requests": status.overload and status.overload.streams,
+        "polls": status.polls and status.polls.streams,
+        "connections": status.connections and status.connections.streams,
+    }.items():
+        for stream in streams or ():
+            heavy.add_metric((resource, stream), 1)
+    return heavy
 
 
 def voter_metrics(status: ClusterStatus) -> Iterator[Metric]:

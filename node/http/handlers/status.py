@@ -9,6 +9,7 @@ from cute_logger.common.health.status import ClusterInfo
 
 from ...requests.admission.access import EXPIRES_SOON_MS, Caller
 from ...requests.admission.context import Context
+from ...requests.admission.load_tally import slot_usage
 
 T = TypeVar("T")
 
@@ -40,11 +41,17 @@ def _with_server_facts(status: ClusterInfo, context: Context) -> ClusterInfo:
             certificate_expires_at=int(current.own_end * 1000),
         )
     expiring = context.access.expiries(EXPIRES_SOON_MS)
+    load, config = context.load, context.config
+    connections_max = min(config.connections_max, context.shares.connections)
     return replace(
         status,
         log_problems=context.log_tally.problems(),
         expiring_tokens=expiring,
         short_lived_tokens=context.access.short_lived(expiring),
+        overload=load.overload(),
+        polls=slot_usage(len(load.polls), config.polls_max, load.polls.values()),
+        connections=slot_usage(context.connections, connections_max, load.connections.values()),
+        stream_usage=context.live_replica().stream_sizes.usage(),
     )
 
 
@@ -58,6 +65,14 @@ def _visible_to(caller: Caller, status: ClusterInfo) -> ClusterInfo:
 
     if (shortage := status.space_shortage) and not caller.may("read", stream=shortage.stream):
         shortage = replace(shortage, stream=None)
+    if usage := status.stream_usage:
+        usage = replace(
+            usage,
+            largest=readable(usage.largest),
+            growing=readable(usage.growing),
+            without_retention=readable(usage.without_retention),
+        )
+    overload, polls, connections = status.overload, status.polls, status.connections
     return replace(
         status,
         limits=[
@@ -71,6 +86,10 @@ def _visible_to(caller: Caller, status: ClusterInfo) -> ClusterInfo:
             if caller.may("read", stream=each.stream, group=each.group)
         ],
         space_shortage=shortage,
+        stream_usage=usage,
+        overload=overload and replace(overload, streams=readable(overload.streams)),
+        polls=polls and replace(polls, streams=readable(polls.streams)),
+        connections=connections and replace(connections, streams=readable(connections.streams)),
         log_problems=readable(status.log_problems),
         expiring_tokens={
             name: end for name, end in status.expiring_tokens.items() if name == caller.name

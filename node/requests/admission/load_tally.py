@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import time
 from collections import Counter, deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Final
 
-from ....common.health.model import Overload
+from ....common.health.load import NEAR, heaviest
+from ....common.health.model import Overload, SlotUsage
+from ....replication.model.partitions import base_stream_name
 
 DELAYED_S: Final = 1.0
 """Time in a queue from which a request counts as delayed."""
@@ -17,7 +19,6 @@ LASTING_S: Final = 15
 """Seconds of the window in which requests must have waited or been refused; fewer are a burst."""
 STREAMS_MAX: Final = 100
 """Number of streams that are counted in each second."""
-NAMED_MAX: Final = 3
 
 
 @dataclass(slots=True)
@@ -82,11 +83,20 @@ class LoadTally:
         for second in recent:
             outcomes.update(second.outcomes)
             sizes.update(second.sizes)
-        streams = heaviest(sizes)
+        streams = _heaviest(sizes)
         return Overload(outcomes["refused"], outcomes["dropped"], outcomes["delayed"], streams)
 
 
-def heaviest(amounts: Counter[str | None]) -> dict[str, int]:
-    """Return the streams with the largest amounts; one under a tenth of the largest is a victim."""
-    top = amounts.most_common(NAMED_MAX)
-    return {name: amount for name, amount in top if name and 10 * amount > top[0][1]}
+def slot_usage(used: int, limit: int, streams: Iterable[str | None]) -> SlotUsage | None:
+    """Return the use of a limit if it is nearly reached; `streams` has one item for each slot."""
+    if used < NEAR * limit:
+        return None
+    return SlotUsage(used, limit, _heaviest(Counter(streams)))
+
+
+def _heaviest(amounts: Counter[str | None]) -> dict[str, int]:
+    """Return the streams with the largest amounts, each together with its partitions."""
+    totals: Counter[str] = Counter()
+    for name, amount in amounts.items():
+        totals[base_stream_name(name or "")] += amount
+    return heaviest(totals)

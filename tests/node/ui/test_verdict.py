@@ -10,6 +10,7 @@ import pytest
 import pytest_asyncio
 
 from cute_logger.client import ClusterInfo, NodeInfo
+from cute_logger.common.health.model import Overload, SlotUsage
 from cute_logger.common.health.verdict import assess
 from cute_logger.testing.cluster import ProcessCluster
 from support.browser import ONE_LOOP
@@ -92,6 +93,14 @@ async def test_verdict_includes_what_only_another_node_knows(say) -> None:
     other = status(3, {"connected": False}, node="n2", certificate_expires_at=1000)
     shown = await say.tab.evaluate(SAY, [status(3), [["n2", {"cluster": other}]]])
     assert shown[1:] == ["certificate"]
+
+
+async def test_notes_include_another_nodes_load(say) -> None:
+    slots = SlotUsage(9, 10, {"prices": 9})
+    other = status(3, node="n2", overload=Overload(5, 0, 0, {}), polls=slots, connections=slots)
+    notes = SAY.replace("findings", "notes")
+    shown = await say.tab.evaluate(notes, [status(3), [["n2", {"cluster": other}]]])
+    assert shown[1:] == ["overload", "polls_used", "connections_used"]
 
 
 async def test_older_node_is_not_called_healthy(say) -> None:

@@ -1,0 +1,49 @@
+"""A slow disk or round trip is blamed on the processor, or on the load, if a node can tell."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from cute_logger.common.health.status import ClusterInfo, NodeInfo
+from cute_logger.common.health.verdict import Assessment, assess
+
+
+def assessed(**changes: dict[str, Any]) -> Assessment:
+    """Assess three nodes, of which n1 leads, with `changes` by node."""
+    nodes = [NodeInfo(name, None, None, "voter", "", 9, True, 0) for name in ("n1", "n2", "n3")]
+    nodes = [replace(node, **changes.get(node.id, {})) for node in nodes]
+    return assess(ClusterInfo("c", "n1", "n1", 1, 9, 9, 7, nodes), 0)
+
+
+@pytest.mark.parametrize(
+    ("figure", "code"),
+    [
+        ("round_trip_ms", "slow_network"),
+        ("fsync_p99_ms", "slow_disk"),
+        ("fsync_recent_ms", "slow_disk"),
+        ("files_wait_ms", "slow_disk"),
+    ],
+)
+@pytest.mark.parametrize(("delay_ms", "is_named"), [(None, False), (100, False), (500, True)])
+def test_late_timers_name_the_processor_and_keep_the_code(
+    figure: str, code: str, delay_ms: int | None, is_named: bool
+) -> None:
+    (found,) = assessed(n2={figure: 1_200, "timer_delay_ms": delay_ms}).findings
+    assert (found.code, found.node) == (code, "n2")
+    assert found.reason.startswith("n2 is short of CPU") == is_named
+
+
+def test_leaders_processor_explains_a_round_trip_but_not_a_followers_disk() -> None:
+    slow = {"round_trip_ms": 200, "fsync_p99_ms": 200}
+    disk, network = assessed(n1={"timer_delay_ms": 150}, n2=slow).findings
+    assert "CPU" not in disk.reason
+    assert network.reason.startswith("n1 is short of CPU")
+
+
+def test_full_links_are_a_note_and_blame_no_node() -> None:
+    slow = {"round_trip_ms": 300}
+    found = assessed(n1={"links_are_full": True}, n2=slow, n3=slow)
+    assert (found.verdict, [note.code for note in found.notes]) == ("fine", ["links_full"])
