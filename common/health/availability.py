@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Sequence
 from typing import Final
 
 from ..units import approx_duration
 from .model import Finding
-from .resources import DISK_HUNG_MS, has_full_disk, links_of
+from .resources import DISK_HUNG_MS, blame_processor, has_full_disk, links_of
 from .status import (
     ClusterInfo,
     NodeInfo,
@@ -235,6 +236,7 @@ def _link_findings(status: ClusterInfo, views: Sequence[ClusterInfo]) -> Iterato
         for node in heard.values() if name in heard else ():
             if node.id in expected and node.id != name and node.id not in links:
                 reason = f"{name} cannot reach {node.id}, though other nodes can"
+                reason = blame_processor(reason, math.inf, heard[name], node) or reason
                 yield node_finding(node, "link_down", reason, "peer-down")
 
 

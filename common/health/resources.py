@@ -33,6 +33,8 @@ CPU_SHARE: Final = 0.25
 
 A round trip or an fsync waits for the processor several times.
 """
+STARVED_MS: Final = 250
+"""Timer delay that can explain a wait of any length: a node's other threads then hardly run."""
 
 _Found: TypeAlias = tuple[str, str, str] | None
 """The result of checking one node: the finding's code, reason and runbook, or None if it passed."""
@@ -67,17 +69,18 @@ def notes(status: ClusterInfo) -> Iterator[Finding]:
             yield node_finding(node, "links_full", reason, "slow")
 
 
-def _blame_processor(symptom: str, taken_ms: float, *nodes: NodeInfo) -> str | None:
-    """Return a reason that names the nodes whose lack of CPU explains a slow operation, if any.
+def blame_processor(symptom: str, taken_ms: float, *nodes: NodeInfo) -> str | None:
+    """Return a reason that names the node whose lack of CPU explains a slow operation, if any.
 
     Late timers show every such lack: other processes, a quota, a hypervisor, the node's own work.
     """
-    causes = [
-        f"{node.id} is short of CPU, and waits up to {node.timer_delay_ms} ms for a processor"
-        for node in nodes
-        if (node.timer_delay_ms or 0) >= CPU_SHARE * taken_ms
-    ]
-    return f"{'; '.join(causes)}: that is probably why {symptom}" if causes else None
+    delay_ms, name = max((node.timer_delay_ms or 0, node.id) for node in nodes)
+    if delay_ms < min(CPU_SHARE * taken_ms, STARVED_MS):
+        return None
+    return (
+        f"{name} is short of CPU, and waits up to {delay_ms} ms for a processor: that may be why"
+        f" {symptom}"
+    )
 
 
 def _disk_findings(status: ClusterInfo, nodes: Sequence[NodeInfo]) -> Iterator[Finding]:
@@ -169,8 +172,7 @@ def _round_trip_findings(status: ClusterInfo, views: Sequence[ClusterInfo]) -> I
             other_end = f" from {origin}; either may be the slow one"
     for name, ms in sorted(slow.items()):
         reason = f"the round trip to {name} takes {ms:.0f} ms"
-        ends = [voters[each] for each in dict.fromkeys((name, origin))]
-        reason = _blame_processor(reason, ms, *ends) or reason + other_end
+        reason = blame_processor(reason, ms, voters[name], voters[origin]) or reason + other_end
         yield node_finding(voters[name], "slow_network", reason, "slow")
 
 
@@ -234,7 +236,7 @@ def _check_lag(node: NodeInfo) -> _Found:
 def _check_disk_latency(node: NodeInfo) -> _Found:
     if (wait_ms := node.disk_wait_ms or 0) > DISK_HUNG_MS:
         reason = f"the disk of {node.id} has not responded for {approx_duration(wait_ms)}"
-        return "hung_disk", reason, "slow"
+        return "hung_disk", blame_processor(reason, wait_ms, node) or reason, "slow"
     if (taken_ms := node.fsync_p99_ms or 0) > FSYNC_SLOW_MS:
         reason = f"the p99 fsync latency of {node.id} is {taken_ms:.0f} ms"
     elif (taken_ms := node.fsync_recent_ms or 0) > FSYNC_SLOW_MS:
@@ -243,7 +245,7 @@ def _check_disk_latency(node: NodeInfo) -> _Found:
         reason = f"reads and writes of stream files wait {taken_ms} ms for the disk of {node.id}"
     else:
         return None
-    return "slow_disk", _blame_processor(reason, taken_ms, node) or reason, "slow"
+    return "slow_disk", blame_processor(reason, taken_ms, node) or reason, "slow"
 
 
 def _check_file_limit(node: NodeInfo) -> _Found:

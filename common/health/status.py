@@ -217,7 +217,7 @@ class ClusterInfo:
     connections: SlotUsage | None = None
     """Connections to the responding node; None below 80 % of its limit."""
     stream_usage: StreamUsage | None = None
-    """Disk space by stream; None until the responding node has caught up."""
+    """Disk space by stream; None until the responding node has caught up and measured it."""
 
     def __post_init__(self) -> None:
         if isinstance(self.feature_level, list):  # in 0.1.0, `nodes` was the seventh field

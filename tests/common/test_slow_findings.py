@@ -24,6 +24,7 @@ def assessed(**changes: dict[str, Any]) -> Assessment:
         ("round_trip_ms", "slow_network"),
         ("fsync_p99_ms", "slow_disk"),
         ("fsync_recent_ms", "slow_disk"),
+        ("disk_wait_ms", "hung_disk"),
         ("files_wait_ms", "slow_disk"),
     ],
 )
@@ -31,7 +32,7 @@ def assessed(**changes: dict[str, Any]) -> Assessment:
 def test_late_timers_name_the_processor_and_keep_the_code(
     figure: str, code: str, delay_ms: int | None, is_named: bool
 ) -> None:
-    (found,) = assessed(n2={figure: 1_200, "timer_delay_ms": delay_ms}).findings
+    (found,) = assessed(n2={figure: 6_000, "timer_delay_ms": delay_ms}).findings
     assert (found.code, found.node) == (code, "n2")
     assert found.reason.startswith("n2 is short of CPU") == is_named
 
@@ -41,6 +42,14 @@ def test_leaders_processor_explains_a_round_trip_but_not_a_followers_disk() -> N
     disk, network = assessed(n1={"timer_delay_ms": 150}, n2=slow).findings
     assert "CPU" not in disk.reason
     assert network.reason.startswith("n1 is short of CPU")
+
+
+def test_starved_node_is_named_if_it_misses_a_peers_reports() -> None:
+    settled = {"uptime_ms": 60_000, "has_caught_up": True}
+    starved = settled | {"links_ms": {"n1": 1}, "timer_delay_ms": 500}
+    (found,) = assessed(n2=starved, n3=settled).findings
+    assert found.code == "link_down"
+    assert found.reason.startswith("n2 is short of CPU")
 
 
 def test_full_links_are_a_note_and_blame_no_node() -> None:

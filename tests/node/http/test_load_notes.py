@@ -27,7 +27,7 @@ KIB = 1024
 
 @pytest.fixture
 async def node(start_node: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
-    monkeypatch.setattr(stream_sizes, "CACHE_S_PER_STREAM", 0)
+    monkeypatch.setattr(stream_sizes, "PAUSE_S_PER_STREAM", 0)
     (tmp_path / "root").write_text(ROOT)
     return await start_node(root_token_file=str(tmp_path / "root"))
 
@@ -91,6 +91,22 @@ async def test_growing_stream_is_named_beside_a_much_larger_one(node, log) -> No
     await log.produce("secret", os.urandom(10 * KIB))
     usage = (await log.cluster()).stream_usage
     assert ([*usage.largest], [*usage.growing]) == (["orders"], ["secret"])
+
+
+async def test_many_streams_are_measured_in_steps_despite_a_deletion(
+    node, log, monkeypatch
+) -> None:
+    for number in range(1, 9):
+        await log.create_stream(f"s{number}")
+        await log.produce(f"s{number}", os.urandom(number * 10 * KIB))
+    monkeypatch.setattr(stream_sizes, "STEP_STREAMS", 2)
+    sizes = stream_sizes.StreamSizes()
+    sizes.attach(node.replica._engine)
+    assert sizes.usage() is None
+    await log.delete_stream("s7")
+    usage = next(filter(None, (sizes.usage() for _ in range(10))))
+    assert [*usage.largest] == ["s8", "s6", "s5"]
+    assert len(usage.without_retention) == 7
 
 
 @pytest.mark.parametrize("slots", ["polls"])
