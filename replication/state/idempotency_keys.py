@@ -78,10 +78,8 @@ class KeyTable(PackedKeys[AppendRecord]):
         self, key: str, digest: bytes, log_time: int
     ) -> AppendRecord | Refused | None:
         """Return the original append with `key`, a refusal if its records differ, or None."""
-        found = self.look_up(key)
-        if found is None or (known := found[1]).log_time < log_time - self.window_ms:
-            return None
-        if known.digest != digest:
+        known = self.find(key, log_time)
+        if known is not None and known.digest != digest:
             return IdempotencyConflict(
                 "this Idempotency-Key was used for different records",
                 first_offset=known.first_offset,

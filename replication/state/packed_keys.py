@@ -4,7 +4,7 @@ Rows are kept in the encoding that a checkpoint stores, in immutable blocks. So 
 Python object, and a checkpoint neither copies nor encodes it.
 
 The index is a hash table whose chains lead from newer rows to older ones, and no operation visits
-all rows. Dropped rows are not unlinked: a chain ends at the first one. The table doubles by
+all rows. Dropped rows are not unlinked: a chain ends where the stored rows do. The table doubles by
 repeating its slots, so two slots share the chain of the rows that were added before.
 
 Hashes and block boundaries differ between nodes. No result depends on them.
@@ -24,11 +24,12 @@ BLOCK_ROWS: Final = 32
 REPACK_ROWS_MAX: Final = 64
 """Largest queue that is rebuilt to release the space of dropped rows (about 0.2 ms)."""
 _SLOTS_MIN: Final = 8
+_SLOTS_PER_ROW: Final = 3
 _MASK: Final = 2**30 - 1
-"""Hashes and row numbers have 30 bits.
+"""Hashes and positions have 30 bits.
 
-After the numbers wrap around, a long unused slot may lead to another slot's chain. That only costs
-a few comparisons.
+After the positions wrap around, a long unused slot may lead to another slot's chain. That only
+costs a few comparisons.
 """
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -87,11 +88,14 @@ class PackedKeys(Generic[Result]):
         self._times = array("q")
         """Log time of each row in `_blocks`."""
         self._links = array("I")
-        """Two numbers for each row: its key's hash, and the distance to the next in its chain."""
-        self._slots = array("I", [_MASK]) * _SLOTS_MIN
-        """Number of the newest row of each chain."""
+        """Two numbers for each row: its key's hash, and the distance to the next in its chain.
+
+        A row's *position* is its index in this array, plus `_base`.
+        """
+        self._slots = array("I", [_MASK - 1]) * _SLOTS_MIN
+        """Position of the newest row of each chain."""
         self._base = 0
-        """Number of the first row in `_blocks`."""
+        """Position of the first row in `_blocks`."""
         self._start = 0
         """Count of dropped rows that are still in `_blocks`."""
 
@@ -102,16 +106,16 @@ class PackedKeys(Generic[Result]):
         """Return the rank and the result of the newest row with `key`, even if it has expired."""
         if not self.count:
             return None
-        hashed, slots, links, start = hash(key) & _MASK, self._slots, self._links, self._start
+        hashed, slots, links = hash(key) & _MASK, self._slots, self._links
         at = (slots[hashed % len(slots)] - self._base) & _MASK
-        if at >= start + self.count:
+        if at >= len(links):
             return None
-        while at >= start:
-            if links[2 * at] == hashed:
-                known, result = self.decoder.decode(self._block_at(at)[at % BLOCK_ROWS])
+        while at >= 0:
+            if links[at] == hashed and (row := at // 2) >= self._start:
+                known, result = self.decoder.decode(self._block_at(row)[row % BLOCK_ROWS])
                 if known == key:
-                    return at - start, result
-            at -= links[2 * at + 1]
+                    return row - self._start, result
+            at -= links[at + 1]
         return None
 
     def _block_at(self, at: int) -> list[msgspec.Raw]:
@@ -131,20 +135,20 @@ class PackedKeys(Generic[Result]):
         if not self.count:
             self._allocate()
             self.oldest_at = result.log_time
-        at, slots = self._start + self.count, self._slots
+        slots, links = self._slots, self._links
         self.count += 1
-        if at % BLOCK_ROWS:
+        if len(self._times) % BLOCK_ROWS:
             self._blocks[-1] += _encode((key, result))
         else:
             self._blocks.append(_encode((key, result)))
-            while len(slots) < 2 * self.count:
-                slots *= 2
-        hashed, number = hash(key) & _MASK, (self._base + at) & _MASK
+        if len(slots) < _SLOTS_PER_ROW * self.count:
+            slots *= 2
+        hashed, position = hash(key) & _MASK, (self._base + len(links)) & _MASK
         slot = hashed % len(slots)
         self._times.append(result.log_time)
-        self._links.append(hashed)
-        self._links.append((number - slots[slot]) & _MASK or _MASK)
-        slots[slot] = number
+        links.append(hashed)
+        links.append((position - slots[slot]) & _MASK or _MASK)
+        slots[slot] = position
 
     def drop_oldest(self, count: int) -> None:
         if count >= self.count:
@@ -161,7 +165,7 @@ class PackedKeys(Generic[Result]):
             blocks, self._start = divmod(start, BLOCK_ROWS)
             rows = blocks * BLOCK_ROWS
             del self._blocks[:blocks], self._times[:rows], self._links[: 2 * rows]
-            self._base += rows
+            self._base = (self._base + 2 * rows) & _MASK
 
     def _clear(self) -> None:
         if self.count:

@@ -40,7 +40,7 @@ def retained_bytes(make: Callable[[], object]) -> int:
 @pytest.mark.parametrize("seed", seeds(6))
 @pytest.mark.parametrize("bits", [30, 9])
 def test_table_agrees_with_a_dict(seed: int, bits: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """With few bits, hashes collide and row numbers wrap around."""
+    """With few bits, hashes collide and positions wrap around."""
     monkeypatch.setattr(packed_keys, "_MASK", 2**bits - 1)
     random, now, forgotten = Random(seed), NOW, 0
     table, model = KeyTable(1_000, 200), dict[str, AppendRecord]()
@@ -92,7 +92,7 @@ def test_snapshot_is_independent_of_blocks_and_later_appends(
         assert list(snapshot.sections(log_states_of(copy))) == saved(copy)
 
 
-@pytest.mark.parametrize(("count", "kept"), [(100, 100), (4_200, 4_200), (6_000, 2_100)])
+@pytest.mark.parametrize(("count", "kept"), [(100, 100), (2_800, 2_800), (6_000, 2_100)])
 def test_key_of_36_characters_takes_under_140_bytes(count: int, kept: int) -> None:
     assert retained_bytes(lambda: filled(count, kept)) < 140 * kept
 
