@@ -4,14 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import signal
+from urllib.parse import urlsplit
+
+import msgspec
 
 from benchmarks.tools.processes import anonymous_mib, cpu_s
 from benchmarks.tools.systems import CuteSystem, cute_cluster, metrics_of
 from benchmarks.tools.trial import Trial
 from cute_logger.client import AsyncClient
 from cute_logger.client.api.backups import BackupCalls
+from cute_logger.common import frames
+from cute_logger.storage.batches.batch import build_batch
+from cute_logger.storage.batches.record import Record, encode_records
 
-WRITERS = 128
+IN_FLIGHT = 200
 KEY_BYTES_MAX = 150
 ITERATION_MS_MAX = 50
 
@@ -30,12 +36,12 @@ async def keys(trial: Trial, streams: int = 20, count: int = 100_000) -> None:
     ):
         new_mib = anonymous_mib(cluster.pids[0])
         await log.create_stream("caches", config={"dedupe.max.entries": 1_000})
-        await _append(log, "caches", 300_000)
+        await _append(cluster, "caches", 300_000)
         await _checkpoint_bytes(log)
         filled_mib, began_s = anonymous_mib(cluster.pids[0]), cpu_s(cluster.pids[0])
         for name in names:
             await log.create_stream(name, config={"dedupe.max.entries": count})
-            await _append(log, name, count)
+            await _append(cluster, name, count)
         trial.note("CPU time per append, µs", 1e6 * (cpu_s(cluster.pids[0]) - began_s) / total)
         trial.note("checkpoint, bytes per key", await _checkpoint_bytes(log) / total)
         await _note_use(trial, cluster, "filled", filled_mib, total)
@@ -58,14 +64,33 @@ async def keys(trial: Trial, streams: int = 20, count: int = 100_000) -> None:
         await _note_use(trial, cluster, "expired", new_mib, total)
 
 
-async def _append(log: AsyncClient, stream: str, count: int) -> None:
-    numbers = iter(range(count))
+async def _append(cluster: CuteSystem, stream: str, count: int) -> None:
+    """Send keyed appends as frames; the Python client would be slower than the node."""
+    body = encode_records([Record(b"paid")])
+    batch = bytes(build_batch(body, count=1, base_offset=0, timestamp=0, max_timestamp=0).data)
+    url = urlsplit(cluster.servers[0])
+    reader, writer = await asyncio.open_connection(url.hostname, url.port)
 
-    async def work() -> None:
-        for number in numbers:
-            await log.produce(stream, b"paid", idempotency_key=f"{number:036}")
+    def frame(number: int) -> bytes:
+        head = frames.AppendHead(stream, 60_000, idempotency_key=f"{number:036}")
+        packed = msgspec.msgpack.encode(head)
+        payload = frames.HEAD_SIZE.pack(len(packed)) + packed + batch
+        size = frames.SIZE_MIN + len(payload)
+        return frames.FRAME.pack(size, number + 1, frames.APPEND) + payload
 
-    await asyncio.gather(*(work() for _ in range(WRITERS)))
+    async def receive(expected: int) -> None:
+        size, _, kind = frames.FRAME.unpack(await reader.readexactly(frames.FRAME.size))
+        payload = await reader.readexactly(size - frames.SIZE_MIN)
+        assert kind == expected, payload
+
+    writer.write(frames.PREAMBLE)
+    await receive(frames.HELLO)
+    for first in range(0, count, IN_FLIGHT):
+        numbers = range(first, min(first + IN_FLIGHT, count))
+        writer.write(b"".join(map(frame, numbers)))
+        for _ in numbers:
+            await receive(frames.RECEIPT)
+    writer.close()
 
 
 async def _checkpoint_bytes(log: AsyncClient) -> int:
