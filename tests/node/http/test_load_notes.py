@@ -15,6 +15,7 @@ import pytest
 
 from cute_logger.client import AsyncClient, LogHandler, Record
 from cute_logger.common.health.model import Finding
+from cute_logger.node.requests.admission import load_tally
 from cute_logger.replication.api import stream_sizes
 from cute_logger.replication.api.alarms import alerts
 from support.command import cute_here
@@ -128,6 +129,22 @@ async def test_readers_near_a_limit_are_noted_until_they_leave(node, log, slots:
         await log.produce("secret", "done")
     await node.until(lambda: node.context.connections < 40)
     assert not await found(log, f"{slots}_used")
+
+
+async def test_overload_is_noted_but_a_tokens_quota_is_not(node, log, monkeypatch) -> None:
+    monkeypatch.setattr(load_tally, "LASTING_S", 1)
+    monkeypatch.setattr(load_tally, "WINDOW_S", 3_600)
+    token = await log.create_token("limited", "write", streams=["secret"], requests_per_s=1)
+
+    async def is_refused() -> bool:
+        url, headers = node.url("/v1/streams/secret/records"), {"Authorization": f"Bearer {token}"}
+        async with node.http.post(url, json={"records": [{"value": "a"}]}, headers=headers) as got:
+            return got.status == 429
+
+    await until(is_refused, "the end of the quota")
+    assert not await found(log, "overload")
+    node.context.load.count_drop("secret@1", 5 * KIB, waited_s=10)
+    assert "heaviest streams: secret (5 KiB)" in await reported(node, log, "overload")
 
 
 async def test_doctor_notes_log_streams_without_retention(node, log) -> None:
