@@ -2,7 +2,10 @@
 
 It has two variants. With a healthy majority, appends must return to their normal rate. With a
 majority that needs one slow node, they must make progress. In both, one node must keep leading, and
-the readers on healthy nodes must reach the end of the stream.
+the readers on healthy nodes must reach the end of the stream. Some seeds add an import, or promote
+a member meanwhile.
+
+Other seeds check the opposite: equal nodes keep their leader under an import that saturates them.
 """
 
 from __future__ import annotations
@@ -14,13 +17,13 @@ from random import Random
 from typing import NamedTuple
 
 from cute_logger.replication.errors import MembershipConflict
-from cute_logger.replication.raft.members import without_member
+from cute_logger.replication.raft.members import Config, with_member, without_member
 
 from .checks.history import History
-from .clients.probes import STREAM, AppendProbe, ReadProbe
+from .clients.probes import STREAM, AppendProbe, BulkWriter, ReadProbe
 from .cluster import Cluster
 from .faults.faults import Faults
-from .faults.lasting import ABSENT, SLOW, LastingFaults
+from .faults.lasting import ABSENT, SLOW, UNSTEADY, LastingFaults
 from .world.node import SimNode, ignore_result
 
 
@@ -41,6 +44,15 @@ PROGRESS_SHARE = 0.25
 LONG_HOLD_S = 45.0
 """The hold of a few runs, which outlasts a leader's minimum tenure."""
 LONG_SHARE = 0.03
+EQUAL_SHARE = 0.1
+EQUAL_S = 20
+SETTLE_S = 8.0
+"""The time after which the passing faults no longer justify a transfer."""
+UNSTEADY_SHARE = 0.15
+IMPORT_SHARE = 0.15
+IMPORT_WRITERS = 8
+PROMOTION_SHARE = 0.3
+"""The share of the seeds with only slow nodes in which a member is promoted."""
 SET_UP_S = 30.0
 REMOVED = "removed"
 
@@ -62,8 +74,13 @@ class Liveness:
     def __init__(self, world: Cluster, history: History) -> None:
         self._world = world
         self._rng = Random(f"liveness {world.seed}")
+        self._variants = Random(f"variants {world.seed}")
         self._lasting = LastingFaults(world, self._rng)
         self._appender = AppendProbe(world, Random(f"probe {world.seed}"), history)
+        self._importers = [
+            BulkWriter(world, Random(f"import {number} {world.seed}"), history)
+            for number in range(IMPORT_WRITERS)
+        ]
         self._readers = {name: ReadProbe(world, node) for name, node in world.nodes.items()}
         self._broken: dict[str, str] = {}
         """The description of each broken node's fault."""
@@ -81,12 +98,54 @@ class Liveness:
         self._wait_for("a new cluster", self._is_bootstrapped)
         if rng.random() < 0.7:
             self._wait_for("an append", lambda: self._appender.acked > 0)
-        demand = PROGRESS if rng.random() < PROGRESS_SHARE else NORMAL_RATE
-        self._inject(self._choose(demand))
-        self._watch(demand._replace(hold_s=LONG_HOLD_S) if rng.random() < LONG_SHARE else demand)
+        if self._variants.random() < EQUAL_SHARE:
+            self._check_equal_nodes()
+        else:
+            self._check_broken_nodes()
         world.trace.add("lasting faults end")
-        self._appender.is_stopped = True
+        for writer in (self._appender, *self._importers):
+            writer.is_stopped = True
         self._lasting.end()
+
+    def _check_broken_nodes(self) -> None:
+        rng = self._rng
+        demand = PROGRESS if rng.random() < PROGRESS_SHARE else NORMAL_RATE
+        plan = self._choose(demand)
+        kinds = {kind for _, kind in plan}
+        learner = None
+        if self._variants.random() < PROMOTION_SHARE and kinds <= {*SLOW, "stalling_disk"}:
+            learner = next(node for node in self._world.nodes.values() if node not in dict(plan))
+            self._set_role(learner, as_voter=False)
+        # A link is narrow only for a load. A slow majority has no rate to spare for one.
+        elif demand is NORMAL_RATE and (
+            self._variants.random() < IMPORT_SHARE or "narrow_links" in kinds
+        ):
+            self._start_import()
+        self._inject(plan)
+        if learner is not None:
+            self._set_role(learner, as_voter=True)
+        self._watch(demand._replace(hold_s=LONG_HOLD_S) if rng.random() < LONG_SHARE else demand)
+
+    def _check_equal_nodes(self) -> None:
+        world, scheduler = self._world, self._world.scheduler
+        scheduler.run_until(scheduler.now + SETTLE_S)
+        for reader in self._readers.values():
+            reader.poll()
+        limits, first = self._lasting.limit_all(), self._sample()
+        world.trace.add(f"all nodes have {limits}")
+        self._start_import()
+        scheduler.run_until(scheduler.now + EQUAL_S)
+        last = self._sample()
+        if last.leader != first.leader:
+            text = f"{first.leader}, then {last.leader}, although all nodes have {limits}"
+            world.checks.violate("needless change of leader", text)
+        elif not any(writer.acked for writer in self._importers) and not scheduler.is_over:
+            world.checks.violate("no progress", f"nothing is imported with {limits}")
+
+    def _start_import(self) -> None:
+        self._world.trace.add("an import begins")
+        for writer in self._importers:
+            writer.begin()
 
     def _wait_for(self, what: str, is_done: Callable[[], bool]) -> None:
         scheduler = self._world.scheduler
@@ -112,7 +171,10 @@ class Liveness:
             rng.shuffle(kinds)
         else:
             count = rng.choice((1, minority, minority))
-            kinds = rng.choices([*self._lasting.actions, REMOVED], k=count)
+            steady = [kind for kind in self._lasting.actions if kind not in UNSTEADY]
+            kinds = rng.choices([*steady, REMOVED], k=count)
+            if self._variants.random() < UNSTEADY_SHARE:
+                kinds[0] = self._variants.choice(UNSTEADY)
         nodes = rng.sample([*world.nodes.values()], len(world.nodes))
         if rng.random() < 0.6:
             nodes.sort(key=lambda node: node is not world.leader())
@@ -135,25 +197,35 @@ class Liveness:
         is_unaware = self._rng.random() < 0.5
         if is_unaware:
             node.pause(SET_UP_S)
-        self._wait_for("a removal", partial(self._try_removal, node))
+
+        def plan(config: Config) -> Config:
+            return without_member(config, node.id) if config.get(node.id) else config
+
+        self._wait_for("a removal", partial(self._try_change, node, plan))
         if is_unaware:
             node.kill(power=False)  # with the messages that it has not read
             node.start()
         return "unaware" if is_unaware else ""
 
-    def _try_removal(self, node: SimNode) -> bool:
-        """Take the next step of a removal; return whether it is committed."""
+    def _set_role(self, node: SimNode, *, as_voter: bool) -> None:
+        self._world.trace.add(f"{node.id} becomes a {'voter' if as_voter else 'learner'}")
+        plan = partial(with_member, node=node.id, address=(node.id, 0), as_voter=as_voter)
+        self._wait_for("a change of role", partial(self._try_change, node, plan))
+
+    def _try_change(self, node: SimNode, plan: Callable[[Config], Config]) -> bool:
+        """Take the next step of a change to the member `node`; return whether it is committed."""
         leader = self._world.leader()
         if leader is None or leader.process is None:
             return False
         engine, config = leader.process.engine, leader.members.newest
-        if config.get(node.id) is None:
-            return engine.core.may_change_members()
+        if (wanted := plan(config)) == config:
+            member = config.get(node.id)
+            return engine.core.may_change_members() and not (member and member.becomes_voter)
         if leader is node:
             leader.enter(lambda: ignore_result(engine.hand_off_leadership(None)))
         else:
             with suppress(MembershipConflict):
-                leader.enter(partial(engine.change_members, without_member(config, node.id)))
+                leader.enter(partial(engine.change_members, wanted))
         return False
 
     # ---- the check

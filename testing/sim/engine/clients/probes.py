@@ -27,6 +27,10 @@ BARRIER_S = 15.0
 class AppendProbe:
     """A client that appends one record at a time, and adds up how long it waits."""
 
+    stream = STREAM
+    record_bytes = RECORD_BYTES
+    think_s = THINK_S
+
     def __init__(self, world: Cluster, rng: Random, history: History) -> None:
         self.is_stopped = False
         self.acked = 0
@@ -45,9 +49,9 @@ class AppendProbe:
 
     def begin(self) -> None:
         number, now = len(self._history.operations), self._world.scheduler.now
-        value = (b"%d " % number).ljust(RECORD_BYTES, b".")
+        value = (b"%d " % number).ljust(self.record_bytes, b".")
         body = encode_records([Record(value)])
-        self._operation = Operation(number, STREAM, [value], body, now, key=f"key {number}")
+        self._operation = Operation(number, self.stream, [value], body, now, key=f"key {number}")
         self._history.operations.append(self._operation)
         self._sent_to = None
         self._send(self._operation)
@@ -74,7 +78,15 @@ class AppendProbe:
             operation.outcome, operation.receipt = Outcome.ACKED, outcome
             operation.ended_at = world.scheduler.now
             world.checks.on_acknowledged(outcome)
-            world.scheduler.after(self._rng.uniform(*THINK_S), self.begin)
+            world.scheduler.after(self._rng.uniform(*self.think_s), self.begin)
+
+
+class BulkWriter(AppendProbe):
+    """One of the writers of an import. Together they exceed the WAL's cache and a link's window."""
+
+    stream = SHARED_STREAMS[1]
+    record_bytes = 6_000
+    think_s = (0.2, 1.8)
 
 
 class ReadProbe:

@@ -5,7 +5,10 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from functools import partial
+from itertools import permutations
 from random import Random
+
+from cute_logger.replication.runtime.runtime import WorkerThread
 
 from ..cluster import Cluster
 from ..limits import LIMITS
@@ -19,6 +22,13 @@ LINK_DELAYS_S = (0.07, 0.15, 0.3, 0.45)
 """One-way delays. A round trip must stay below a second, the time that a node gives a dial."""
 DIRECTIONS = ("in", "out", "both")
 PAUSES_S = (0.15, 0.3, 0.6)
+STALLS_S = ((1.0, 2.0), (1.0, 3.0), (1.7, 2.7), (1.9, 4.0), (0.5, 1.5))
+"""The length and the period of a disk's stalls."""
+BANDWIDTHS = (5_000, 12_000, 40_000)
+"""Bytes per second of a narrow link. On the narrowest, an entry outlasts an election timeout."""
+DISK_PARTS = tuple(thread.value for thread in WorkerThread)
+UNSTEADY = ("stalling_disk", "narrow_links")
+"""The faults whose delays vary with time or load."""
 SLOW = ("slow_disk", "slow_wal", "slow_streams", "slow_process", "throttled", "slow_links")
 """The faults with which a node can still be part of a majority."""
 ABSENT = ("dead", "frozen", "isolated", "hung_disk")
@@ -48,12 +58,34 @@ class LastingFaults:
             "slow_links": lambda node: self._impair(node, BadLink(rng.choice(LINK_DELAYS_S))),
             "lossy_links": lambda node: self._impair(node, BadLink(0.0, rng.choice((0.4, 0.5)))),
             "flapping_links": self._flap,
+            "stalling_disk": lambda node: self._stall_disk(node, *rng.choice(STALLS_S)),
+            "narrow_links": self._narrow_links,
         }
         """Each kind of fault, as a function that injects it and returns its severity, if any."""
         for name in ("disk", "wal", "streams", "reads"):
-            parts = ("wal", "streams", "index") if name == "disk" else (name,)
+            parts = DISK_PARTS if name == "disk" else (name,)
             self.actions[f"slow_{name}"] = partial(self._delay_disk, parts, DISK_DELAYS_S)
             self.actions[f"hung_{name}"] = partial(self._delay_disk, parts, (math.inf,))
+
+    def limit_all(self) -> str:
+        """Give all nodes the same narrow links, slow disks or stalls; return a description."""
+        world, rng = self._world, self._rng
+        kind = rng.choice(("links", "links", "links", "disks", "stalls"))
+        if kind == "links":
+            link = BadLink(bytes_per_s=rng.choice(BANDWIDTHS))
+            for source, target in permutations(world.node_ids, 2):
+                world.network.impair(source, target, link)
+            return f"links of {link.bytes_per_s} bytes/s"
+        if kind == "disks":
+            delay_s = rng.choice((0.0, 0.02, 0.07))
+            for node in world.nodes.values():
+                self._delay_disk(DISK_PARTS, (delay_s,), node)
+            return f"disks of {delay_s} s"
+        stall_s, period_s = rng.choice(STALLS_S)
+        for node in world.nodes.values():
+            stall = partial(self._stall, node, stall_s)
+            world.scheduler.after(rng.uniform(0, period_s), partial(self._repeat, period_s, stall))
+        return f"stalls of {stall_s} s every {period_s} s"
 
     def end(self) -> None:
         """End the faults that `Faults.heal` does not."""
@@ -98,6 +130,16 @@ class LastingFaults:
     ) -> str:
         node.disk.delays_s = dict.fromkeys(parts, delay_s := self._rng.choice(delays_s))
         return f"{delay_s} s"
+
+    def _stall_disk(self, node: SimNode, stall_s: float, period_s: float) -> str:
+        self._repeat(period_s, partial(self._stall, node, stall_s))
+        return f"for {stall_s} s every {period_s} s"
+
+    def _stall(self, node: SimNode, stall_s: float) -> None:
+        node.disk.stalled_until = self._world.scheduler.now + stall_s
+
+    def _narrow_links(self, node: SimNode) -> str:
+        return self._impair(node, BadLink(bytes_per_s=self._rng.choice(BANDWIDTHS)))
 
     def _fill_disk(self, node: SimNode) -> None:
         node.disk.room_bytes = LIMITS.disk_reserve_bytes // self._rng.choice((2, 20))

@@ -33,6 +33,8 @@ class SimDisk:
     """One machine's disk. Only one process uses it at a time."""
 
     def __init__(self, rng: Random) -> None:
+        self.stalled_until = 0.0
+        """The virtual time before which no job begins or ends."""
         self.delays_s: dict[str, float] = {}
         """Extra seconds per job, by worker thread or "reads"; infinity while such jobs hang."""
         self.is_usable = False

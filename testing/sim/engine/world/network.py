@@ -40,6 +40,8 @@ LATE_SHARE = 0.005
 LATE_S = 0.2
 RETRANSMIT_S = 0.2
 """The time after which TCP first sends a lost packet again; it doubles with each further loss."""
+PART_S = 0.1
+"""The interval at which the parts of a message arrive over a narrow link."""
 
 
 class BadLink(NamedTuple):
@@ -49,6 +51,7 @@ class BadLink(NamedTuple):
     loss_share: float = 0.0
     is_blocked: bool = False
     """True if a firewall drops this node's connections to the other, but not the other's to it."""
+    bytes_per_s: float = math.inf
 
 
 class Endpoint(Protocol):
@@ -80,6 +83,8 @@ class Connection:
         self.is_open = True
         self.is_refused = False
         self.arrives_at = 0.0
+        self.idle_at = 0.0
+        """The time at which a narrow link will have carried all messages."""
         self.sending = f"{source.id}→{target.id}"
         self.taking = f"{target.id}←{source.id}"
         self.in_flight: deque[tuple[bytes, bytes]] = deque()
@@ -302,9 +307,26 @@ class Network:
         frame = encode_frame(message)
         connection.in_flight.append(frame)
         self._trace.add_digest(connection.sending, frame[0], partial(_summarize, message))
-        arrives_at = self._scheduler.now + self._delay_on(connection)
+        arrives_at = self._transmit(connection, sum(map(len, frame))) + self._delay_on(connection)
         connection.arrives_at = max(arrives_at, connection.arrives_at + 1e-6)
         self._scheduler.at(connection.arrives_at, partial(self._arrive, connection))
+
+    def _transmit(self, connection: Connection, size: int) -> float:
+        """Return the time at which the last of `size` bytes leaves, behind earlier messages."""
+        link = self._bad_links.get((connection.source.id, connection.target.id))
+        if link is None:
+            return self._scheduler.now
+        began_at, taken_s = max(self._scheduler.now, connection.idle_at), size / link.bytes_per_s
+        for part in range(1, int(taken_s / PART_S) + 1):
+            self._scheduler.at(began_at + part * PART_S, partial(self._arrive_in_part, connection))
+        connection.idle_at = began_at + taken_s
+        return connection.idle_at
+
+    def _arrive_in_part(self, connection: Connection) -> None:
+        source, target = connection.source.id, connection.target
+        is_current = self._inbound.get((target.id, source)) is connection and connection.in_flight
+        if is_current and target.inbox is not None and not self._is_cut(source, target.id):
+            target.enter(partial(target.inbox.on_still_receiving, source))
 
     def _arrive(self, connection: Connection) -> None:
         source, target = connection.source, connection.target

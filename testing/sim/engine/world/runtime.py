@@ -103,7 +103,8 @@ class SimRuntime:
         self, thread: WorkerThread, job: Callable[[], T], done: Callable[[Future[T]], None]
     ) -> Future[T] | None:
         """Run the job now, or later as `run` does; always later if a process crash is scheduled."""
-        is_quick = not (self.disk_slow_s or self._disk.delays_s) and self._disk.stop_after is None
+        is_slow = self.disk_slow_s or self._disk.delays_s or self._stall_s()
+        is_quick = not is_slow and self._disk.stop_after is None
         if self._threads[thread] or not is_quick or self._rng.random() >= QUICK_SHARE:
             self.run(thread, job, done)
             return None
@@ -123,7 +124,10 @@ class SimRuntime:
         if delay_s == math.inf:
             self._scheduler.after(HUNG_POLL_S, partial(self._after_disk, part, step))
         else:
-            self._scheduler.after(self._latency() + delay_s, step)
+            self._scheduler.after(self._latency() + delay_s + self._stall_s(), step)
+
+    def _stall_s(self) -> float:
+        return max(0.0, self._disk.stalled_until - self._scheduler.now)
 
     def _latency(self) -> float:
         """Return a random half of a job's duration; the job takes effect between two halves."""
