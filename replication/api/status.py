@@ -167,6 +167,15 @@ class Status:
         return self._engine.background.handover.is_stalled
 
     @property
+    def is_lagging(self) -> bool:
+        """True for a following voter that is seconds behind another voter."""
+        return (
+            self._engine.background.reports.is_lagging
+            and self.ready
+            and not (self.is_leader or self.is_standing_copy)
+        )
+
+    @property
     def is_standing_copy(self) -> bool:
         """True for a permanent learner that has caught up since it started: it serves local reads,
         which need no leader.

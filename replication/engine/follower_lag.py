@@ -83,7 +83,7 @@ class FollowerLag:
         behind = {peer: each for peer, each in found.items() if each is not None}
         self._has |= {peer: each.has_index for peer, each in behind.items()}
         has = min(core.commit_index(), core.journal.wal.durable_index)
-        return Reach(has, self.fetched_bytes, behind)
+        return Reach(has, self.fetched_bytes, behind, core.applied_index())
 
     def record_progress(self, peer: str, reach: Reach) -> None:
         """Process the replication progress in a peer's report."""

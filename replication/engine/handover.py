@@ -15,7 +15,8 @@ from typing import NamedTuple
 from ..model.cluster_status import Latency
 from ..model.metrics import Counters
 from ..raft.core import RaftCore
-from .reports import Reports
+from .flush_times import HORIZONS_S
+from .reports import Reports, Tenure
 
 logger = logging.getLogger(__name__)
 
@@ -36,13 +37,25 @@ TENURE_S_MAX = 1800.0
 """Limit of the minimum tenure, which doubles with each transfer until this time passes without."""
 CONFIRM_S = 7.0
 """Time after a transfer at which the measurements no longer include this node's time as leader."""
+SLOW_DISK = "the disk is slow"
 
 
 class Cost(NamedTuple):
-    """The time that an append waits for disks and for links, with a given node as the leader."""
+    """The times that an append waits, with a given node as the leader."""
 
     disk_s: float
     network_s: float
+    files_s: float
+    processor_s: float
+
+
+REASONS = (
+    SLOW_DISK,
+    "this node or its network is slow",
+    "the streams' files are slow",
+    "this process gets too little CPU time",
+)
+"""The reason for a transfer, for each part of a `Cost`."""
 
 
 class Fault(NamedTuple):
@@ -64,25 +77,56 @@ class Handover:
         self._reports = reports
         self._own = reports.latencies
         self._measures = measures
-        self._check_at = self._retry_at = -math.inf
+        self._check_at = self._retry_at = self._links_full_at = -math.inf
         self._confirm_at = math.inf
         self._leaving_for: Fault | None = None
+        self._waiting: tuple[int, float] | None = None
+        """Raft index of an entry that was in flight during this leader's fault, and since when."""
 
     def poll(self, now: float) -> None:
         if now < self._check_at:
             return
         self._check_at = now + CHECK_S
-        core = self._core
-        self.is_stalled = self._stall(now) is not None
+        core, peers = self._core, self._peers()
+        stall = self._stall(now, peers)
+        self.is_stalled = stall is not None
+        fault = self._hang(now, peers)
+        if not core.timing.keeps_slow_leader:
+            fault = fault or stall or self._slowness(now, peers)
+        self._reports.service.handover_reason = fault.reason if fault else None
+        self._watch_links(now, peers)
         if not core.is_leader:
-            self._follow_up(now)
+            self._waiting = None
+            self._follow_up(now, fault)
             return
-        core.slow_peers = self._slow_peers()
-        if now < self._retry_at or core.is_transferring:
-            return
-        self._leaving_for, fault = None, self._fault(now)
-        if fault is not None and (fault.is_urgent or now >= self._reports.tenure.ends_at):
+        core.slow_peers = self._slow_peers(peers)
+        is_attempting = now < self._retry_at or core.is_transferring
+        if not is_attempting:
+            self._leaving_for = None
+        if fault is None or self._is_within_tenure(fault, now):
+            self._waiting = None
+        elif self._is_blocking(fault, now):
+            logger.warning("stepping down: %s", fault.reason)
+            self._leaving_for = fault
+            core.resign()
+        elif not is_attempting:
             self._transfer(fault, now)
+
+    def _is_within_tenure(self, fault: Fault, now: float) -> bool:
+        tenure = self._reports.tenure
+        is_covered = not fault.is_urgent and (tenure.covers_disk or fault.reason != SLOW_DISK)
+        return is_covered and now < tenure.ends_at
+
+    def _is_blocking(self, fault: Fault, now: float) -> bool:
+        """Return whether an entry has waited for RETRY_S despite the attempts to transfer, and
+        the healthier voters form a majority. A transfer needs this node to send its whole log.
+        """
+        core = self._core
+        if self._waiting is None or self._waiting[0] <= core.applied_index():
+            self._waiting = core.journal.last_index, now
+        is_majority = 2 * len(fault.peers_s) > len(core.members.newest.voters())
+        may_lead = fault.is_urgent or any(map(core.may_lead, fault.peers_s))
+        return is_majority and may_lead and now >= self._waiting[1] + RETRY_S
 
     def _transfer(self, fault: Fault, now: float) -> None:
         successor = self._core.successor(among=fault.peers_s)
@@ -95,104 +139,125 @@ class Handover:
         self._leaving_for, self._retry_at = fault, now + RETRY_S + 2 * round_trip_s
         self._core.hand_off_leadership(successor, extra_s=2 * round_trip_s)
 
-    def _follow_up(self, now: float) -> None:
+    def _follow_up(self, now: float, fault: Fault | None) -> None:
         """Start the successor's minimum tenure; end it if this node is slow as a follower, too."""
         reports = self._reports
-        fault, self._leaving_for = self._leaving_for, None
-        if fault is not None:
+        left_for, self._leaving_for = self._leaving_for, None
+        if left_for is not None:
             self._measures.slow_leader_transfers += 1
-            if not fault.is_urgent:
+            if not left_for.is_urgent:
                 last = reports.tenure
                 doubled_s = 2 * last.length_s if now < last.ends_at + TENURE_S_MAX else 0.0
-                reports.set_tenure(min(max(doubled_s, TENURE_S), TENURE_S_MAX), now)
+                length_s = min(max(doubled_s, TENURE_S), TENURE_S_MAX)
+                reports.set_tenure(Tenure(now, length_s, left_for.reason == SLOW_DISK))
                 self._confirm_at = now + CONFIRM_S
         elif now >= self._confirm_at + RETRY_S:
             self._confirm_at = math.inf
-        elif now >= self._confirm_at and self._fault(now) is not None:
+        elif now >= self._confirm_at and fault is not None:
             self._confirm_at = math.inf
-            reports.set_tenure(0.0, now)
+            reports.set_tenure(Tenure(now))
+
+    def _watch_links(self, now: float, peers: dict[str, Latency]) -> None:
+        """Ask for probes while this leader's links look slow; tell if its traffic is the cause."""
+        reports, is_leader = self._reports, self._core.is_leader
+        own_s = self._at_majority(self._own.round_trip_s(peer)[1] for peer in peers)
+        reports.wants_probes = False
+        if is_leader and self._floor_s < own_s < math.inf:
+            idle_s = min(self._cost_with(peer, peers).network_s for peer in peers)
+            loaded_s = idle_s + min(self._queue_s(peer, peers) for peer in peers)
+            reports.wants_probes = RATIO * idle_s < own_s
+            is_probed = any(latency.link_probes for latency in peers.values())
+            if reports.wants_probes and is_probed:
+                self._links_full_at = now if own_s <= RATIO * loaded_s else -math.inf
+        # The smoothed round trips of the status take about a tenure to forget a queue.
+        reports.service.links_are_full = is_leader and now < self._links_full_at + TENURE_S
 
     # ---- comparisons
 
-    def _fault(self, now: float) -> Fault | None:
-        if (wait_s := self._own.wal_wait_s(now)) > WAL_HANG_S:
-            # A build that reports no latencies is assumed to be healthy.
-            disks = dict.fromkeys(self._voters(), 0.0)
-            disks |= {peer: _disk_s(latency) for peer, latency in self._peers().items()}
-            if better := {peer: each for peer, each in disks.items() if RATIO * each < wait_s}:
-                return Fault("the disk is not responding", wait_s, better, is_urgent=True)
-        if not self._core.timing.keeps_slow_leader:
-            return self._stall(now) or self._slowness(now) or self._waiting(now)
-        return None
+    def _hang(self, now: float, peers: dict[str, Latency]) -> Fault | None:
+        if (wait_s := self._own.flushes.running_s(now)) <= WAL_HANG_S:
+            return None
+        # A build that reports no latencies is assumed to be healthy.
+        disks = dict.fromkeys(filter(self._reports.is_responsive, self._voters()), 0.0)
+        disks |= {peer: _disk_s(latency) for peer, latency in peers.items()}
+        better = {peer: each for peer, each in disks.items() if RATIO * each < wait_s}
+        return (
+            Fault("the disk is not responding", wait_s, better, is_urgent=True) if better else None
+        )
 
-    def _stall(self, now: float) -> Fault | None:
+    def _stall(self, now: float, peers: dict[str, Latency]) -> Fault | None:
         if (wait_s := self._own.disk_wait_s(now)) < STALL_S:
             return None
         better = {
             peer: _disk_s(latency)
-            for peer, latency in self._peers().items()
+            for peer, latency in peers.items()
             if STALL_FLUSHES * _disk_s(latency) < wait_s
         }
         reason = "the streams' files are not responding"
         return Fault(reason, wait_s, better, is_urgent=wait_s > 2 * STALL_S) if better else None
 
-    def _slowness(self, now: float) -> Fault | None:
-        peers = self._peers()
-        trips_s = {peer: self._own.round_trip_s(peer)[0] for peer in peers}
-        # Another leader would be as busy, and would respond as late.
-        network_s = 0.0 if self._own.is_busy() else self._at_majority(trips_s.values())
-        own = Cost(self._own.sustained_flush_s(now), network_s)
-        if max(own) <= self._floor_s:
-            return None
-        costs = {peer: self._cost_with(peer, peers) for peer in peers}
-        for part, reason in enumerate(("the disk is slow", "this node or its network is slow")):
-            better = {
-                peer: cost[part]
+    def _slowness(self, now: float, peers: dict[str, Latency]) -> Fault | None:
+        """Find a wait that is markedly shorter with another leader, as is the whole append."""
+        for horizon, horizon_s in enumerate(HORIZONS_S):
+            own = self._own_cost(now, horizon_s, peers)
+            if not self._floor_s < max(own) < math.inf:
+                continue
+            costs = {peer: self._cost_with(peer, peers, horizon) for peer in peers}
+            loaded = {
+                peer: cost._replace(network_s=cost.network_s + self._queue_s(peer, peers))
                 for peer, cost in costs.items()
-                if max(RATIO * cost[part], self._floor_s) < own[part] < math.inf
-                and GAIN * sum(cost) < sum(own)
+                if GAIN * (cost.disk_s + cost.network_s) < sum(own)
             }
-            if better:
-                typical = own._replace(disk_s=self._own.typical_flush_s(now) or 0.0)
-                return Fault(reason, typical[part], better)
+            for part, reason in enumerate(REASONS):
+                better = {
+                    peer: cost[part]
+                    for peer, cost in loaded.items()
+                    if max(RATIO * cost[part], self._floor_s) < own[part]
+                }
+                if better:
+                    return Fault(reason, own[part], better)
         return None
 
-    def _waiting(self, now: float) -> Fault | None:
-        """Compare the waits for stream files and for the processor, unless load explains them."""
-        own_s, reason = max(
-            (self._own.sustained_streams_wait_s(now), "the streams' files are slow"),
-            (self._own.sustained_timer_delay_s(), "this process gets too little CPU time"),
+    def _own_cost(self, now: float, horizon_s: float, peers: dict[str, Latency]) -> Cost:
+        own = self._own
+        disk_s = own.flushes.sustained_s(now, horizon_s)
+        if own.is_busy():  # another leader would be as busy, and would respond as late
+            return Cost(disk_s, 0.0, 0.0, 0.0)
+        return Cost(
+            disk_s,
+            self._at_majority(own.round_trip_s(peer)[0] for peer in peers),
+            own.sustained_streams_wait_s(now),
+            own.sustained_timer_delay_s(),
         )
-        if own_s <= self._floor_s or self._own.is_busy():
-            return None
-        peers = self._peers()
-        better = {
-            peer: _wait_s(latency)
-            for peer, latency in peers.items()
-            if RATIO * max(_wait_s(latency), *self._cost_with(peer, peers)) < own_s
-        }
-        return Fault(reason, own_s, better) if better else None
 
-    def _cost_with(self, leader: str, peers: dict[str, Latency]) -> Cost:
-        """Return the cost of an append that `leader` commits without this node."""
+    def _cost_with(self, leader: str, peers: dict[str, Latency], horizon: int = 0) -> Cost:
+        """Return the cost of an append that `leader` commits without this node, on idle links."""
+        latency = peers[leader]
         followers = [
-            Cost(_disk_s(peers[peer]), taken_us / 1e6)
-            for peer, taken_us in peers[leader].round_trips_us.items()
+            (_disk_over_s(peers[peer], horizon), taken_us / 1e6)
+            for peer, taken_us in latency.round_trips_us.items()
             if peer in peers
         ]
         needed_s = self._at_majority(map(sum, followers))
         if needed_s == math.inf:
-            return Cost(math.inf, math.inf)
+            return Cost(math.inf, math.inf, math.inf, math.inf)
         needed = (each for each in followers if sum(each) <= needed_s)
-        disks_s, trips_s = zip(Cost(_disk_s(peers[leader]), 0.0), *needed, strict=True)
-        return Cost(max(disks_s), max(trips_s))
+        disks_s, trips_s = zip((_disk_over_s(latency, horizon), 0.0), *needed, strict=True)
+        # Waits for files and for the processor can have any of these causes.
+        wait_s = max(_wait_s(latency), *disks_s, *trips_s)
+        return Cost(max(disks_s), max(trips_s), wait_s, wait_s)
 
-    def _slow_peers(self) -> set[str]:
+    def _queue_s(self, leader: str, peers: dict[str, Latency]) -> float:
+        """Return the delay that this node's traffic would add to the round trips of `leader`."""
+        probes, followers = peers[leader].link_probes, peers.keys() - {leader}
+        return self._at_majority(self._own.load.queue_s(probes.get(peer)) for peer in followers)
+
+    def _slow_peers(self, peers: dict[str, Latency]) -> set[str]:
         """Return the voters that are markedly slower than the fastest follower."""
         times_s = {
             peer: max(_disk_s(latency), _wait_s(latency))
             + min(latency.round_trips_us.values(), default=0) / 1e6
-            for peer, latency in self._peers().items()
+            for peer, latency in peers.items()
         }
         limit_s = max(RATIO * min(times_s.values(), default=0.0), self._floor_s)
         return {peer for peer, each in times_s.items() if each > limit_s}
@@ -217,6 +282,13 @@ class Handover:
 
 def _disk_s(latency: Latency) -> float:
     return max(latency.flush_us or 0, latency.last_wait_us, latency.disk_wait_us) / 1e6
+
+
+def _disk_over_s(latency: Latency, horizon: int) -> float:
+    """Like `_disk_s`, but include the slow flushes within `HORIZONS_S[horizon]`."""
+    if horizon < len(latency.slow_flushes_us):
+        return max(_disk_s(latency), latency.slow_flushes_us[horizon] / 1e6)
+    return math.inf if horizon else _disk_s(latency)  # an older build does not report stalls
 
 
 def _wait_s(latency: Latency) -> float:

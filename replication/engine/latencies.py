@@ -1,8 +1,4 @@
-"""Measurements of how fast this node's disk and links are now, to compare them with its peers'.
-
-A slow disk finishes few flushes, so a percentile by count hides it for minutes. Here flushes are
-grouped into short windows, and weighted by their duration.
-"""
+"""Measurements of how fast this node's disk, process and links are, to compare with its peers'."""
 
 from __future__ import annotations
 
@@ -11,18 +7,15 @@ from collections import defaultdict, deque
 from collections.abc import Sequence
 from concurrent.futures import Future
 from statistics import median_high
-from typing import NamedTuple
 
 from ..model.cluster_status import Latency
 from ..runtime import clock
 from ..runtime.runtime import Jobs, WorkerThread
+from .flush_times import HORIZONS_S, FlushTimes
+from .link_load import LinkLoad
 
-WINDOW_S = 0.5
-SUSTAINED_S = 3.0
 SUSTAINED_COUNT = 3
-"""Number of slow windows or round trips that rule out a single stall, which can span two."""
-FORGET_S = 30.0
-"""Age at which the flushes of an idle node no longer count."""
+"""Number of slow samples that rule out a single stall, which can span two."""
 PROBE_S = 1.0
 SAMPLES = 5
 """Number of round trips and CPU times that are kept; each is measured once a second."""
@@ -31,31 +24,22 @@ STREAMS_COUNT = 6
 """Number of seconds, of the last STREAMS_SAMPLES, in which the stream files must be slow."""
 BUSY_SHARE = 0.25
 """Share of a core above which the process's own work may explain its slow responses."""
-
-
-class Window(NamedTuple):
-    began_at: float
-    """Start of its longest flush."""
-    flush_s: float
-    """Mean duration of its flushes, each weighted by its duration."""
+FILE_THREADS = (WorkerThread.STREAMS, WorkerThread.RELOAD)
 
 
 class Latencies:
     """This node's recent flush times, round trips and waits for its disk."""
 
     def __init__(self) -> None:
-        self.flushing_since: float | None = None
-        """Start of the running WAL flush."""
+        self.flushes = FlushTimes()
+        self.load = LinkLoad()
         self.streams_needed_at = -math.inf
-        """Last time at which apply or a follower had to wait for the streams' thread."""
-        self._windows: deque[Window] = deque(maxlen=2 * int(SUSTAINED_S / WINDOW_S) + 4)
-        """The newest windows. Two can overlap: a flush belongs to the one in which it ends."""
-        self._began_at = self._sum_s = self._squares = 0.0
-        self._longest = self._last = Window(0.0, 0.0)
+        """Last time at which apply or a follower had to wait for one of the FILE_THREADS."""
         self._round_trips: dict[str, deque[float]] = defaultdict(lambda: deque(maxlen=SAMPLES))
         self._cpu: deque[tuple[float, float]] = deque(maxlen=SAMPLES + 1)
         self._probe_at = clock.now() + PROBE_S
         self._probing_since: float | None = None
+        self._probes_running = 0
         self._probed_s = 0.0
         self._streams_waits = deque([0.0], maxlen=STREAMS_SAMPLES)
         self._timer_delays: list[float] = []
@@ -64,17 +48,6 @@ class Latencies:
 
     # ---- measuring
 
-    def end_flush(self, write_s: float) -> None:
-        assert self.flushing_since is not None
-        if not self._sum_s:
-            self._began_at = self.flushing_since
-        self._last = Window(self.flushing_since, write_s)
-        if write_s > self._longest.flush_s or not self._sum_s:
-            self._longest = self._last
-        self._sum_s += write_s
-        self._squares += write_s * write_s
-        self.flushing_since = None
-
     def add_round_trip(self, peer: str, taken_s: float) -> None:
         self._round_trips[peer].append(taken_s)
 
@@ -82,59 +55,37 @@ class Latencies:
         self._timer_delays.append(late_s)
 
     def poll(self, now: float, jobs: Jobs) -> None:
-        """Close the current window, and time an empty job on the thread of the streams' files."""
-        if self._sum_s and now - self._began_at >= WINDOW_S:
-            self._windows.append(Window(self._longest.began_at, self._squares / self._sum_s))
-            self._sum_s = self._squares = 0.0
+        """Take each second's samples, and time an empty job on the FILE_THREADS."""
         if now < self._probe_at:
             return
         self._probe_at = now + PROBE_S
         self._cpu.append((now, clock.cpu_s()))
-        while self._windows and self._windows[0].began_at < now - FORGET_S:
-            self._windows.popleft()
+        self.flushes.end_second(now)
         delays, self._timer_delays = self._timer_delays, []
         self._late_seconds.append((_reached(delays, SUSTAINED_COUNT), _reached(delays, 1)))
         since = self._probing_since
         self._streams_waits.append(self._probed_s if since is None else now - since)
         if since is None:
-            self._probing_since = now
-            jobs.run(WorkerThread.STREAMS, lambda: None, self._on_probed)
+            self._probing_since, self._probes_running = now, len(FILE_THREADS)
+            for thread in FILE_THREADS:
+                jobs.run(thread, lambda: None, self._on_probed)
 
     def _on_probed(self, _: Future[None]) -> None:
         assert self._probing_since is not None
-        self._probed_s, self._probing_since = clock.now() - self._probing_since, None
+        self._probes_running -= 1
+        if not self._probes_running:
+            self._probed_s, self._probing_since = clock.now() - self._probing_since, None
 
     # ---- results
-
-    def wal_wait_s(self, now: float) -> float:
-        return 0.0 if self.flushing_since is None else now - self.flushing_since
 
     def disk_wait_s(self, now: float) -> float:
         """Return the time for which the WAL or the streams' files have not responded."""
         streams_s = 0.0 if self._probing_since is None else now - self._probing_since
-        return max(streams_s, self.wal_wait_s(now))
+        return max(streams_s, self.flushes.running_s(now))
 
     def _last_wait_s(self, now: float) -> float:
         """Return the duration of a flush, or a stall of the streams' files, that has just ended."""
-        began_at, flush_s = self._last
-        return max(
-            flush_s if now < began_at + flush_s + SUSTAINED_S else 0.0,
-            self._probed_s if self._probed_s > PROBE_S else 0.0,
-        )
-
-    def typical_flush_s(self, now: float) -> float | None:
-        recent = _recent(self._windows, now)
-        return median_high(recent) if recent else None
-
-    def sustained_flush_s(self, now: float) -> float:
-        """Return the time that flushes have taken at least, throughout the last seconds."""
-        if not self._windows or self._windows[0].began_at > now - SUSTAINED_S:
-            return 0.0
-        running = Window(now - self.wal_wait_s(now), self.wal_wait_s(now))
-        return max(
-            min(recent) if len(recent := _recent(windows, now)) >= SUSTAINED_COUNT else 0.0
-            for windows in (self._windows, [*self._windows, running])
-        )
+        return max(self.flushes.last_s(now), self._probed_s if self._probed_s > PROBE_S else 0.0)
 
     def round_trip_s(self, peer: str) -> tuple[float, float]:
         """Return a low and a high estimate: the newest round trip and the median, sorted."""
@@ -164,7 +115,7 @@ class Latencies:
 
     def report(self, now: float, peers: Sequence[str]) -> Latency:
         """Return the figures for other nodes, with the round trips to `peers`."""
-        flush_s = self.typical_flush_s(now)
+        flush_s = self.flushes.typical_s()
         return Latency(
             flush_us=None if flush_s is None else int(flush_s * 1e6),
             disk_wait_us=int(self.disk_wait_s(now) * 1e6),
@@ -175,21 +126,15 @@ class Latencies:
             },
             streams_wait_us=int(_reached(self._streams_waits, SUSTAINED_COUNT) * 1e6),
             timer_delay_us=int(median_high(longest_s for _, longest_s in self._late_seconds) * 1e6),
-            wal_wait_us=int(self.wal_wait_s(now) * 1e6),
+            wal_wait_us=int(self.flushes.running_s(now) * 1e6),
             last_wait_us=int(self._last_wait_s(now) * 1e6),
+            slow_flushes_us=tuple(
+                int(self.flushes.occasional_s(now, horizon_s) * 1e6) for horizon_s in HORIZONS_S
+            ),
+            link_probes=self.load.results(int(now * 1e6)),
         )
 
 
 def _reached(times_s: Sequence[float], count: int) -> float:
     """Return the longest time that `count` of `times_s` reach; 0 if there are fewer."""
     return max(0.0, sorted(times_s)[-count]) if len(times_s) >= count else 0.0
-
-
-def _recent(windows: Sequence[Window], now: float) -> list[float]:
-    """Return the flush times of the last SUSTAINED_S, and of SUSTAINED_COUNT windows at least."""
-    found = []
-    for window in reversed(windows):
-        found.append(window.flush_s)
-        if len(found) >= SUSTAINED_COUNT and window.began_at <= now - SUSTAINED_S:
-            break
-    return found

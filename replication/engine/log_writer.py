@@ -89,7 +89,7 @@ class LogWriter:
         assert flush is not None
         self._capacity.spend(flush.size_bytes)
         self.is_flushing = True
-        self._latencies.flushing_since = clock.now()
+        self._latencies.flushes.running_since = clock.now()
         ended_later = partial(self._guard, self._on_async_flush, flush)
         if not self.is_quick(flush.size_bytes):
             self._runtime.run(WorkerThread.WAL, flush.run, ended_later)
@@ -114,7 +114,7 @@ class LogWriter:
         if flush.lsn > self._marked_lsn:
             self.mark_durable_at = clock.now() + MARK_DURABLE_S
         self._wal.end_flush(flush)
-        self._latencies.end_flush(flush.write_s)
+        self._latencies.flushes.end(flush.write_s)
         self._measures.flushes.add(flush.write_s)
         self._measures.flushed_bytes += flush.size_bytes
         self._core.on_durable()
@@ -136,7 +136,7 @@ class LogWriter:
             self._latencies.streams_needed_at = clock.now()
             job = self._wal.load(start, LOAD_BYTES)
             generation = self._journal.generation
-            self._jobs.run(WorkerThread.STREAMS, job, partial(self._on_loaded, start, generation))
+            self._jobs.run(WorkerThread.RELOAD, job, partial(self._on_loaded, start, generation))
 
     def _on_loaded(self, start: int, generation: int, done: Future[list[Entry]]) -> None:
         self._loading.discard(start)

@@ -7,7 +7,8 @@ hangs or is frozen, or its machine is gone.
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from collections import deque
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from .. import levels
@@ -29,6 +30,10 @@ SILENT_S = 3.0
 """Time without a report after which a node is silent."""
 LEADERLESS_S = 5.0
 """Time without a leader after which this node suspects that its member list is outdated."""
+LAG_S = 5.0
+"""Time by which a node must be behind another voter to be lagging."""
+CAUGHT_UP_S = 2.0
+"""Time to which a lagging node must reduce its lag."""
 STEADY = 8
 """Smoothing factor of round-trip times: a new sample has the weight 1 / STEADY."""
 
@@ -38,6 +43,8 @@ class Tenure(NamedTuple):
 
     began_at: float = -math.inf
     length_s: float = 0.0
+    covers_disk: bool = True
+    """False if the predecessor's disk was not at fault; a slow disk then ends the tenure."""
 
     @property
     def ends_at(self) -> float:
@@ -55,6 +62,8 @@ class PeerReport:
     round_trip_s_min: float = math.inf
     sampled_us: float = -math.inf
     """Send time of the report whose echo was last passed to `Latencies`."""
+    applied: deque[tuple[float, int]] = field(default_factory=deque)
+    """Arrival time and applied index of the last LAG_S of reports, and of the one before them."""
 
 
 class Reports:
@@ -84,7 +93,11 @@ class Reports:
         self._repairs = repairs
         self._lag = lag
         self.latencies = Latencies()
-        self._service = service
+        self.service = service
+        self.wants_probes = False
+        """True while this leader needs its followers' bandwidth; set by `Handover`."""
+        self.is_lagging = False
+        """True if this node has not applied what a working voter had applied seconds ago."""
         self._tenure = Tenure()
         self._heard: dict[str, PeerReport] = {}
         self._report_at = float("-inf")
@@ -140,11 +153,15 @@ class Reports:
         for heard in self._heard.values():
             if heard.report is not None and heard.report.tenure_us is not None:
                 length_us, age_us = heard.report.tenure_us
-                tenures.append(Tenure(heard.at - age_us / 1e6, length_us / 1e6))
+                tenures.append(
+                    Tenure(
+                        heard.at - age_us / 1e6, length_us / 1e6, heard.report.tenure_covers_disk
+                    )
+                )
         return max(tenures)
 
-    def set_tenure(self, length_s: float, now: float) -> None:
-        self._tenure = Tenure(now, length_s)
+    def set_tenure(self, tenure: Tenure) -> None:
+        self._tenure = tenure
         self.poll_soon()
 
     def _health(self) -> Health:
@@ -169,7 +186,7 @@ class Reports:
             disk_reserve_inodes=None if inodes is None else inodes.reserve,
             latency=self.latencies.report(clock.now(), peers),
             bootstraps_alone=self._core.members.bootstraps_alone,
-            service=self._service.report(links_us),
+            service=self.service.report(links_us),
         )
 
     # ---- the exchange of reports
@@ -182,21 +199,39 @@ class Reports:
         )
         self.send_report(peer)
 
-    def send_report(self, peer: str) -> None:
-        """Send a report to `peer`, if it is connected and its build understands reports."""
+    def send_report(self, peer: str, probe_bytes: int = 0) -> None:
+        """Send a report to `peer`, if it is connected and its build understands reports.
+
+        With `probe_bytes`, send it as a probe of that size, and only if a probe is due.
+        """
         heard = self._heard.get(peer)
         if heard is None or heard.at == math.inf or not self._core.is_connected(peer):
             return
         now_us, echo = _to_us(clock.now()), None
+        load = self.latencies.load
+        padding = load.begin_probe(peer, probe_bytes, now_us) if probe_bytes else b""
+        if probe_bytes and not padding:
+            return
         if heard.report is not None:
             echo = heard.report.sent_us, max(0, now_us - _to_us(heard.at))
         members = self._core.members
         ids = tuple(member.id for member in members.newest.members)
         listed, reach = (members.index, ids), self._lag.own_progress()
-        (began_at, length_s), tenure = self._tenure, None
+        (began_at, length_s, covers_disk), tenure = self._tenure, None
         if began_at > -math.inf:
             tenure = _to_us(length_s), now_us - _to_us(began_at)
-        report = Report(self._clocks.own_ms(), self._health(), now_us, echo, listed, reach, tenure)
+        report = Report(
+            self._clocks.own_ms(),
+            self._health(),
+            now_us,
+            echo,
+            listed,
+            reach,
+            tenure,
+            covers_disk,
+            load.probe_bytes() if self.wants_probes else 0,
+            padding,
+        )
         self._core.gate.post(peer, report)
 
     def on_report(self, peer: str, report: Report) -> None:
@@ -205,22 +240,46 @@ class Reports:
         is_first = heard.report is None
         heard.at, heard.report = now, report
         if report.echo is not None:
-            sent_us, held_us = report.echo  # this node's send time, and the peer's delay since
-            taken_s = max(0.0, now - (sent_us + held_us) / 1e6)
-            before_s = taken_s if heard.round_trip_s is None else heard.round_trip_s
-            heard.round_trip_s = before_s + (taken_s - before_s) / STEADY
-            heard.round_trip_s_min = min(heard.round_trip_s_min, taken_s)
-            # Reports that queued up during one stall of this node all have the same echo.
-            if sent_us >= heard.sampled_us + _to_us(REPORT_S / 2):
-                heard.sampled_us = sent_us
-                self.latencies.add_round_trip(peer, taken_s)
+            self._measure_link(peer, *report.echo)
+        if report.probe_bytes and self._core.node_id in (
+            voters := self._core.members.newest.voters()
+        ):
+            for voter in sorted({*voters} - {peer}):
+                self.send_report(voter, report.probe_bytes)
+        if report.padding:
+            self.send_report(peer)
         self._clocks.record_reading(peer, report.wall_ms)
         if report.members is not None:
             self._core.members.record_peer_config(peer, *report.members)
         if report.reach is not None:
             self._lag.record_progress(peer, report.reach)
+            heard.applied.append((now, report.reach.applied_index))
+            while len(heard.applied) > 1 and heard.applied[1][0] <= now - LAG_S:
+                heard.applied.popleft()
             if is_first or report.echo is None:
                 self.send_report(peer)  # both know the round trip before either fetches a snapshot
+
+    def _measure_link(self, peer: str, sent_us: int, held_us: int) -> None:
+        """Time the report that this node sent at `sent_us`, and `peer` echoed `held_us` later."""
+        heard = self._heard[peer]
+        taken_s = max(0.0, heard.at - (sent_us + held_us) / 1e6)
+        heard.round_trip_s_min = min(heard.round_trip_s_min, taken_s)
+        if self.latencies.load.end_probe(peer, sent_us, _to_us(taken_s - heard.round_trip_s_min)):
+            return
+        before_s = taken_s if heard.round_trip_s is None else heard.round_trip_s
+        heard.round_trip_s = before_s + (taken_s - before_s) / STEADY
+        # Reports that queued up during one stall of this node all have the same echo.
+        if sent_us >= heard.sampled_us + _to_us(REPORT_S / 2):
+            heard.sampled_us = sent_us
+            self.latencies.add_round_trip(peer, taken_s)
+
+    def _is_behind(self, peer: str, before: float) -> bool:
+        """Return whether `peer` works, and had applied more by `before` than this node has now."""
+        latency = self.health_of(peer).latency
+        if latency is None or latency.disk_wait_us > _to_us(LAG_S):
+            return False
+        applied = self._heard[peer].applied
+        return any(at <= before and index > self._core.applied_index() for at, index in applied)
 
     def poll_soon(self) -> None:
         """Make the next poll send the reports."""
@@ -228,6 +287,7 @@ class Reports:
 
     def poll(self, now: float) -> None:
         """Send the reports if they are due; called periodically."""
+        self.latencies.load.count(self._core.gate.sent_bytes, now)
         inodes = self._capacity.inodes
         if (
             inodes is not None
@@ -243,6 +303,9 @@ class Reports:
             self._report_at = now + REPORT_S
             self._led_at = max(self._led_at, now - self._core.silence_s())
             self._core.members.is_leaderless = self._led_at < now - LEADERLESS_S
+            before = now - (CAUGHT_UP_S if self.is_lagging else LAG_S)
+            voters = self._heard.keys() & self._core.members.newest.voters()
+            self.is_lagging = any(self._is_behind(peer, before) for peer in voters)
             for peer in sorted(self._heard):
                 self.send_report(peer)
 

@@ -15,6 +15,8 @@ class ServiceWatch:
 
     def __init__(self, core: RaftCore, repairs: Repairs) -> None:
         self.refuses_appends = False
+        self.handover_reason: str | None = None
+        self.links_are_full = False
         self._core = core
         self._repairs = repairs
         self._applied_index, self._applied_at = 0, math.inf
@@ -35,4 +37,6 @@ class ServiceWatch:
             has_caught_up=self._core.synced,
             links_us=links_us,
             disk_is_full=self._core.disk_is_full,
+            handover_reason=self.handover_reason,
+            links_are_full=self.links_are_full,
         )

@@ -32,6 +32,7 @@ from pysyncobj.node import Node
 from ..config import Timing
 from ..errors import MembershipConflict
 from ..runtime import clock
+from .elections import DRAINED_WAIT
 from .following import Machine
 from .gate import Gate
 from .journal import RaftJournal
@@ -142,6 +143,12 @@ class RaftCore(LeaderRole):
         self._transfer = LeadershipTransfer(max(candidates, key=self._preference), until)
         return True
 
+    def resign(self) -> None:
+        """Stop leading without a successor, and give the others time to elect one."""
+        self._SyncObj__setState(FOLLOWER)
+        self._leader = None
+        self._deadline += DRAINED_WAIT * self.timing.election_timeout_s_max
+
     def successor(self, among: Collection[str] | None = None) -> str | None:
         """Return the id of the best follower to take over leadership now, or None.
 
@@ -150,13 +157,17 @@ class RaftCore(LeaderRole):
         fit = [
             node
             for node in self._counted & self._connected
-            if not self._progress[node].is_short
-            and not self._is_drained(node)
+            if self.may_lead(node.id)
             and (among is None or node.id in among)
             # Behind a slow link, much is in flight to every follower.
             and (self._is_caught_up(node.id) or self._progress[node].acked >= self._commit > 0)
         ]
         return max(fit, key=self._preference).id if fit else None
+
+    def may_lead(self, peer: str) -> bool:
+        """Return whether a follower of this leader has disk space, and is not drained."""
+        node = self._node(peer)
+        return not (self._progress[node].is_short or self._is_drained(node))
 
     def _preference(self, node: Node) -> tuple[bool, bool, int, str]:
         is_fast = node.id not in self.slow_peers and self._is_caught_up(node.id)

@@ -44,6 +44,8 @@ RANK_JITTER = 0.8
 HEAD_START_S = 0.01
 DRAINED_WAIT = 3
 """Time that a drained node gives the others to elect a leader, in longest election timeouts."""
+LEARNER_WAIT = 3
+"""Further time for which a learner names a silent leader, in longest election timeouts."""
 
 _NO_VOTER = ""
 """A placeholder disk id that matches no folder, sent to a voter whose disk id is unknown."""
@@ -232,15 +234,6 @@ class Elections(SyncObj):  # type: ignore[misc]
             self._pre_vote = None
             self._deadline = min(self._deadline, clock.now() + self._campaign_delay_s())
 
-    def on_still_receiving(self, peer: str) -> bool:
-        """Treat a partly received message from the leader as a heartbeat.
-
-        Always returns False, meaning that no tick is needed.
-        """
-        if self._state == FOLLOWER and self._leader == self._node(peer):
-            self._deadline = max(self._deadline, clock.now() + self.timing.election_timeout_s_min)
-        return False
-
     # ---- votes
 
     def _election_timeout(self) -> float:
@@ -317,6 +310,8 @@ class Elections(SyncObj):  # type: ignore[misc]
     def _SyncObj__connectedToAnyone(self) -> bool:  # noqa: N802
         """Run the pre-vote; upstream calls this before an election, and starts it if True."""
         if not self.bootstrap.may_campaign():
+            if clock.now() > self._deadline + LEARNER_WAIT * self.timing.election_timeout_s_max:
+                self._leader = None  # a proxy can keep the connection of a dead link open
             return False
         if self.bootstrap.awaits_learners():
             self._deadline = clock.now() + self._campaign_delay_s()  # or all would campaign at once

@@ -225,9 +225,25 @@ class FollowerRole(Elections):
     ) -> None:
         room = (self.disk_is_short, self.disk_is_full)
         reply = AppendReply(self._term, message.sequence, next_index, success, *room)
-        is_sent = self.gate.post(node.id, reply)
-        if not is_sent and clock.now() >= self._alive_at:
-            # The leader must not mistake a slow disk for a dead node and step down.
+        if not self.gate.post(node.id, reply):
+            self._send_alive(node)
+
+    def on_still_receiving(self, peer: str) -> bool:
+        """Treat a partly received message from the leader as a heartbeat.
+
+        Always returns False, meaning that no tick is needed.
+        """
+        node, now = self._node(peer), clock.now()
+        if self._state == FOLLOWER and self._leader == node:
+            self._deadline = max(self._deadline, now + self.timing.election_timeout_s_min)
+            if now >= self._heard + self.timing.append_period_s:
+                self._heard = now
+                self._send_alive(node)
+        return False
+
+    def _send_alive(self, node: Node) -> None:
+        """Keep the leader from mistaking a slow disk or link for a dead node, and stepping down."""
+        if clock.now() >= self._alive_at:
             self._alive_at = clock.now() + self.timing.append_period_s
             self.gate.post(node.id, Alive(self._term))
 

@@ -16,7 +16,15 @@ from msgspec.structs import replace
 from pysyncobj.node import Node
 from pysyncobj.transport import Transport
 
-from .messages import AppendReply, Message, Vote, VoteRequest
+from .messages import (
+    AppendEntries,
+    AppendReply,
+    Message,
+    RepairData,
+    SnapshotData,
+    Vote,
+    VoteRequest,
+)
 
 PROMISES = (AppendReply, Vote, VoteRequest)
 
@@ -42,6 +50,8 @@ class Gate(Transport):  # type: ignore[misc]
         self._emit = emit
         self._held: defaultdict[str, deque[tuple[int, Message]]] = defaultdict(deque)
         self._vote_position = 0
+        self.sent_bytes = 0
+        """Total size of the entries, snapshots and repairs that were sent."""
         self.voter_of: Callable[[str], str | None] = lambda peer: None
         """A function that returns the disk id to address in a vote request to a peer."""
         self.transfer_term: int | None = None
@@ -85,6 +95,10 @@ class Gate(Transport):  # type: ignore[misc]
                     held.pop()  # or a disk that hangs would collect a reply per heartbeat
                 held.append((position, message))
                 return False
+        elif isinstance(message, AppendEntries):
+            self.sent_bytes += len(message.entries)  # packed, so this is their size
+        elif isinstance(message, (SnapshotData, RepairData)):
+            self.sent_bytes += len(message.data or b"")
         self._emit(peer, message)
         return True
 

@@ -146,6 +146,7 @@ class Reach(msgspec.Struct, frozen=True, array_like=True):
     fetched_bytes: Number | None
     """Bytes of a snapshot that the sender has fetched so far; None if it fetches none."""
     behind: dict[str, Behind]
+    applied_index: Number = 0
 
 
 class Report(msgspec.Struct, frozen=True, array_like=True, tag=18):
@@ -166,6 +167,12 @@ class Report(msgspec.Struct, frozen=True, array_like=True, tag=18):
     reach: Reach | None = None
     tenure_us: tuple[Number, Number] | None = None
     """Length and age of the minimum tenure that began when the sender handed over as too slow."""
+    tenure_covers_disk: bool = True
+    """False if that tenure does not protect a leader with a slow disk."""
+    probe_bytes: Number = 0
+    """From a leader, the size of the probes that its followers are to send to each other."""
+    padding: bytes = b""
+    """The payload of a probe, which the receiver echoes at once; see `engine/link_load.py`."""
 
 
 class VoteRequest(msgspec.Struct, frozen=True, array_like=True, tag=3):

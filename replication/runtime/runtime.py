@@ -38,6 +38,8 @@ class WorkerThread(enum.Enum):
     STREAMS = "streams"
     INDEX = "index"
     """The thread of secondary indexes, which no append or read waits for."""
+    RELOAD = "reload"
+    """The thread that reads evicted WAL entries back, for which a commit may be waiting."""
 
 
 class Runtime(Protocol):

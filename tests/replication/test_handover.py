@@ -28,12 +28,15 @@ class Node:
     """One node's measurements and rules; it also stands in for the Raft core."""
 
     is_transferring = False
+    sent_bytes = 0
+    journal = SimpleNamespace(last_index=0)
 
     def __init__(self, cluster: Cluster, name: str, names: list[str]) -> None:
         self.flush_s = self.streams_s = self.link_s = FAST_S
         self.frozen_until = self.late_s = 0.0
         self.is_apply_paused = False
         self.is_old_build = False
+        self.applied = 0
         self.cluster, self.node_id, self.timing = cluster, name, Timing()
         self.gate, self.measures = self, Counters()
         newest = SimpleNamespace(members=[], voters=lambda: names)
@@ -60,6 +63,12 @@ class Node:
 
     def silence_s(self) -> float:
         return 0.0
+
+    def applied_index(self) -> int:
+        return self.applied
+
+    def may_lead(self, peer: str) -> bool:
+        return True
 
     def successor(self, among: Any) -> str:
         return min(among)
@@ -91,10 +100,10 @@ class Node:
             latencies.streams_needed_at = now
         latencies.poll(now, self)
         self.handover.poll(now)
-        if latencies.flushing_since is None:
-            latencies.flushing_since = now
+        if latencies.flushes.running_since is None:
+            latencies.flushes.running_since = now
             flush_s = self.flush_s + self.is_leader * self.cluster.leading_s
-            self.after(flush_s, partial(latencies.end_flush, flush_s))
+            self.after(flush_s, partial(latencies.flushes.end, flush_s))
         self.after(STEP_S, self.poll)
 
 

@@ -70,10 +70,12 @@ class Fitness:
 
 
 def _own_fault(status: Status) -> Unfit | None:
-    """Return the reason why this node gets no new records while others do, or None."""
+    """Return the reason why this node lacks new records that others have, or None."""
     if not status.is_member:
         return "not_a_member"
-    return "stalled" if status.is_stalled else None
+    if status.is_stalled:
+        return "stalled"
+    return "lagging" if status.is_lagging else None
 
 
 def why_not_ready(status: Status) -> str | None:

@@ -14,7 +14,7 @@ from typing import Any
 
 from pysyncobj import syncobj
 
-from cute_logger.replication.engine import forced_recovery, log_writer
+from cute_logger.replication.engine import forced_recovery, link_load, log_writer
 from cute_logger.replication.raft import core as raft
 from cute_logger.replication.raft import following, leading
 from cute_logger.replication.raft.upstream import Peer
@@ -33,6 +33,8 @@ BOUNDS: list[tuple[Any, str, Any]] = [
     (raft, "CAUGHT_UP_BYTES", 2 << 10),
     (following, "APPLY_BYTES", 16 << 10),
     (log_writer, "LOAD_BYTES", 4 << 10),
+    (link_load, "ASSUMED_BYTES_PER_S", 1 << 10),
+    (link_load, "PROBE_BYTES_MIN", 2 << 10),
     (catchup, "PIECE_BYTES", 3 << 10),
     (catchup, "UNSYNCED_BYTES_MAX", 3 << 10),
     (snapshot_source, "IDLE_S", 4.0),

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import pytest
 
+from cute_logger.replication.engine.flush_times import FlushTimes
 from cute_logger.replication.engine.handover import Handover
 from cute_logger.replication.engine.latencies import Latencies
 from cute_logger.replication.raft.elections import Elections
@@ -15,9 +16,9 @@ from cute_logger.replication.raft.leading import LeaderRole
 from support.mutations.registry import mutation
 
 
-@mutation("a leader with a slow disk stays", "Latencies.sustained_flush_s", "liveness")
+@mutation("a leader with a slow disk stays", "FlushTimes.sustained_s", "liveness")
 def slow_disk_is_ignored(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Latencies, "sustained_flush_s", lambda self, now: 0.0)
+    patch.setattr(FlushTimes, "sustained_s", lambda self, now, horizon_s: 0.0)
 
 
 @mutation("a leader with slow links stays", "Latencies.round_trip_s", "liveness", is_rare=True)
@@ -25,9 +26,14 @@ def slow_links_are_ignored(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Latencies, "round_trip_s", lambda self, peer: (0.0, 0.0))
 
 
-@mutation("a leader with slow stream files stays", "Handover._waiting", "liveness", is_rare=True)
+@mutation(
+    "a leader with slow stream files stays",
+    "Latencies.sustained_streams_wait_s",
+    "liveness",
+    is_rare=True,
+)
 def waits_are_ignored(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Handover, "_waiting", lambda self, now: None)
+    patch.setattr(Latencies, "sustained_streams_wait_s", lambda self, now: 0.0)
 
 
 @mutation("an election does not wait for a slow disk", "Gate.holds_vote", "liveness", is_rare=True)
