@@ -64,11 +64,15 @@ async def _fetch_leader_status(client: ClusterCalls, timeout_s: float) -> Cluste
     client can reach it.
     """
     until = monotonic() + timeout_s
-    while (info := await client.cluster()).leader is None:
+    while True:
+        info = await client.cluster()
+        if info.leader not in (None, info.node):
+            info = await client.cluster()
+        if info.leader is not None:
+            return info
         if monotonic() > until:
             raise click.ClickException(f"{info.node} has no leader; see `cute doctor`")
         await asyncio.sleep(POLL_S)
-    return info if info.leader == info.node else await client.cluster()
 
 
 async def _wait_caught_up(client: ClusterCalls, nodes: Collection[str], timeout_s: float) -> None:

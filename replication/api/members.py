@@ -14,7 +14,14 @@ from collections.abc import Callable, Iterator, Sequence
 from .. import levels
 from ..config import Address, address_text
 from ..engine.engine import Engine
-from ..errors import MembershipConflict, NotCaughtUp, NotLeader, OutcomeUnknown, UnknownMember
+from ..errors import (
+    MembershipConflict,
+    NoLeader,
+    NotCaughtUp,
+    NotLeader,
+    OutcomeUnknown,
+    UnknownMember,
+)
 from ..model.cluster_status import NodeStatus
 from ..raft.core import NO_MAJORITY, RaftCore
 from ..raft.members import VOTER, Config, cancel_hint, with_drained, with_member, without_member
@@ -135,6 +142,7 @@ class Members:
         """
         self._writes.check_accepting()
         if self._core.members.newest.get(node) is None:
+            await self._wait_if_removing(node, timeout_s)
             raise UnknownMember(f"{node} is not a member", node=node)
         without_member(self._core.members.newest, node)  # refuse the only voter before any transfer
         if node == self._core.node_id:
@@ -144,6 +152,16 @@ class Members:
             lambda config: config.get(node) is None,
             timeout_s,
         )
+
+    async def _wait_if_removing(self, node: str, timeout_s: float) -> None:
+        """Wait until an earlier removal commits: a client takes UnknownMember for its success."""
+        try:
+            async with asyncio.timeout(timeout_s):
+                while (applied := self._engine.machine.members) and applied.get(node):
+                    self._check_is_leader(begun=True)
+                    await asyncio.sleep(POLL_S)
+        except TimeoutError:
+            raise OutcomeUnknown(f"the removal of {node} is not committed yet") from None
 
     async def drain(self, node: str, *, is_drained: bool, timeout_s: float) -> str:
         """Drain `node`, so that it avoids leadership, or undrain it; return the leader.
@@ -283,7 +301,7 @@ class Members:
             return
         if begun:
             raise OutcomeUnknown("leadership was lost; the change may still complete")
-        raise MembershipConflict("leadership was lost before the change began")
+        raise NoLeader("leadership was lost before the change began")
 
     @contextlib.contextmanager
     def _exclusive_change(self) -> Iterator[None]:

@@ -24,7 +24,6 @@ STREAMS_COUNT = 6
 """Number of seconds, of the last STREAMS_SAMPLES, in which the stream files must be slow."""
 BUSY_SHARE = 0.25
 """Share of a core above which the process's own work may explain its slow responses."""
-FILE_THREADS = (WorkerThread.STREAMS, WorkerThread.RELOAD)
 
 
 class Latencies:
@@ -34,12 +33,15 @@ class Latencies:
         self.flushes = FlushTimes()
         self.load = LinkLoad()
         self.streams_needed_at = -math.inf
-        """Last time at which apply or a follower had to wait for one of the FILE_THREADS."""
+        """Last time at which apply had to wait for the streams' thread, or for a reload."""
+        self.reloads: dict[int, float] = {}
+        """Start of each running reload of WAL entries, by its first Raft index."""
+        self._reloaded_s = 0.0
+        """Duration of a reload that has just held up apply."""
         self._round_trips: dict[str, deque[float]] = defaultdict(lambda: deque(maxlen=SAMPLES))
         self._cpu: deque[tuple[float, float]] = deque(maxlen=SAMPLES + 1)
         self._probe_at = clock.now() + PROBE_S
         self._probing_since: float | None = None
-        self._probes_running = 0
         self._probed_s = 0.0
         self._streams_waits = deque([0.0], maxlen=STREAMS_SAMPLES)
         self._timer_delays: list[float] = []
@@ -48,6 +50,11 @@ class Latencies:
 
     # ---- measuring
 
+    def end_reload(self, start: int, *, holds_up_apply: bool) -> None:
+        now, began_at = clock.now(), self.reloads.pop(start)
+        if holds_up_apply:
+            self.streams_needed_at, self._reloaded_s = now, now - began_at
+
     def add_round_trip(self, peer: str, taken_s: float) -> None:
         self._round_trips[peer].append(taken_s)
 
@@ -55,7 +62,7 @@ class Latencies:
         self._timer_delays.append(late_s)
 
     def poll(self, now: float, jobs: Jobs) -> None:
-        """Take each second's samples, and time an empty job on the FILE_THREADS."""
+        """Take each second's samples, and time an empty job on the thread of the streams' files."""
         if now < self._probe_at:
             return
         self._probe_at = now + PROBE_S
@@ -64,24 +71,25 @@ class Latencies:
         delays, self._timer_delays = self._timer_delays, []
         self._late_seconds.append((_reached(delays, SUSTAINED_COUNT), _reached(delays, 1)))
         since = self._probing_since
-        self._streams_waits.append(self._probed_s if since is None else now - since)
+        wait_s = self._probed_s if since is None else now - since
+        self._streams_waits.append(max(wait_s, self._reloaded_s))
+        if not self.reloads:
+            self._reloaded_s = 0.0
         if since is None:
-            self._probing_since, self._probes_running = now, len(FILE_THREADS)
-            for thread in FILE_THREADS:
-                jobs.run(thread, lambda: None, self._on_probed)
+            self._probing_since = now
+            jobs.run(WorkerThread.STREAMS, lambda: None, self._on_probed)
 
     def _on_probed(self, _: Future[None]) -> None:
         assert self._probing_since is not None
-        self._probes_running -= 1
-        if not self._probes_running:
-            self._probed_s, self._probing_since = clock.now() - self._probing_since, None
+        self._probed_s, self._probing_since = clock.now() - self._probing_since, None
 
     # ---- results
 
     def disk_wait_s(self, now: float) -> float:
         """Return the time for which the WAL or the streams' files have not responded."""
         streams_s = 0.0 if self._probing_since is None else now - self._probing_since
-        return max(streams_s, self.flushes.running_s(now))
+        reload_s = now - min(self.reloads.values(), default=now)
+        return max(streams_s, reload_s, self.flushes.running_s(now))
 
     def _last_wait_s(self, now: float) -> float:
         """Return the duration of a flush, or a stall of the streams' files, that has just ended."""

@@ -70,7 +70,6 @@ class LogWriter:
         self._write_s = 1.0
         """Moving average of the time that a write and its fdatasync take."""
         self._marked_lsn = 0
-        self._loading: set[int] = set()
 
     def is_quick(self, size: int) -> bool:
         """Return whether the event loop should block on a flush of `size` bytes."""
@@ -129,17 +128,16 @@ class LogWriter:
     def load(self) -> None:
         """Reload evicted entries from the WAL, for a lagging follower or to apply at startup."""
         wanted, self._journal.wanted = self._journal.wanted, set()
-        for start in wanted - self._loading:
+        for start in sorted(wanted - self._latencies.reloads.keys()):
             if start <= self._journal.base_index:
                 continue
-            self._loading.add(start)
-            self._latencies.streams_needed_at = clock.now()
+            self._latencies.reloads[start] = clock.now()
             job = self._wal.load(start, LOAD_BYTES)
             generation = self._journal.generation
             self._jobs.run(WorkerThread.RELOAD, job, partial(self._on_loaded, start, generation))
 
     def _on_loaded(self, start: int, generation: int, done: Future[list[Entry]]) -> None:
-        self._loading.discard(start)
+        self._latencies.end_reload(start, holds_up_apply=start > self._core.applied_index())
         try:
             entries = done.result()
         except Damaged as damage:

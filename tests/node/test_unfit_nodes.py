@@ -386,7 +386,7 @@ def test_elections_and_a_second_site_without_its_link_are_not_unfit(
     leaders: str, election_s: float, facts: dict[str, bool], unfit: str | None
 ) -> None:
     """`leaders` has one character for each second; a dash is no leader."""
-    usual = dict.fromkeys(("is_standing_copy", "is_fenced", "is_stalled"), False)
+    usual = dict.fromkeys(("is_standing_copy", "is_fenced", "is_stalled", "is_lagging"), False)
     usual |= {"is_member": True, "is_started": True}
     fitness = Fitness()
     for now, leader in enumerate(leaders):

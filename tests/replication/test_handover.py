@@ -18,6 +18,7 @@ from cute_logger.replication.config import Timing
 from cute_logger.replication.engine.handover import Handover
 from cute_logger.replication.engine.reports import Reports
 from cute_logger.replication.model.metrics import Counters
+from cute_logger.replication.raft.messages import Reach
 from cute_logger.replication.runtime import clock
 
 STEP_S = 0.05
@@ -37,6 +38,9 @@ class Node:
         self.is_apply_paused = False
         self.is_old_build = False
         self.applied = 0
+        self.bytes_per_s = math.inf
+        self.stalls_s = (0.0, 1.0, 0.0)
+        """The length, period and start of the disk's stalls."""
         self.cluster, self.node_id, self.timing = cluster, name, Timing()
         self.gate, self.measures = self, Counters()
         newest = SimpleNamespace(members=[], voters=lambda: names)
@@ -46,10 +50,11 @@ class Node:
         unused: Any = SimpleNamespace(
             **dict.fromkeys(("free_bytes", "disk_bytes", "inodes", "count")),
             **dict.fromkeys(
-                ("own_ms", "record_reading", "full_in_ms", "own_progress", "report"),
+                ("own_ms", "record_reading", "full_in_ms", "record_progress", "report"),
                 lambda *_: None,
             ),
             is_short=lambda: False,
+            own_progress=lambda: Reach(0, None, {}, self.applied),
         )
         self.reports = Reports(self, unused, unused, self.measures, unused, unused, {}, unused)
         self.handover = Handover(self, self.reports, self.measures)
@@ -83,7 +88,8 @@ class Node:
             health = msgspec.structs.replace(report.health, latency=None)
             report = msgspec.structs.replace(report, health=health)
         deliver = partial(other.reports.on_report, self.node_id, report)
-        other.after(max(self.link_s, other.link_s), deliver)
+        size = len(report.padding) + self.is_leader * self.cluster.queued_bytes
+        other.after(max(self.link_s, other.link_s) + size / self.bytes_per_s, deliver)
 
     def run(self, thread: Any, job: Any, done: Any) -> None:
         self.after(self.streams_s, partial(done, None))
@@ -94,6 +100,8 @@ class Node:
 
     def poll(self) -> None:
         now, latencies = self.cluster.now, self.reports.latencies
+        if self.is_leader and (queued := self.cluster.queued_bytes):
+            self.sent_bytes += int(STEP_S * min(self.bytes_per_s, queued / self.link_s / 2))
         self.reports.poll(now)
         latencies.add_timer_delay(self.late_s)
         if self.is_apply_paused:
@@ -103,6 +111,8 @@ class Node:
         if latencies.flushes.running_since is None:
             latencies.flushes.running_since = now
             flush_s = self.flush_s + self.is_leader * self.cluster.leading_s
+            stall_s, period_s, start = self.stalls_s
+            flush_s += max(0.0, stall_s - (now - start) % period_s)
             self.after(flush_s, partial(latencies.flushes.end, flush_s))
         self.after(STEP_S, self.poll)
 
@@ -110,6 +120,8 @@ class Node:
 class Cluster:
     def __init__(self, patch: pytest.MonkeyPatch, count: int) -> None:
         self.now = self.cpu_share = 0.0
+        self.queued_bytes = 0
+        """Bytes that an import keeps in flight."""
         self.leading_s = 0.0
         """Time added to the flushes of whichever node leads."""
         self.events, self.numbers, self.transfers = [], itertools.count(), []
@@ -198,6 +210,63 @@ def test_single_stalls_and_mild_slowness_cause_no_transfer(cluster) -> None:
     cluster.leader.frozen_until = cluster.now + 4
     cluster.run(15)
     assert cluster.transfers == []
+
+
+@pytest.mark.parametrize("stalls_s", [(1.0, 3.0), (1.7, 2.7), (1.9, 5.0), (0.4, 1.2)])
+@pytest.mark.parametrize("cluster", [3], indirect=True)
+def test_repeated_stalls_cause_a_transfer_unless_all_disks_have_them(cluster, stalls_s) -> None:
+    for number, node in enumerate(cluster.nodes.values()):
+        node.stalls_s = (*stalls_s, 0.9 * number)
+    assert cluster.run(25) == "n1"
+    for node in cluster.nodes.values():
+        node.stalls_s = (0.0, 1.0, 0.0)
+    cluster.run(16)
+    assert cluster.transfers == []
+    cluster.leader.stalls_s = (*stalls_s, cluster.now)
+    assert cluster.run(13) == "n2"
+
+
+@pytest.mark.parametrize("bytes_per_s", [5e5, 12e6])
+def test_import_that_fills_equal_links_causes_no_transfer(cluster, bytes_per_s) -> None:
+    for node in cluster.nodes.values():
+        node.bytes_per_s = bytes_per_s
+    for cluster.queued_bytes in (1_000_000, 0):
+        cluster.run(15)
+        assert cluster.leader.reports.service.links_are_full
+    assert cluster.transfers == []
+
+
+@pytest.mark.parametrize(("part", "value"), [("bytes_per_s", 1e6), ("link_s", 0.1)])
+def test_slow_link_is_found_during_an_import(cluster, part, value) -> None:
+    for node in cluster.nodes.values():
+        node.bytes_per_s = 125e6
+    setattr(cluster.leader, part, value)
+    cluster.queued_bytes = 500_000
+    assert cluster.run(10) == "n2"
+
+
+def test_tenure_after_slow_links_does_not_protect_a_slow_disk(cluster) -> None:
+    (first := cluster.leader).link_s = 0.1
+    assert cluster.run(6) == "n2"
+    first.link_s = FAST_S
+    cluster.run(10)
+    assert cluster.leader.reports.tenure.ends_at > cluster.now + 10
+    cluster.leader.flush_s = 0.3
+    assert cluster.run(5) == "n1"
+
+
+def test_node_lags_only_behind_a_voter_that_works(cluster) -> None:
+    def lagging():
+        return {name for name, node in cluster.nodes.items() if node.reports.is_lagging}
+
+    cluster.nodes["n2"].applied = 7
+    cluster.run(4)
+    assert lagging() == set()
+    cluster.run(4)
+    assert lagging() == cluster.nodes.keys() - {"n2"}
+    cluster.nodes["n2"].flush_s = math.inf
+    cluster.run(8)
+    assert lagging() == set()
 
 
 def test_busy_leader_may_respond_slowly(cluster) -> None:

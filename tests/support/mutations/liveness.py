@@ -7,9 +7,10 @@ from __future__ import annotations
 
 import pytest
 
+from cute_logger.replication.engine import flush_times, handover
 from cute_logger.replication.engine.flush_times import FlushTimes
-from cute_logger.replication.engine.handover import Handover
 from cute_logger.replication.engine.latencies import Latencies
+from cute_logger.replication.engine.link_load import LinkLoad
 from cute_logger.replication.raft.elections import Elections
 from cute_logger.replication.raft.gate import Gate
 from cute_logger.replication.raft.leading import LeaderRole
@@ -34,6 +35,23 @@ def slow_links_are_ignored(patch: pytest.MonkeyPatch) -> None:
 )
 def waits_are_ignored(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Latencies, "sustained_streams_wait_s", lambda self, now: 0.0)
+
+
+@mutation("a leader whose disk stalls often stays", "HORIZONS_S", "liveness", is_rare=True)
+def stalls_are_ignored(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(handover, "HORIZONS_S", flush_times.HORIZONS_S[:1])
+
+
+@mutation(
+    "a leader's own queue counts as a slow link", "LinkLoad.queue_s", "liveness", is_rare=True
+)
+def queues_are_ignored(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(LinkLoad, "queue_s", lambda self, probe: 0.0)
+
+
+@mutation("a narrow link counts as load", "LinkLoad.results", "liveness", is_rare=True)
+def probes_are_ignored(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(LinkLoad, "results", lambda self, now_us: {})
 
 
 @mutation("an election does not wait for a slow disk", "Gate.holds_vote", "liveness", is_rare=True)
