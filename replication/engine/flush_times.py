@@ -62,6 +62,10 @@ class FlushTimes:
         while self._slow and self._slow[0].ended_at < now - HORIZONS_S[-1]:
             self._slow.popleft()
 
+    @property
+    def has_slow_ones(self) -> bool:
+        return bool(self._slow)
+
     def running_s(self, now: float) -> float:
         return 0.0 if self.running_since is None else now - self.running_since
 

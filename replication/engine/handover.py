@@ -87,19 +87,24 @@ class Handover:
         if now < self._check_at:
             return
         self._check_at = now + CHECK_S
-        core, peers = self._core, self._peers()
-        stall = self._stall(now, peers)
+        core, reports = self._core, self._reports
+        fault = stall = None
+        reports.wants_probes = False
+        if self._own.may_exceed(self._floor_s, now):
+            peers = self._peers()
+            fault, stall = self._hang(now, peers), self._stall(now, peers)
+            if not core.timing.keeps_slow_leader:
+                fault = fault or stall or self._slowness(now, peers)
+            self._watch_links(now, peers)
         self.is_stalled = stall is not None
-        fault = self._hang(now, peers)
-        if not core.timing.keeps_slow_leader:
-            fault = fault or stall or self._slowness(now, peers)
-        self._reports.service.handover_reason = fault.reason if fault else None
-        self._watch_links(now, peers)
+        reports.service.handover_reason = fault.reason if fault else None
+        # The smoothed round trips of the status take about a tenure to forget a queue.
+        reports.service.links_are_full = core.is_leader and now < self._links_full_at + TENURE_S
         if not core.is_leader:
             self._waiting = None
             self._follow_up(now, fault)
             return
-        core.slow_peers = self._slow_peers(peers)
+        core.slow_peers = self._slow_peers(self._peers())
         is_attempting = now < self._retry_at or core.is_transferring
         if not is_attempting:
             self._leaving_for = None
@@ -159,18 +164,15 @@ class Handover:
 
     def _watch_links(self, now: float, peers: dict[str, Latency]) -> None:
         """Ask for probes while this leader's links look slow; tell if its traffic is the cause."""
-        reports, is_leader = self._reports, self._core.is_leader
+        reports = self._reports
         own_s = self._at_majority(self._own.round_trip_s(peer)[1] for peer in peers)
-        reports.wants_probes = False
-        if is_leader and self._floor_s < own_s < math.inf:
+        if self._core.is_leader and self._floor_s < own_s < math.inf:
             idle_s = min(self._cost_with(peer, peers).network_s for peer in peers)
             loaded_s = idle_s + min(self._queue_s(peer, peers) for peer in peers)
             reports.wants_probes = RATIO * idle_s < own_s
             is_probed = any(latency.link_probes for latency in peers.values())
             if reports.wants_probes and is_probed:
                 self._links_full_at = now if own_s <= RATIO * loaded_s else -math.inf
-        # The smoothed round trips of the status take about a tenure to forget a queue.
-        reports.service.links_are_full = is_leader and now < self._links_full_at + TENURE_S
 
     # ---- comparisons
 

@@ -65,6 +65,8 @@ class Latencies:
         """Take each second's samples, and time an empty job on the thread of the streams' files."""
         if now < self._probe_at:
             return
+        if (late_s := now - self._probe_at) > PROBE_S:
+            self._timer_delays.append(late_s)  # a starved engine is never idle, and sets no timer
         self._probe_at = now + PROBE_S
         self._cpu.append((now, clock.cpu_s()))
         self.flushes.end_second(now)
@@ -84,6 +86,12 @@ class Latencies:
         self._probed_s, self._probing_since = clock.now() - self._probing_since, None
 
     # ---- results
+
+    def may_exceed(self, limit_s: float, now: float) -> bool:
+        """Return False if no estimate can exceed `limit_s`; much cheaper than computing them."""
+        samples = (*self._round_trips.values(), self._streams_waits, self._late_seconds[-1])
+        longest_s = max(self.disk_wait_s(now), *map(max, samples))
+        return longest_s > limit_s or self.flushes.has_slow_ones
 
     def disk_wait_s(self, now: float) -> float:
         """Return the time for which the WAL or the streams' files have not responded."""

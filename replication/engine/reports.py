@@ -60,8 +60,8 @@ class PeerReport:
     report: Report | None = None
     round_trip_s: float | None = None
     round_trip_s_min: float = math.inf
-    sampled_us: float = -math.inf
-    """Send time of the report whose echo was last passed to `Latencies`."""
+    sampled_at: float = -math.inf
+    """Time at which a round trip was last passed to `Latencies`."""
     applied: deque[tuple[float, int]] = field(default_factory=deque)
     """Arrival time and applied index of the last LAG_S of reports, and of the one before them."""
 
@@ -268,10 +268,12 @@ class Reports:
             return
         before_s = taken_s if heard.round_trip_s is None else heard.round_trip_s
         heard.round_trip_s = before_s + (taken_s - before_s) / STEADY
-        # Reports that queued up during one stall of this node all have the same echo.
-        if sent_us >= heard.sampled_us + _to_us(REPORT_S / 2):
-            heard.sampled_us = sent_us
-            self.latencies.add_round_trip(peer, taken_s)
+        # Reports that queued up during one stall of this node arrive together.
+        if heard.at >= heard.sampled_at + REPORT_S / 2:
+            heard.sampled_at = heard.at
+            # An old echo means that the next report is still in this node's queue.
+            overdue_s = heard.at - sent_us / 1e6 - 2 * REPORT_S
+            self.latencies.add_round_trip(peer, max(taken_s, overdue_s))
 
     def _is_behind(self, peer: str, before: float) -> bool:
         """Return whether `peer` works, and had applied more by `before` than this node has now."""

@@ -221,11 +221,16 @@ class Liveness:
         if (wanted := plan(config)) == config:
             member = config.get(node.id)
             return engine.core.may_change_members() and not (member and member.becomes_voter)
+
+        def change() -> None:  # later, if the leader is paused
+            with suppress(MembershipConflict):
+                if leader.members.newest == config:
+                    engine.change_members(wanted)
+
         if leader is node:
             leader.enter(lambda: ignore_result(engine.hand_off_leadership(None)))
         else:
-            with suppress(MembershipConflict):
-                leader.enter(partial(engine.change_members, wanted))
+            leader.enter(change)
         return False
 
     # ---- the check
