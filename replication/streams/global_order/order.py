@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import OrderedDict
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from functools import partial
 from typing import Final, Literal, NamedTuple, Protocol, TypeVar
 
@@ -302,6 +302,14 @@ class GlobalOrder:
             if through > after:
                 found.append(self._to_gap(trim)._replace(through=through))
         return sorted(found, key=lambda gap: gap.through)
+
+    def emptied(self, patterns: Patterns, until: int) -> Iterator[str]:
+        """Yield the matching streams that had records up to entry `until`, and were deleted once
+        trims had emptied them; the latest deletion first.
+        """
+        for each in self._machine.removals.deletions_after(0):
+            if each.at != each.deleted_at and each.since <= until and patterns.match(each.name):
+                yield each.name
 
     def _to_gap(self, removal: Removal) -> LogGap:
         why: Literal["trim", "deleted"] = "deleted" if removal.at == removal.deleted_at else "trim"

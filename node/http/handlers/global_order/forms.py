@@ -93,6 +93,9 @@ class LogPage(msgspec.Struct, Generic[R]):
     trimmed: dict[str, int] | UnsetType = UNSET
     """The log start offsets of the streams whose oldest records were removed, those with retention
     last. Only with `after=0`, which has no `gaps`, and only if there are such streams."""
+    emptied: list[str] | UnsetType = UNSET
+    """Up to 16 streams that were deleted once trims had emptied them, as by `delete.idle.ms`, the
+    latest first. Only with `after=0`, and only if there are such streams."""
 
 
 def text_records(piece: Piece, *, is_down: bool = False) -> Iterator[TextLogRecord]:

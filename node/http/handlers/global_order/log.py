@@ -38,6 +38,8 @@ from ..records import SLICE_RECORDS
 from .events import follow_log, with_last_event_id, with_resumed_time
 from .forms import LOG, LogGap, LogPage, encode_log_page, packed_records, text_records
 
+_EMPTIED_MAX = 16
+
 
 async def read_log(request: Request, query: LogQuery) -> web.StreamResponse:
     """Read many streams in the order in which their records were committed, or follow them.
@@ -70,6 +72,7 @@ async def read_log(request: Request, query: LogQuery) -> web.StreamResponse:
         described.shared_index = UNSET if shared is None else shared
         if not query.after:
             described.trimmed = _trimmed_streams(request, query, wanted) or UNSET
+            described.emptied = _emptied_streams(request, query, wanted) or UNSET
         check_lag(query, described.lag_ms)
         # Delivered here, so that its bytes count against the budget until they are sent.
         if as_bodies:
@@ -91,6 +94,12 @@ def _trimmed_streams(request: Request, query: LogQuery, wanted: Range) -> dict[s
     found = [each for each in streams if each.log_start_offset and each.first_index <= wanted.until]
     found.sort(key=lambda each: each.has_retention)
     return {each.name: each.log_start_offset for each in found}
+
+
+def _emptied_streams(request: Request, query: LogQuery, wanted: Range) -> list[str]:
+    names = request.context.live_replica().reads.order.emptied(query.patterns, wanted.until)
+    readable = (name for name in names if request.caller.may("read", stream=name))
+    return [*dict.fromkeys(islice(readable, _EMPTIED_MAX))]
 
 
 async def _catch_up(request: Request, query: LogQuery) -> None:
