@@ -7,7 +7,7 @@ stream's settings and its oldest record, which are fetched once for each trim.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -17,6 +17,7 @@ from typing import Any, TypeAlias, TypeVar
 
 from ...common.moments import moment_text
 from ..errors import CuteError, Gap, OffsetTrimmed, UnknownStream
+from ..models.log import log_page_from
 from ..models.streams import Page, StreamInfo, parse_page, stream_info_from
 from ..partitions import EXPECTED_MAX
 from ..protocol import wire
@@ -37,6 +38,7 @@ _CHECKED_MAX = 16
 """Streams of one pattern that are examined for a warning. Nodes list those with retention last."""
 _REMEMBERED_MAX = 1000
 _WARNED_MAX = 100
+_ADVICE = "use `cute read --history` or HistoryClient"
 
 
 @dataclass(slots=True)
@@ -58,14 +60,21 @@ class PartialResults:
         self._is_strict = is_strict
         self._trims: dict[tuple[str, int], _Trim | None] = {}
         self._warned: set[str] = set()
+        self._notices: set[str] = set()
+        self._oldest: dict[str, _Trim | None] = {}
+        """For a pattern with emptied streams, its stream with the oldest retained record."""
 
     async def check(
-        self, asked: str, starts: Mapping[str, int], times: Times = (None, None)
+        self,
+        asked: str,
+        starts: Mapping[str, int],
+        times: Times = (None, None),
+        advice: str = _ADVICE,
     ) -> None:
         """Report if a read of the name or pattern `asked` wanted records that were removed.
 
         `starts` has the log start offsets by stream, or other numbers that each trim increases.
-        Raises Gap if the client is strict.
+        `advice` says how to get them from history. Raises Gap if the client is strict.
         """
         if not any(starts.values()) or not self._may_warn(asked):
             return
@@ -74,8 +83,45 @@ class PartialResults:
             with suppress(UnknownStream if self._is_strict else CuteError):
                 trim = await self._trim_of(stream, start, deadline)
                 if trim and await self._is_wanted(trim, times, deadline):
-                    self.report(asked, _trim_error(trim))
+                    self.report(asked, _trim_error(trim, advice))
                     return
+
+    async def check_emptied(self, asked: str, emptied: Sequence[str], since: int | None) -> None:
+        """Warn if a read of a pattern wanted the records of streams that were trimmed and deleted.
+
+        Their settings are unknown, so a stream that still matches the pattern stands in for them.
+        """
+        if not emptied or not self._may_warn(asked):
+            return
+        deadline = monotonic() + min(self._timeout, _CHECK_S)
+        with suppress(CuteError):
+            oldest = await self._oldest_of(asked, deadline)
+            if oldest and not await self._is_wanted(oldest, (since, None), deadline):
+                return
+        self.warn(
+            asked,
+            f"the result may be incomplete: streams such as {emptied[0]} were trimmed, and then"
+            f" deleted. If they were copied to history, {_ADVICE}",
+        )
+
+    async def _oldest_of(self, pattern: str, deadline: float) -> _Trim | None:
+        if pattern not in self._oldest:
+            if len(self._oldest) >= _REMEMBERED_MAX:
+                self._oldest.clear()
+            query: dict[str, int | str] = {"streams": pattern, "limit": 1, "within": ""}
+            call = Call("GET", wire.build_path("v1", "log"), query, {"Accept": wire.LOG})
+            decode = partial(log_page_from, is_down=False)
+            self._oldest[pattern] = None  # a request that fails is not repeated
+            if records := (await self._caller.call(call, Attempts(deadline), decode)).records:
+                info = await self._get(deadline, stream_info_from, "streams", records[0].stream)
+                self._oldest[pattern] = _Trim(info, records[0].timestamp)
+        return self._oldest[pattern]
+
+    def warn(self, subject: str, text: str) -> None:
+        """Log a warning once for each `subject`. A strict client does not raise it."""
+        if subject not in self._notices and len(self._notices) < _WARNED_MAX:
+            self._notices.add(subject)
+            _log.warning("%s", text)
 
     def report(self, asked: str, error: Gap) -> None:
         """Raise `error` if the client is strict; else log it, once for each name or pattern."""
@@ -87,7 +133,7 @@ class PartialResults:
 
     @property
     def has_warned(self) -> bool:
-        return bool(self._warned)
+        return bool(self._warned or self._notices)
 
     def is_unreported(self, stream: str, start: int) -> bool:
         """Return whether `check` has found this trim, and has not warned of it."""
@@ -157,12 +203,12 @@ def _has_copy(listing: Any) -> bool:
     )
 
 
-def _trim_error(trim: _Trim) -> Gap:
+def _trim_error(trim: _Trim, advice: str) -> Gap:
     name, start = trim.info.name, trim.info.log_start_offset
     when = "" if trim.timestamp is None else f" ({moment_text(trim.timestamp)})"
     detail = (
         f"the result may be incomplete: the records of {name} before offset {start}{when} were"
-        " removed. If they were copied to history, use `cute read --history` or HistoryClient"
+        f" removed. If they were copied to history, {advice}"
     )
     facts = {"stream": name, "log_start_offset": start, "high_watermark": trim.info.high_watermark}
     return Gap(0, start, facts=facts, detail=detail)

@@ -30,7 +30,9 @@ from ..protocol import wire
 from ..record import Record, utf8
 from ..signatures import same_parameters_as
 from ..transport.call import Call
+from ..transport.caller import ClusterCaller
 from ..transport.proxies import survives_in_path
+from ..transport.retry import Attempts
 from .base import Calls
 from .page_collector import PageCollector, filter_page, page_within
 from .read_options import (
@@ -434,7 +436,11 @@ class ReadCalls(Calls):
         """
         first = replace(options, order="asc", offset=start, until=None, key=None, limit=1)
         first = replace(first, from_time=None, to_time=None, wanted=None)
-        page = await self._page(stream, first, timeout, is_exact=True)
+        try:
+            page = await self._page(stream, first, timeout, is_exact=True)
+        except Gap as hole:  # in history; the read raises it again if its range includes the hole
+            empty = ReadOptions(limit=1, until=0, stream_id=options.stream_id)
+            return hole.start, await self._page(stream, empty, timeout, is_exact=True)
         found = page.records[0].offset if page.records else None
         return page.high_watermark if found is None else found, page
 
@@ -444,32 +450,8 @@ class ReadCalls(Calls):
         """Read one page. Unless `is_exact`, the page may exceed the record limit in order to finish
         a stored batch.
         """
-        headers = {}
-        if options.takes_batches and options.limit >= BATCHES_FROM_RECORDS:
-            headers["Accept"] = f"{wire.BATCHES}, {wire.MSGPACK};q=0.9"
-        if options.stream_id is not None:
-            headers[wire.STREAM_ID_HEADER] = options.stream_id
-        call = Call(
-            "GET" if options.fits_in_url else "QUERY",
-            wire.build_path("v1", "streams", checked_stream(stream), "records"),
-            query=options.query(),
-            headers=headers,
-            wait_s=options.wait_ms / 1000,
-        )
         attempts = self._new_attempts(timeout, options.wait_ms / 1000)
-        limit = options.limit if is_exact else None
-        decode = partial(parse_page, stream=stream, limit=limit, bytes_max=options.max_bytes)
-        try:
-            page = await self._caller.call(call, attempts, decode)
-        except Refused as refusal:
-            if (wider := _for_older_node(options, refusal)) is None:
-                raise
-            return filter_page(
-                await self._page(stream, wider, timeout, is_exact=True), options, wider
-            )
-        self._caller.session.advance(page.index)
-        warn_of_seconds(options.until, page.high_watermark)
-        return page
+        return await request_page(self._caller, stream, options, attempts, is_exact=is_exact)
 
     async def _resolve_end(self, stream: str, rest: _Range, timeout: float | None) -> None:
         if rest.options.until_ms is not None:
@@ -534,6 +516,36 @@ class ReadCalls(Calls):
                 timed = replace(wanted, timestamp=rest.since)
                 await self._check_start(stream, page, low if rest.since is None else 0, timed)
                 return
+
+
+async def request_page(
+    caller: ClusterCaller, stream: str, options: ReadOptions, attempts: Attempts, *, is_exact: bool
+) -> Page:
+    """Request one page of a stream from a node."""
+    headers = {}
+    if options.takes_batches and options.limit >= BATCHES_FROM_RECORDS:
+        headers["Accept"] = f"{wire.BATCHES}, {wire.MSGPACK};q=0.9"
+    if options.stream_id is not None:
+        headers[wire.STREAM_ID_HEADER] = options.stream_id
+    call = Call(
+        "GET" if options.fits_in_url else "QUERY",
+        wire.build_path("v1", "streams", checked_stream(stream), "records"),
+        query=options.query(),
+        headers=headers,
+        wait_s=options.wait_ms / 1000,
+    )
+    limit = options.limit if is_exact else None
+    decode = partial(parse_page, stream=stream, limit=limit, bytes_max=options.max_bytes)
+    try:
+        page = await caller.call(call, attempts, decode)
+    except Refused as refusal:
+        if (wider := _for_older_node(options, refusal)) is None:
+            raise
+        page = await request_page(caller, stream, wider, Attempts(attempts.deadline), is_exact=True)
+        return filter_page(page, options, wider)
+    caller.session.advance(page.index)
+    warn_of_seconds(options.until, page.high_watermark)
+    return page
 
 
 def _record_with_stream(shape: Any) -> Record:

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Callable, Mapping
+from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
 from dataclasses import replace
 from datetime import datetime
-from functools import partial
 from time import monotonic
 from typing import Any
 
@@ -17,18 +16,17 @@ from ..api.reads import PAGE_BYTES
 from ..api.record_filter import record_filter
 from ..arguments import checked_count, checked_group, checked_patterns, checked_position
 from ..consumer.consumer import Consumer, Start, starts_at_end
-from ..errors import CuteError, InvalidRequest, Refused, SessionLost
+from ..errors import CuteError
 from ..iterators import ResumablePages, each_record
 from ..models.groups import Lease
-from ..models.log import LogPage, log_page_from
-from ..protocol import wire
+from ..models.log import LogPage
 from ..record import Record
 from ..signatures import same_parameters_as
 from ..tail.tail import PROGRESS_S, OnGap
-from ..transport.call import Call
 from .consumer import LogConsumer
 from .options import Headers, LogOptions, Streams
 from .pages import LogPages, in_time_range
+from .source import PageSource
 
 PAGE_RECORDS = 20_000
 TIMED_PAGE_RECORDS = 1000
@@ -43,6 +41,8 @@ class LogCalls(GroupCalls):
     It keeps no state of its own. Every page advances the session token, and records the cluster's
     id, so that the next page is never read from a different cluster.
     """
+
+    _source: PageSource
 
     async def read_log_page(
         self,
@@ -89,7 +89,7 @@ class LogCalls(GroupCalls):
             cluster,
             wanted=record_filter(contains, ignore_case, where, level),
         ).at(after)
-        return replace(await self._log_page(options, timeout), _rest=None)
+        return await self._log_page(options, timeout)
 
     def read_log_pages(
         self,
@@ -154,24 +154,27 @@ class LogCalls(GroupCalls):
             max_lag_ms=max_lag_ms,
             cluster=cluster,
             wanted=record_filter(contains, ignore_case, where, level),
+            times=(since or None, before),
         ).at(after)
 
         trimmed: dict[str, int] = {}
+        emptied: list[str] = []
 
-        async def read(options: LogOptions) -> LogPage:
-            page = await self._log_page(replace(options, times=(since or None, before)), timeout)
-            if options.timestamp is None and page.after > options.after:
-                # `from_time` has moved the start past removed records, which may be a gap.
-                page = await self._log_page(replace(options, times=(None, before)), timeout)
-            trimmed.update(_trims_in(page))
-            if order == "asc":
-                await check_start()
-            return in_time_range(page, since, before)
+        async def read(options: LogOptions) -> AsyncGenerator[LogPage, None]:
+            async with aclosing(self._source.log_pages(options, timeout)) as pages:
+                async for page in pages:
+                    trimmed.update(_trims_in(page))
+                    emptied.extend(page.emptied)
+                    if order == "asc":
+                        await check_start()
+                    yield in_time_range(page, since, before)
 
         async def check_start() -> None:
             times = to_epoch_ms("timestamp", timestamp), before
             await self._partial.check(checked_patterns(streams), trimmed, times)
+            await self._partial.check_emptied(checked_patterns(streams), emptied, times[0])
             trimmed.clear()
+            emptied.clear()
 
         reader = LogPages(read, options, on_gap)
 
@@ -217,7 +220,7 @@ class LogCalls(GroupCalls):
         """
         options = replace(_tail_options(streams, after, key, headers, cluster), timestamp=timestamp)
         options = replace(options, wanted=record_filter(contains, ignore_case, where, level))
-        pages = LogPages(self._followed_page, options, on_gap)
+        pages = LogPages(self._followed_pages, options, on_gap)
 
         async def resume() -> AsyncGenerator[LogPage, None]:
             nonlocal options  # the position that the caller has
@@ -230,7 +233,7 @@ class LogCalls(GroupCalls):
                         checked_at = monotonic()
                         if not await self._has_skipped(options, page):
                             continue
-                    options, checked_at = options.next_options(page, is_endless=True), monotonic()
+                    options, checked_at = options.next_options(page), monotonic()
                     yield page
 
         return ResumablePages(resume)
@@ -282,12 +285,12 @@ class LogCalls(GroupCalls):
         patterns = checked_patterns(streams)
         position = checked_position(f"@{patterns}")
         options = _tail_options(patterns, 0, key, headers, None)
-        LogPages(self._log_page, options, on_gap)  # checks the arguments
+        LogPages(self._followed_pages, options, on_gap)  # checks the arguments
 
         def new_reader(lease: Lease, began: int, within: str | None, waits: bool) -> LogPages:
             first = replace(options, after=lease.offset or 0, within=within, cluster=lease.cluster)
             first = replace(first, began=began, wait_ms=POLL_MS if waits else 0)
-            return LogPages(self._followed_page, first, on_gap)
+            return LogPages(self._followed_pages, first, on_gap)
 
         return LogConsumer(
             self,
@@ -300,71 +303,20 @@ class LogCalls(GroupCalls):
             until_empty=until_empty,
         )
 
-    async def _followed_page(self, options: LogOptions) -> LogPage:
-        """Read a page of a tail or a consumer, and report if it starts after removed records."""
-        page = await self._log_page(options)
-        if trimmed := _trims_in(page):
-            times = to_epoch_ms("timestamp", options.timestamp), None
-            await self._partial.check(checked_patterns(options.streams), trimmed, times)
-        return page
+    async def _followed_pages(self, options: LogOptions) -> AsyncGenerator[LogPage, None]:
+        """Yield the pages of a tail or consumer, and report if it starts after removed records."""
+        streams = checked_patterns(options.streams)
+        since = to_epoch_ms("timestamp", options.timestamp)
+        async with aclosing(self._source.log_pages(options)) as pages:
+            async for page in pages:
+                await self._partial.check(streams, _trims_in(page), (since, None))
+                await self._partial.check_emptied(streams, page.emptied, since)
+                since = None
+                yield page
 
     async def _log_page(self, options: LogOptions, timeout: float | None = None) -> LogPage:
-        try:
-            return await self._request_log_page(options, timeout)
-        except SessionLost as lost:
-            if options.cursor_term is None or options.cluster == self._caller.session.cluster:
-                raise
-            # This cluster may have been restored from the cursor's, with everything up to it.
-            origin = {"cluster": options.cluster, "term": options.cursor_term}
-            try:
-                return await self._request_log_page(replace(options, cluster=None), timeout, origin)
-            except InvalidRequest as refusal:
-                if refusal.facts.get("field") in origin:  # an older node, or a malformed cursor
-                    raise lost from None
-                raise
-
-    async def _request_log_page(
-        self,
-        options: LogOptions,
-        timeout: float | None,
-        origin: Mapping[str, int | str | None] | None = None,
-    ) -> LogPage:
-        session, wait_s = self._caller.session, options.wait_ms / 1000
-        attempts = self._new_attempts(timeout, wait_s)
-        attempts.cluster = options.cluster
-        decode = partial(log_page_from, is_down=options.order == "desc")
-        seen = session.index if session.index > options.after else None
-        query, accept = (
-            {**options.query(), "min_index": seen, **(origin or {})},
-            {"Accept": wire.LOG},
-        )
-        call = Call("GET", wire.build_path("v1", "log"), query, accept, wait_s=wait_s)
-        try:
-            page = await self._caller.call(call, attempts, decode)
-        except SessionLost as lost:
-            if seen is None or "log_end" not in lost.facts:
-                raise
-            session.reset(lost.detail)  # retry, checking only `after`
-            return await self._request_log_page(options, timeout, origin)
-        except Refused as refusal:
-            field = refusal.facts.get("field")
-            if field in ("from_time", "to_time") and options.times != (None, None):  # before 0.4.0
-                untimed = replace(options, times=(None, None))
-                return await self._request_log_page(untimed, timeout, origin)
-            if options.wanted is not None and options.wanted.can_fall_back(refusal):
-                page = await self._request_log_page(replace(options, wanted=None), timeout, origin)
-                return replace(page, records=options.wanted.apply(page.records))
-            if refusal.code == "not_found":
-                refusal.add_note("This node runs an older version that does not support /v1/log.")
-            raise
-        session.advance(page.index)
-        began = options.began
-        if page._shared_index is not None:  # later indexes stand for other removals here
-            began = min(began, page._shared_index)
-        gaps = [gap for gap in page.gaps if gap.at > began]
-        earlier = [gap for gap in page.gaps if gap.at <= began]
-        began = page.index if options.is_first else began
-        return replace(page, gaps=gaps, cluster=session.cluster, began=began, _earlier_gaps=earlier)
+        async with aclosing(self._source.log_pages(options, timeout)) as pages:
+            return await anext(pages)
 
 
 def _trims_in(page: LogPage) -> dict[str, int]:
@@ -389,7 +341,7 @@ def _tail_options(
     cluster: str | None,
 ) -> LogOptions:
     options = LogOptions(streams, 0, None, PAGE_RECORDS, PAGE_BYTES, None, key, headers)
-    return replace(options, wait_ms=POLL_MS, cluster=cluster).at(after)
+    return replace(options, wait_ms=POLL_MS, cluster=cluster, is_endless=True).at(after)
 
 
 def _limit_records(

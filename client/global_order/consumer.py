@@ -21,7 +21,7 @@ from ..api.groups import GroupCalls
 from ..consumer.consumer import Consumer, Progress
 from ..errors import CuteError
 from ..models.groups import Lease
-from ..models.log import LogPage
+from ..models.log import LogPage, position_after
 from ..record import Record
 from .pages import LogPages
 
@@ -96,10 +96,7 @@ class LogConsumer(Consumer):
             return _progress_after_entry(page, page.next)
         if rest and page.records[-rest].index != record.index:
             return _progress_after_entry(page, record.index)
-        number, stream_id = page._batches[-rest - 1]
-        cursor = record.index, 0, 0, number
-        if stream_id:  # else it is from history
-            cursor = record.index, number, int(stream_id.rpartition("-")[2]), record.offset + 1
+        cursor = position_after(record, page._batches[-rest - 1])
         within = ".".join([f"{each:019}" for each in cursor])
         return Progress(record.index - 1, f"{page.began:019}/{within}")
 

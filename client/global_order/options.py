@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from typing import TypeAlias
@@ -53,8 +53,8 @@ class LogOptions:
     wanted: RecordFilter | None = None
     times: tuple[int | None, int | None] = (None, None)
     """`from_time` and `to_time` in ms, by which a node skips. The caller filters by them too."""
-    rest: list[Iterator[LogPage]] | None = None
-    """The previous page's `_rest`."""
+    is_endless: bool = False
+    """True for a tail or a consumer, whose range grows with the log."""
 
     def __post_init__(self) -> None:
         checked_choice("consistency", self.consistency, CONSISTENCIES)
@@ -106,12 +106,19 @@ class LogOptions:
         """True if the reader has no position yet, and starts at the oldest retained record."""
         return not (self.after or self.began)
 
-    def next_options(self, page: LogPage, *, is_endless: bool) -> LogOptions:
+    def for_request(self) -> LogOptions:
+        """Return the options without `wait_ms` if this is the first page of a tail.
+
+        A first page that waited could not tell old removals from those during its wait.
+        """
+        return replace(self, wait_ms=0) if self.is_endless and self.is_first else self
+
+    def next_options(self, page: LogPage) -> LogOptions:
         """Return the options for the page after `page`.
 
         Unless `is_endless`, the read keeps the range that its first page established.
         """
-        after, until = page.next, None if is_endless else page.until
+        after, until = page.next, None if self.is_endless else page.until
         if self.order == "desc":
             after, until = page.after, page.next
         return LogOptions(
@@ -128,7 +135,8 @@ class LogOptions:
             within=page.within,
             cluster=page.cluster,
             began=page.began,
-            rest=page._rest,
+            times=self.times,
+            is_endless=self.is_endless,
         )
 
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncGenerator, Awaitable, Callable
+from collections.abc import AsyncGenerator, Callable
+from contextlib import aclosing
 from dataclasses import replace
 from math import inf
 from typing import TypeAlias, get_args
@@ -18,13 +19,13 @@ from .options import LogOptions
 
 _log = logging.getLogger("cute_logger.client.order.pages")  # the released name
 
-ReadPage: TypeAlias = Callable[[LogOptions], Awaitable[LogPage]]
+ReadPages: TypeAlias = Callable[[LogOptions], AsyncGenerator[LogPage, None]]
 
 
 class LogPages:
     """One reader's position in the global order."""
 
-    def __init__(self, read: ReadPage, options: LogOptions, on_gap: OnGap) -> None:
+    def __init__(self, read: ReadPages, options: LogOptions, on_gap: OnGap) -> None:
         """Start at the position in `options`. Raises ValueError unless `on_gap` is "raise" or
         "skip".
         """
@@ -36,11 +37,12 @@ class LogPages:
 
     async def pages_to_end(self) -> AsyncGenerator[LogPage, None]:
         """Yield pages up to the end of the range, which is fixed by the first page. Raises Gap."""
-        while True:
-            page = await self._next_page(is_endless=False)
-            yield page
-            if not page.more:
-                return
+        self._options = replace(self._options, is_endless=False)
+        async with aclosing(self._read(self._options)) as pages:
+            async for page in pages:
+                yield self._advance(page)
+                if not page.more:
+                    return
 
     async def follow(
         self, leave_node: Callable[[], None], *, until_empty: bool = False
@@ -53,7 +55,14 @@ class LogPages:
         backoff, failures = Backoff(), 0
         while True:
             try:
-                page = await self._next_page(is_endless=True)
+                async with aclosing(self._read(self._options)) as pages:
+                    async for page in pages:
+                        failures = 0
+                        if not page.records and page.lag_ms > LAG_MS_MAX:
+                            leave_node()
+                        yield self._advance(page)
+                        if until_empty and not (page.records or page.more):
+                            return
             except Refused as failure:
                 if not is_retryable(failure):
                     raise
@@ -65,19 +74,10 @@ class LogPages:
                 )
                 await asyncio.sleep(backoff.pause_s(failures))
                 failures += 1
-                continue
-            failures = 0
-            if not page.records and page.lag_ms > LAG_MS_MAX:
-                leave_node()
-            yield page
-            if until_empty and not (page.records or page.more):
-                return
 
-    async def _next_page(self, *, is_endless: bool) -> LogPage:
-        """Read a page, and keep only the gaps that have not been reported yet."""
+    def _advance(self, page: LogPage) -> LogPage:
+        """Move past a page, and return it with only the gaps that have not been reported yet."""
         options = self._options
-        # A first page that waited could not tell old removals from those during its wait.
-        page = await self._read(replace(options, wait_ms=0) if options.is_first else options)
         gaps = [gap for gap in page.gaps if gap not in self._reported]
         if gaps and self._on_gap == "raise":
             error = _gap_error(gaps, options.after)
@@ -90,8 +90,8 @@ class LogPages:
         if gaps:
             _log.warning("skipping removed records: %s", _gap_error(gaps, options.after).detail)
         self._reported = set(page.gaps)
-        self._options = options.next_options(page, is_endless=is_endless)
-        return replace(page, gaps=gaps, _rest=None)
+        self._options = options.next_options(page)
+        return replace(page, gaps=gaps)
 
 
 def in_time_range(page: LogPage, since: int | None, until: int | None) -> LogPage:

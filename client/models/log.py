@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -11,6 +10,9 @@ import msgspec
 from ...common.headers import from_stored
 from ..protocol.wire import MalformedResponse
 from ..record import NO_HEADERS, Record
+
+TRIMMED_PART, TRIMMED_ENTRY = "part", "entry"
+"""The marks of a record from history: the nodes may have other records of its entry, or not."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,7 +66,7 @@ class LogPage:
     """
     _batches: list[tuple[int, str]] = field(default_factory=list, repr=False, compare=False)
     """For each record the number of its batch within its entry, and its stream's id. For one from
-    history, the count of its entry's records up to it, and "".
+    history, the count of its entry's records up to it, and `TRIMMED_PART` or `TRIMMED_ENTRY`.
     """
     _term: int = field(default=0, repr=False, compare=False)
     """Raft term of the last entry that the responding node had applied; 0 from an older node."""
@@ -76,8 +78,10 @@ class LogPage:
     """On the first page of a read from 0, the log start offsets of the trimmed streams."""
     _earlier_gaps: list[LogGap] = field(default_factory=list, repr=False, compare=False)
     """The removals that `gaps` omits because of `began`."""
-    _rest: list[Iterator[LogPage]] | None = field(default=None, repr=False, compare=False)
-    """The following pages, if they are being merged with history."""
+    emptied: list[str] = field(default_factory=list)
+    """On the first page of a read from 0, up to 16 streams that were deleted once trims had emptied
+    them, as by `delete.idle.ms`.
+    """
 
     @property
     def cursor(self) -> str:
@@ -95,6 +99,19 @@ class LogPage:
     def place(self) -> str:
         """Alias of `cursor`."""
         return self.cursor
+
+
+def position_after(record: Record, batch: tuple[int, str]) -> tuple[int, int, int, int]:
+    """Return the numbers of the `within` that follows a record, given its item of `_batches`."""
+    number, source = batch
+    if source in (TRIMMED_PART, TRIMMED_ENTRY):
+        return record.index, int(source == TRIMMED_ENTRY), 0, number
+    return record.index, number, stream_number(source), record.offset + 1
+
+
+def stream_number(stream_id: str | None) -> int:
+    """Return the part of a stream's id that a restore of the whole cluster keeps."""
+    return int((stream_id or "0").rpartition("-")[2])
 
 
 class _Row(msgspec.Struct, array_like=True, gc=False):
@@ -132,6 +149,7 @@ class _Response(msgspec.Struct):
     applied_term: int = 0
     shared_index: int | None = None
     trimmed: dict[str, int] = {}
+    emptied: list[str] = []
 
 
 _decoder = msgspec.msgpack.Decoder(_Response)
@@ -174,6 +192,7 @@ def log_page_from(body: Any, *, is_down: bool) -> LogPage:
         answer.lag_ms,
         answer.within,
         trimmed=answer.trimmed,
+        emptied=answer.emptied,
         _batches=batches,
         _term=answer.applied_term,
         _shared_index=answer.shared_index,

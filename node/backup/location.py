@@ -64,6 +64,14 @@ class UnreachableLocation(StorageError):
 class UnreadableFile(StorageError):
     """The location lists a file, but does not return its bytes; the message says why."""
 
+    @property
+    def is_transient(self) -> bool:
+        """True if the server failed, and did not refuse the read."""
+        failure = self.__cause__
+        return isinstance(failure, UnreachableLocation) and not isinstance(
+            failure.__cause__, PermissionError
+        )
+
 
 class StoredFile(NamedTuple):
     """A file in a listing."""
@@ -92,8 +100,8 @@ class BackupLocation(Hashable, Protocol):
         """Return a file's bytes. Raises FileNotFoundError, UnreadableFile."""
         ...
 
-    def parts(self, name: str) -> Iterator[bytes]:
-        """Yield a large file's bytes. Raises FileNotFoundError."""
+    def parts(self, name: str, size: int) -> Iterator[bytes]:
+        """Yield the bytes of a file that is expected to have `size`. Raises FileNotFoundError."""
         ...
 
     def write(self, name: str, data: bytes) -> None: ...
@@ -211,7 +219,7 @@ class Folder:
                 raise
             raise UnreadableFile(error.strerror) from error
 
-    def parts(self, name: str) -> Iterator[bytes]:
+    def parts(self, name: str, size: int) -> Iterator[bytes]:
         with open(self._root / name, "rb") as file:
             while part := file.read(PART_BYTES):
                 yield part
@@ -306,7 +314,9 @@ class ObjectStorage:
             raise
         except Exception as error:
             reason = _NOISE.sub("", str(error))
-            if isinstance(error, PermissionError):
+            if _error_code(error) == "InvalidObjectState":
+                reason = "a file is in cold storage: restore it to a storage class that can be read"
+            elif isinstance(error, PermissionError):
                 rights = "valid credentials with list, read, write and delete permissions"
                 reason = f"access denied ({reason.rstrip('.')}); requires {rights}"
             elif type(error).__name__ == "NoCredentialsError":
@@ -377,7 +387,22 @@ class ObjectStorage:
             data: bytes = self._system.cat_file(f"{self._root}/{name}", start=0)
         return data
 
-    def parts(self, name: str) -> Iterator[bytes]:
+    def _get_small(self, name: str, size: int) -> bytes | None:
+        """Read a file with one request; return None if that leaves its content in doubt."""
+        with self._translate_errors():
+            try:
+                data: bytes = self._system.cat_file(f"{self._root}/{name}", start=0, end=size + 1)
+            except OSError as error:
+                # S3 may deny a missing file (see `read`), and refuses any range of an empty one.
+                if isinstance(error, PermissionError) or _error_code(error) == "InvalidRange":
+                    return None
+                raise
+        return data if len(data) <= size else None
+
+    def parts(self, name: str, size: int) -> Iterator[bytes]:
+        if size <= PART_BYTES and (data := self._get_small(name, size)) is not None:
+            yield data
+            return
         if not self.exists(name):
             raise FileNotFoundError(name)
         with (
@@ -442,6 +467,12 @@ class ObjectStorage:
     def written_ms(self, name: str) -> int:
         with self._translate_errors():
             return int(self._system.modified(f"{self._root}/{name}").timestamp() * 1000)
+
+
+def _error_code(error: Exception) -> str | None:
+    """Return S3's code for an error of `s3fs`, which chains that of Amazon's library."""
+    response = getattr(error.__cause__, "response", None)
+    return response.get("Error", {}).get("Code") if isinstance(response, dict) else None
 
 
 def _to_stored_file(facts: dict[str, Any]) -> StoredFile:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import sys
 import time
+from contextlib import suppress
 from dataclasses import asdict
 from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING
@@ -13,7 +14,8 @@ import click
 
 from ...client import partitions
 from ...client.api.jobs import JobCalls
-from ...client.errors import InvalidRequest, LeaseLost, UnknownGroup
+from ...client.errors import CuteError, InvalidRequest, LeaseLost, UnknownGroup
+from ...common.moments import END_MS
 from ..health.diagnosis import group_gap_findings
 from .connect import (
     async_command,
@@ -164,10 +166,14 @@ async def commit(
 
     The position is an offset, -10 for the last ten records, a time such as 09:00 or -10m, earliest
     or latest. In the global order, such as '@orders-*', a number is the last processed Raft index.
+
+    A time and earliest refer to the records that the nodes retain. To replay history too, commit 0.
     """
     async with connected_client(server) as client:
         offset = await _resolve_offset(client, stream, position)
         receipt = await client.commit_offset(name, stream, offset, lease=lease)
+        if offset and position.timestamp is not None and position.timestamp < END_MS:
+            await _warn_of_skipped_history(client, stream, position.timestamp)
     told = f"at offset {receipt.offset} of {stream}, {receipt.lag} behind"
     if stream.startswith("@"):
         told = f"after index {receipt.offset} of {stream}, lag {receipt.lag} in Raft entries"
@@ -239,6 +245,19 @@ async def _resolve_offset(client: AsyncClient, stream: str, position: Position) 
         return offset
     page = await client.read_page(stream, offset, limit=1, consistency="linearizable")
     return (page.records[0].offset or 0) if page.records else page.high_watermark
+
+
+async def _warn_of_skipped_history(client: AsyncClient, stream: str, since: int) -> None:
+    """Warn if a group that was moved to a time misses records of that time that were removed."""
+    advice = "commit the offset 0 instead, and consume with HistoryClient"
+    with suppress(CuteError):  # the commit has succeeded
+        if stream.startswith("@"):
+            page = await client.read_log_page(stream[1:], limit=1)
+            await client._partial.check(stream[1:], page.trimmed, (since, None), advice)
+            await client._partial.check_emptied(stream[1:], page.emptied, since)
+        else:
+            starts = {stream: (await client.stream(stream)).log_start_offset}
+            await client._partial.check(stream, starts, (since, None), advice)
 
 
 def _progress_text(position: GroupPosition) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import Callable
 from dataclasses import asdict
@@ -10,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from cute_logger.common.moments import moment_text
 from cute_logger.common.patterns import Patterns
 from cute_logger.common.units import approx_size, count_text
 
@@ -25,7 +27,7 @@ if TYPE_CHECKING:
     from ..history.expiring import ExpiryResult
     from ..history.source import Source
 
-_NOT_SHOWN = ("overflow", "began_at")
+_NOT_SHOWN = ("overflow", "began_at", "has_seconds")
 
 
 def require_extra() -> None:
@@ -34,6 +36,10 @@ def require_extra() -> None:
         raise click.ClickException(
             "history needs pyarrow: run `pip install pyarrow`, or install the extra [parquet]"
         )
+
+
+def _warn(text: str) -> None:
+    click.echo(f"cute: {text}", err=True)
 
 
 @click.group(epilog="Example: cute history copy 'logs*' s3://bucket/history")
@@ -124,19 +130,29 @@ async def _copy_partition(
         head = await copying.copy(source, done, count_more, may_diverge=may_diverge)
         if age_ms is not None:
             failed = "not trimmed"
-            records, kept = await trimming.trim(source, head, age_ms)
+            records, kept, expired = await trimming.trim(source, head, age_ms)
             trim = {"trimmed": records, "kept": kept and kept._asdict()}
+            if expired:
+                count = count_text(expired, "record")
+                _warn(f"{source.name}: trimmed {count} without a copy, since that has expired")
     except copying.Diverged as error:
-        errors.append(f"{error}. If it was restored or recreated, continue with --new-generation")
+        errors.append(
+            f"{error}. If it was restored or recreated, continue with --new-generation. If only the"
+            " location has moved, pass its earlier group as --group"
+        )
     except (HistoryError, Forbidden) as error:
         errors.append(f"{failed}: {error}")
     except UnknownStream:
         errors.append(f"{failed}: it was deleted meanwhile")
     if done.overflow:
-        click.echo(
-            f"cute: {done.overflow[0]} has records of later days, because their timestamps are"
-            " scattered. Do not delete that folder by its date: use `cute history expire`",
-            err=True,
+        _warn(
+            f"{done.overflow[0]} has records of later days, because their timestamps are"
+            " scattered. Do not delete that folder by its date: use `cute history expire`"
+        )
+    if done.has_seconds:
+        _warn(
+            f"{source.name} has timestamps that look like seconds instead of milliseconds: trims"
+            " and expiry take those records to be from 1970"
         )
     # What was removed before a generation's first copy is reported, but is no failure of this run.
     errors += [_gap_text(gap) for gap in done.gaps if gap[0] != done.began_at]
@@ -162,6 +178,20 @@ def _format_copy_result(result: dict[str, Any]) -> str:
     return f"{result['stream']}: {'; '.join(parts)}"
 
 
+def _expiry_age_ms(context: click.Context, option: click.Parameter, text: str) -> int | None:
+    """Parse an age, and warn if it is far shorter than it may look (a click callback)."""
+    age_ms = span_ms(context, option, text)
+    if age_ms and (found := re.fullmatch(r"[0-9._,]+ *(m?)", text.strip())):
+        unit = "minutes, not months" if found[1] else "milliseconds, not seconds"
+        cut_off = moment_text(_cut_off(age_ms))
+        _warn(f"--older-than {text} is in {unit}: records before {cut_off} expire")
+    return age_ms
+
+
+def _cut_off(age_ms: int) -> int:
+    return max(0, int(time.time() * 1000) - age_ms)
+
+
 @history.command(epilog="Example: cute history expire /mnt/history 'logs*' --older-than 365d")
 @click.argument("location")
 @click.argument("pattern", default="*,_*")
@@ -170,7 +200,7 @@ def _format_copy_result(result: dict[str, Any]) -> str:
     "--older-than",
     metavar="AGE",
     required=True,
-    callback=span_ms,
+    callback=_expiry_age_ms,
     help="Remove the files whose records all have timestamps of at least this age, such as 365d.",
 )
 @click.option("is_dry_run", "--dry-run", is_flag=True, help="Only show what would be removed.")
@@ -184,23 +214,23 @@ def expire(location: str, pattern: str, age_ms: int, is_dry_run: bool, as_json: 
     require_extra()
     from ..history import expiring
 
-    before, results = max(0, int(time.time() * 1000) - age_ms), []
+    before, results = _cut_off(age_ms), []
     with report_errors():
         for catalog in _matching_catalogs(location, pattern):
             results.append(done := expiring.ExpiryResult(catalog.name))
             try:
-                expiring.expire(catalog, before, done, is_dry_run=is_dry_run)
+                expiring.expire(catalog, before, done, is_dry_run=is_dry_run, warn=_warn)
             except HistoryError as error:
                 done.errors.append(f"not expired: {error}")
             if not as_json:
-                print(_format_expiry_result(done, is_dry_run), flush=True)
+                print(_format_expiry_result(done, before, is_dry_run), flush=True)
     if as_json:
         print_json({"before": before, "dry_run": is_dry_run, "streams": [*map(asdict, results)]})
     if errors := [f"{each.stream}: {error}" for each in results for error in each.errors]:
         raise click.ClickException("\n".join(errors))
 
 
-def _format_expiry_result(done: ExpiryResult, is_dry_run: bool) -> str:
+def _format_expiry_result(done: ExpiryResult, before: int, is_dry_run: bool) -> str:
     text = f"{'would remove' if is_dry_run else 'removed'} {count_text(done.records, 'record')}"
     if done.files:
         text += f" in {count_text(done.files, 'file')} of {approx_size(done.bytes)}"
@@ -208,7 +238,7 @@ def _format_expiry_result(done: ExpiryResult, is_dry_run: bool) -> str:
         text += f"; {count_text(done.missing, 'old file')} already gone"
     if done.kept:
         text += f"; kept {count_text(done.kept, 'file')} with both old and younger records"
-    return f"{done.stream}: {text}"
+    return f"{done.stream}: {text}; cut-off {moment_text(before)}"
 
 
 def _matching_catalogs(url: str, pattern: str) -> list[Catalog]:
@@ -239,7 +269,7 @@ def ls(location: str, pattern: str, expiry_ms: int | None, as_json: bool) -> Non
     Each generation of a partition has one row; `end` is exclusive.
     """
     for problem in _print_generations(location, pattern, expiry_ms, as_json, None):
-        click.echo(f"cute: {problem}", err=True)
+        _warn(problem)
 
 
 @history.command(epilog="Example: cute history verify s3://bucket/history --expire-after 365d")

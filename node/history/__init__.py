@@ -3,6 +3,7 @@
 catalog.py     the commits at a location, which make each record appear exactly once
 parquet.py     records as Parquet files, and back
 continuity.py  the check for an unmounted or outdated location
+cluster.py     the requests by which a stream is matched with its copy
 source.py      one partition in the cluster, and its comparison with the files
 copying.py     where a copy resumes, and the copy itself
 trimming.py    which copied records the nodes may drop

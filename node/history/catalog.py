@@ -15,8 +15,9 @@ it adds a commit, so a run may be killed at any step. Every method blocks.
 from __future__ import annotations
 
 import re
+import time
 from bisect import bisect_left
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from tempfile import TemporaryFile
@@ -25,6 +26,7 @@ from typing import IO, NamedTuple
 import msgspec
 import xxhash
 
+from cute_logger.common.moments import looks_like_seconds
 from cute_logger.storage.errors import StorageError
 
 from ..backup.location import BackupLocation, UnreadableFile, read_ahead
@@ -34,6 +36,8 @@ STAGED = "_history/staged"
 EXPIRED = "_history/expired"
 MARKERS = "_history/partitions"
 FORMAT = 1
+BUNDLE_COMMITS = 32
+_BUNDLE_FILES_MAX = 128
 _CHECKSUM_FIELD = b',"self_checksum":'
 _EXPIRY_NAME = re.compile(r"/([0-9]+)-([0-9]+)\Z")
 _FILE_NAME = re.compile(r"/([0-9]+)-([0-9]+)-([0-9]{20})\.parquet\Z")
@@ -60,6 +64,11 @@ class DataFile(msgspec.Struct, frozen=True):
         """True if the file is in the folder of 1970-01-01, and has records of later days."""
         return "/date=1970-01-01/" in self.name and self.max_timestamp >= 86_400_000
 
+    @property
+    def has_seconds(self) -> bool:
+        """True if a producer seems to have set timestamps in seconds instead of milliseconds."""
+        return looks_like_seconds(self.min_timestamp) or looks_like_seconds(self.max_timestamp)
+
 
 class LastRecord(msgspec.Struct, frozen=True):
     """The last record that was copied, by which the stream is recognized."""
@@ -67,6 +76,14 @@ class LastRecord(msgspec.Struct, frozen=True):
     offset: int
     index: int
     digest: str
+
+
+class RunningMaximum(msgspec.Struct, frozen=True):
+    """The newest timestamp in a series of commits, by which a reader bisects for a time."""
+
+    first: int
+    """Number of the first commit of the series."""
+    timestamp: int
 
 
 class Commit(msgspec.Struct, frozen=True):
@@ -89,6 +106,30 @@ class Commit(msgspec.Struct, frozen=True):
     files: Sequence[DataFile] = ()
     gaps: Sequence[tuple[int, int]] = ()
     """Ranges of offsets, with exclusive ends, that were removed before they were copied."""
+    # The commits of releases before 0.7.0 lack the following fields.
+    newest: RunningMaximum | None = None
+    bundled: Sequence[Commit] = ()
+    """In every `BUNDLE_COMMITS`th commit, copies of those since the last such one, unless they are
+    large. They halve the requests of a replay.
+    """
+    indexes: Mapping[str, str] | None = None
+    """The sources of the stream's secondary indexes by name, for filters after its deletion."""
+    was_compacted: bool = False
+    """True if the stream had compaction at this or an earlier commit."""
+    late_at: int | None = None
+    """The first offset, up to this commit, where compaction may have dropped a tombstone before it
+    was copied.
+    """
+
+    def running_maximum(self, previous: Commit | None) -> RunningMaximum:
+        """Return the value of `newest` for this commit as the successor of `previous`."""
+        times = [file.max_timestamp for file in self.files]
+        own = max([*times, self.copied_at if self.gaps else 0])
+        if previous is None or previous.newest is None or previous.generation != self.generation:
+            return RunningMaximum(self.number, own)
+        if previous.newest.timestamp > self.copied_at:  # it would hide all later times
+            return RunningMaximum(self.number, own)
+        return RunningMaximum(previous.newest.first, max(previous.newest.timestamp, own))
 
 
 class Expiry(NamedTuple):
@@ -110,6 +151,8 @@ class Marker(msgspec.Struct, frozen=True):
     partition: int
     number: int = 0
     end: int = 0
+    complete_at: int = 0
+    """For a compacted stream, the time in ms at which a run last found nothing more to copy."""
 
 
 @dataclass(frozen=True)
@@ -241,9 +284,14 @@ class Catalog:
         """Return the marker, or one with number 0. A head that is read later is at least as new."""
         return _read_marker(self.location, self.marker_path) or Marker(self.stream, self.partition)
 
-    def write_marker(self, head: Commit) -> None:
-        marker = Marker(self.stream, self.partition, head.number, head.end)
+    def write_marker(self, head: Commit, complete_at: int = 0) -> None:
+        marker = Marker(self.stream, self.partition, head.number, head.end, complete_at)
         self.location.write(self.marker_path, _with_checksum(marker))
+
+    def is_late(self, head: Commit, config: Mapping[str, int | str | bool]) -> bool:
+        """Return whether a stream with these settings may have dropped a tombstone after `head`."""
+        age_ms = time.time() * 1000 - max(head.copied_at, self.marker().complete_at)
+        return 0 <= int(config.get("delete.retention.ms", -1)) < age_ms
 
     def check_head(self, noted: int, group: str) -> None:
         """Raise HistoryError if the commits end before the files do, or before number `noted`."""
@@ -262,6 +310,17 @@ class Catalog:
             f"the location lacks commit {number} of {self.name}, which an earlier run made: mount"
             f" or restore it. To continue without what it lost, run `cute group rm {group}`"
         )
+
+    def with_summaries(self, commit: Commit, previous: Commit | None) -> Commit:
+        """Return a new commit with its fields `newest` and `bundled`."""
+        commit = msgspec.structs.replace(commit, newest=commit.running_maximum(previous))
+        if not commit.number % BUNDLE_COMMITS:
+            numbers = range(commit.number - BUNDLE_COMMITS + 1, commit.number)
+            with suppress(HistoryError, UnreadableFile):  # a reader then requests each
+                earlier = [*filter(None, read_ahead(self.commit, numbers, lambda _: 0))]
+                if sum(len(each.files) for each in earlier) <= _BUNDLE_FILES_MAX:
+                    return msgspec.structs.replace(commit, bundled=earlier)
+        return commit
 
     def append(self, commit: Commit, contents: Sequence[IO[bytes]]) -> bool:
         """Commit and publish files; return False if another run has committed first."""
@@ -299,16 +358,20 @@ class Catalog:
         """Return a temporary copy of a published file. Raises MissingFile, HistoryError."""
         copy = TemporaryFile()  # noqa: SIM115  # the caller closes it
         try:
-            try:
-                copy.writelines(self.location.parts(file.name))
-            except FileNotFoundError:
-                raise MissingFile(f"{file.name} is missing") from None
-            if file_checksum(copy) != file.checksum:
-                raise HistoryError(f"{file.name} is damaged: checksum mismatch")
+            self.download_to(file, copy)
         except BaseException:
             copy.close()
             raise
         return copy
+
+    def download_to(self, file: DataFile, copy: IO[bytes]) -> None:
+        """Write a published file to the empty `copy`. Raises MissingFile, HistoryError."""
+        try:
+            copy.writelines(self.location.parts(file.name, file.size))
+        except FileNotFoundError:
+            raise MissingFile(f"{file.name} is missing") from None
+        if file_checksum(copy) != file.checksum:
+            raise HistoryError(f"{file.name} is damaged: checksum mismatch")
 
 
 def _with_checksum(value: Commit | Marker) -> bytes:

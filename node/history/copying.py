@@ -21,7 +21,6 @@ from cute_logger.client import (
     Page,
     Record,
     SessionLost,
-    StreamInfo,
     UnknownGroup,
 )
 from cute_logger.client.api.partial_results import RETENTION
@@ -34,9 +33,11 @@ from .catalog import (
     Catalog,
     Commit,
     HistoryError,
+    Marker,
     catalogs_in,
     check_exclusive_writes,
 )
+from .cluster import is_compacted
 from .continuity import Continuity
 from .parquet import Writer
 from .source import Source, last_record
@@ -62,6 +63,8 @@ class CopyResult:
     """The new files in the folder of 1970-01-01 that have records of later days."""
     began_at: int = 0
     """The first offset of the generation, if this run began it."""
+    has_seconds: bool = False
+    """True if timestamps in the new files seem to be in seconds."""
 
 
 async def prepare_sources(
@@ -73,21 +76,19 @@ async def prepare_sources(
             await asyncio.to_thread(catalog.publish)
     # This validates the pattern, and has the node catch up.
     began = (await client.read_log_page(pattern, until=0, consistency="linearizable")).index
-    names = set(filter(Patterns(pattern).match, (each.name for each in await client.streams())))
-    parts = sorted((name.partition("@")[0], int(name.partition("@")[2] or 0)) for name in names)
+    patterns = Patterns(pattern)
+    infos = {each.name: each for each in await client.streams() if patterns.match(each.name)}
+    parts = sorted((name.partition("@")[0], int(name.partition("@")[2] or 0)) for name in infos)
+    catalogs = [Catalog(location, *each) for each in parts]
     generations: dict[str, int | None] = {}
     positions = []
     with suppress(UnknownGroup, Forbidden):  # each partition that needs the group reports that
         positions = (await client.group(group)).streams
-    continuity = Continuity(client, location, group, positions, names)
+    continuity = Continuity(client, location, group, positions, infos)
     return [
-        Source(client, Catalog(location, *each), group, generations, continuity, began)
-        for each in parts
+        Source(client, each, group, generations, continuity, began, infos[each.name])
+        for each in catalogs
     ]
-
-
-def is_compacted(info: StreamInfo) -> bool:
-    return "compact" in str(info.config.get("cleanup.policy"))
 
 
 async def copy(
@@ -130,6 +131,7 @@ async def copy(
                 done.files += len(commit.files)
                 done.gaps += commit.gaps
                 done.overflow += [file.name for file in commit.files if file.is_overflow]
+                done.has_seconds |= any(file.has_seconds for file in commit.files)
                 done.began_at = commit.start if reason else done.began_at
                 may_diverge = False
         previous, head = head, await asyncio.to_thread(catalog.head)
@@ -142,11 +144,18 @@ async def copy(
         end = max(stop, done.end)  # the stream may end in compacted offsets
         await source.record_progress(bounds.stream_id, end, draft.number - 1, head)
         break
-    if head is not None and (head.number, head.end) != (marker.number, marker.end):
-        await asyncio.to_thread(catalog.write_marker, head)
+    if head is not None:
+        await asyncio.to_thread(_update_marker, source, marker, head, bounds.high_watermark)
     if (newest := source.generations.get(catalog.stream, 1)) is not None:
         source.generations[catalog.stream] = max(newest, done.generation)
     return head
+
+
+def _update_marker(source: Source, marker: Marker, head: Commit, high_watermark: int) -> None:
+    if is_compacted(source.info) and head.end >= high_watermark:
+        source.catalog.write_marker(head, complete_at=int(time.time() * 1000))
+    elif (head.number, head.end) != (marker.number, marker.end):
+        source.catalog.write_marker(head)
 
 
 async def _stop_offset(source: Source, head: Commit | None, bounds: Page) -> int:
@@ -198,9 +207,7 @@ async def _next_empty_commit(
             return replace(same, last=head.last), None
         is_same_id = head.stream_id == bounds.stream_id
         is_fixed = is_same_id and source.is_system  # it has no group, and is never recreated
-        if found is None and (
-            is_fixed or head.token in await source.record_progress(bounds.stream_id, 0, head.number)
-        ):
+        if found is None and (is_fixed or await _is_noted(source, head, bounds)):
             # Under another id the records may have other Raft indexes.
             return replace(same, last=head.last if is_same_id else None), None
     commits = await asyncio.to_thread(
@@ -223,6 +230,21 @@ async def _next_empty_commit(
     if proven <= (bounds.high_watermark if compared.differs_at is None else compared.differs_at):
         start = proven
     return replace(draft, generation=generation, start=start, end=start), reason
+
+
+async def _is_noted(source: Source, head: Commit, bounds: Page) -> bool:
+    """Return whether the cluster's notes show that the stream had the records of `head`."""
+    _, *tokens = await source.record_progress(bounds.stream_id, 0, head.number) or [""]
+    # A moved location has a new group, without any note. Its earlier group may still exist.
+    if noted := tokens or await source.cluster.noted_tokens(source.name):
+        return head.token in noted
+    if not head.last or (head.stream_id, head.end) != (bounds.stream_id, bounds.log_start_offset):
+        return False
+    # A disk that was rolled back to before the first copy has no note either.
+    page = await source.client.read_log_page(source.pattern, 1, limit=1)
+    if (head.stream_id, head.last.index) not in [(g.stream_id, g.through) for g in page.gaps]:
+        return False
+    return bounds.high_watermark > head.end or (source.info.last_timestamp or 0) <= head.copied_at
 
 
 def _proven_end(catalog: Catalog, head: Commit, tokens: list[str], least: int) -> int:
@@ -268,6 +290,7 @@ async def _fill_and_commit(
         files, contents = await asyncio.to_thread(writer.finish)
         now_ms = int(time.time() * 1000)
         commit = replace(draft, end=end, last=last, copied_at=now_ms, files=files, gaps=gaps)
+        commit = await _with_facts_for_replay(source, head, commit)
         # This also proves that all pages, which are read by name, are of the same stream.
         proven = (commit, head if is_continued else None)
         await source.record_progress(draft.stream_id, draft.start, draft.number - 1, *proven)
@@ -281,6 +304,22 @@ async def _fill_and_commit(
         if head is None:
             await source.continuity.check()
         return commit if await asyncio.to_thread(catalog.append, commit, contents) else None
+
+
+async def _with_facts_for_replay(source: Source, head: Commit | None, commit: Commit) -> Commit:
+    was_compacted, late_at = is_compacted(source.info), None
+    if head is not None and commit.start:
+        was_compacted, late_at = was_compacted or head.was_compacted, head.late_at
+        known = sum(f.records for f in commit.files) + sum(high - low for low, high in commit.gaps)
+        if late_at is None and known < commit.end - commit.start:
+            is_late = await asyncio.to_thread(source.catalog.is_late, head, source.info.config)
+            late_at = commit.start if is_late else None
+    return replace(
+        await asyncio.to_thread(source.catalog.with_summaries, commit, head),
+        indexes=await source.cluster.indexes(source.name),
+        was_compacted=was_compacted,
+        late_at=late_at,
+    )
 
 
 async def _below(stop: int, pages: AsyncIterator[list[Record]]) -> AsyncIterator[list[Record]]:

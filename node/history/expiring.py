@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import date, timedelta
@@ -27,7 +28,14 @@ class ExpiryResult:
     errors: list[str] = field(default_factory=list)
 
 
-def expire(catalog: Catalog, before: int, done: ExpiryResult, *, is_dry_run: bool) -> None:
+def expire(
+    catalog: Catalog,
+    before: int,
+    done: ExpiryResult,
+    *,
+    is_dry_run: bool,
+    warn: Callable[[str], None] | None = None,
+) -> None:
     """Remove the files whose records are all from before `before`, and count them in `done`.
 
     The expiry is recorded first, so a run may be killed at any step. Commits stay, and so do files
@@ -48,6 +56,11 @@ def expire(catalog: Catalog, before: int, done: ExpiryResult, *, is_dry_run: boo
                 old.append(file)
             else:
                 done.missing += not any(each.covers(commit, file) for each in earlier)
+    if warn and (suspect := next((file for file in old if file.has_seconds), None)):
+        warn(
+            f"{suspect.name} expires because its timestamps are in 1970. They look like seconds"
+            " instead of milliseconds, so its records may be recent"
+        )
     if not is_dry_run and (old or done.missing or len(chain.breaks) > len(done.errors)):
         catalog.record_expiry(Expiry(chain.commits[-1].number, before))
         list(read_ahead(catalog.location.remove, (file.name for file in old), lambda _: 0))

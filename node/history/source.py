@@ -13,9 +13,10 @@ from typing import Any, NamedTuple
 import msgspec
 import xxhash
 
-from cute_logger.client import AsyncClient, LeaseLost, OffsetTrimmed, Page, Record
+from cute_logger.client import AsyncClient, LeaseLost, OffsetTrimmed, Page, Record, StreamInfo
 
 from .catalog import Catalog, Commit, DataFile, LastRecord, MissingFile
+from .cluster import Cluster
 from .continuity import Continuity, Note, group_name
 from .parquet import read_records
 
@@ -38,6 +39,8 @@ class Comparison(NamedTuple):
     equal_until: int | None
     """The offset after the last record that equals its copy; None if no record does."""
     differs_at: int | None
+    skipped: int = 0
+    """Number of records that have no copy to compare; only set if no record differs."""
 
     @property
     def difference(self) -> str | None:
@@ -57,6 +60,12 @@ class Source:
     continuity: Continuity
     began: int
     """Raft index at which the run began."""
+    info: StreamInfo
+    """The partition when the run began."""
+
+    @property
+    def cluster(self) -> Cluster:
+        return Cluster(self.client._caller, self.client._timeout)
 
     @property
     def name(self) -> str:
@@ -134,7 +143,7 @@ class Source:
         Raises HistoryError for a damaged file; MissingFile, unless `skips_missing`.
         """
         equal_until, start = None, bounds.log_start_offset
-        reached = start
+        reached, skipped = start, 0
         for first, stop in [*((each.start, each.end) for each in commits), (end, end)]:
             if reached < min(first, end) and not skips_missing:
                 raise MissingFile(f"the commit before offset {first} is missing")
@@ -147,7 +156,8 @@ class Source:
                 equal_until = found.equal_until or equal_until
                 if found.differs_at is not None:
                     return Comparison(equal_until, found.differs_at)
-        return Comparison(equal_until, None)
+                skipped += found.skipped
+        return Comparison(equal_until, None, skipped)
 
     async def _read_by_offset(
         self, bounds: Page, start: int, end: int
@@ -180,6 +190,7 @@ class _Copies:
     def compare(self, records: Sequence[Record]) -> Comparison:
         """Compare the stream's next records. The files may have more, after compaction. Blocks."""
         equal_until, copy = None, self._current or next(self._records, None)
+        skipped = 0
         for record in records:
             while copy is not None and copy.offset < record.offset:
                 copy = next(self._records, None)
@@ -187,8 +198,10 @@ class _Copies:
                 equal_until = record.offset + 1
             elif (copy is not None and copy.offset == record.offset) or not self._may_lack(record):
                 return Comparison(equal_until, record.offset)
+            else:
+                skipped += 1
         self._current = copy
-        return Comparison(equal_until, None)
+        return Comparison(equal_until, None, skipped)
 
     def _may_lack(self, record: Record) -> bool:
         files = [f for f in self._missing if f.min_timestamp <= record.timestamp <= f.max_timestamp]

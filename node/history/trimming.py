@@ -12,7 +12,7 @@ from cute_logger.common.moments import looks_like_seconds
 from cute_logger.common.patterns import Patterns
 
 from .catalog import Commit, HistoryError
-from .copying import is_compacted
+from .cluster import is_compacted
 from .source import Source
 
 _ADAPTER_INDEXES = (
@@ -33,6 +33,8 @@ class TrimResult(NamedTuple):
     records: int
     kept: TrimLimit | None
     """None if the partition is empty now."""
+    expired: int = 0
+    """Number of trimmed records whose copies had expired."""
 
 
 async def trim(source: Source, head: Commit | None, age_ms: int) -> TrimResult:
@@ -42,7 +44,7 @@ async def trim(source: Source, head: Commit | None, age_ms: int) -> TrimResult:
     location is not the one that earlier runs wrote to.
     """
     bounds = await source.bounds()
-    start = bounds.log_start_offset
+    start, expired = bounds.log_start_offset, 0
     limit = TrimLimit(head.end if head else 0, "not copied yet")
     if head is not None and limit.offset > start:
         limit = min(limit, await _age_limit(source, head, bounds, age_ms), key=_limit_offset)
@@ -52,8 +54,10 @@ async def trim(source: Source, head: Commit | None, age_ms: int) -> TrimResult:
         last = await asyncio.to_thread(source.catalog.commit_reaching, head, limit.offset)
         commits = await asyncio.to_thread(source.catalog.generation_commits, last, start)
         limit = min([limit, *_gap_limits(commits, start)], key=_limit_offset)
-        if difference := (await source.compare(commits, bounds, limit.offset)).difference:
-            raise HistoryError(difference)
+        compared = await source.compare(commits, bounds, limit.offset)
+        if compared.difference:
+            raise HistoryError(compared.difference)
+        expired = compared.skipped
         await source.continuity.check()
         # Comparing takes a while, so ask again.
         limit = min([limit, *await _required_limits(source)], key=_limit_offset)
@@ -63,9 +67,8 @@ async def trim(source: Source, head: Commit | None, age_ms: int) -> TrimResult:
         except InvalidRequest as error:
             raise HistoryError(f"trimming requires nodes of 0.5.0 or later ({error})") from error
     end = max(start, limit.offset)
-    return TrimResult(
-        end - start, TrimLimit(end, limit.reason) if end < bounds.high_watermark else None
-    )
+    kept = TrimLimit(end, limit.reason) if end < bounds.high_watermark else None
+    return TrimResult(end - start, kept, min(expired, end - start))
 
 
 def _limit_offset(limit: TrimLimit) -> int:

@@ -1,11 +1,17 @@
 """Replay: reading trimmed records from a location, as if the nodes still had them.
 
-chain.py      the commits that belong to a partition as it is now
-files.py      one commit's files, downloaded, and their rows by offset
-partition.py  a partition's trimmed records, and the holes between them
-filters.py    the nodes' filters, applied to those records
-merge.py      those records and a page from the nodes, in the global order
-client.py     the client that puts them into the pages of every read
+client.py        the clients, which select `HistoryPages` as their source of pages
+stream_pages.py  the pages of one stream
+log_reader.py    one reader's pages of the global order
+merge.py         trimmed records and a page from the nodes, in that order
+restored.py      the records of a deleted stream that `restore-stream` has appended again
+filters.py       the nodes' filters, applied to trimmed records
+copies.py        the copy that belongs to each stream
+partition.py     a partition's trimmed records, and the holes between them
+chain.py         the commits that belong to a partition as it is now
+files.py         one commit's files, downloaded, and their rows by offset
+prefetch.py      requests to the location ahead of the reader
+scratch.py       the folder of the downloaded files
 
 Nothing here writes to the location or the cluster.
 """

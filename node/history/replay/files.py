@@ -1,19 +1,21 @@
 """One commit's files, downloaded, and their rows by offset. Every function blocks.
 
-A replay may merge a thousand partitions, so none of them keeps rows in memory, or a file open: the
-current row groups are unpacked into a temporary file, which is mapped for each slice.
+A replay may merge a thousand partitions, so they keep no rows in memory, and no file open: the
+current row groups are unpacked into a temporary file, which is mapped for each slice. Small
+files stay in memory while the partition's share allows that, which halves their CPU time.
 """
 
 from __future__ import annotations
 
 import os
-import shutil
-import tempfile
 import weakref
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import Future
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from functools import cached_property, partial
+from io import BytesIO
 from itertools import pairwise, repeat
 from operator import attrgetter
 from typing import IO, Any
@@ -27,8 +29,11 @@ from cute_logger.client import Record
 from cute_logger.client.record import NO_HEADERS
 from cute_logger.common.headers import to_mapping
 
-from ..catalog import Catalog, Commit, DataFile, HistoryError, MissingFile
+from ...backup.location import PART_BYTES
+from ..catalog import Catalog, Commit, DataFile, Expiry, HistoryError, MissingFile
 from ..parquet import SCHEMA
+from .prefetch import Prefetcher, has_succeeded
+from .scratch import Scratch, remove_folder
 
 _COLUMNS = [name for name in SCHEMA.names if name not in ("partition", "generation")]
 _ALTERNATIVES = {"key": "key_bytes", "value": "value_bytes", "timestamp": "timestamp_ms"}
@@ -43,35 +48,87 @@ class _Block:
     first: int
     last: int
     last_index: int
-    row_groups: list[tuple[str, int]]
+    row_groups: list[tuple[Any, int]]
+    """Pairs of a file, as `_opened` takes it, and a row group's number."""
+
+
+class Downloads:
+    """The downloads of one partition's files."""
+
+    def __init__(self, catalog: Catalog, prefetcher: Prefetcher, scratch: Scratch) -> None:
+        self._catalog, self._prefetcher, self.scratch = catalog, prefetcher, scratch
+        self._ahead: dict[DataFile, Future[bytes | None]] = {}
+        self._expiries: list[Expiry] = []
+
+    def fetch_ahead(self, files: Iterable[DataFile]) -> None:
+        """Request the small ones of these files, in place of earlier such requests."""
+        earlier, self._ahead = self._ahead, {}
+        for file in files:
+            if file.size <= PART_BYTES:
+                read = partial(_content, self._catalog, file)
+                if future := earlier.get(file) or self._prefetcher.submit(read, file.size):
+                    self._ahead[file] = future
+
+    def save(self, commit: Commit, file: DataFile, copy: IO[bytes]) -> str | None:
+        """Download a file to `copy`; else return `expired`, `missing` or `damaged`."""
+        try:
+            if (future := self._ahead.pop(file, None)) and has_succeeded(future):
+                if (content := future.result()) is not None:
+                    copy.write(content)
+                    return None
+            elif self._download(file, copy):
+                return None
+            if any(each.covers(commit, file) for each in self._expiries):
+                return "expired"
+            # A killed copy may have yet to publish it, or does so right now.
+            staged = self._catalog.staged_path(commit, commit.files.index(file))
+            if self._download(replace(file, name=staged), copy) or self._download(file, copy):
+                return None
+        except HistoryError:
+            return "damaged"
+        self._expiries = self._catalog.expiries()
+        return "expired" if any(each.covers(commit, file) for each in self._expiries) else "missing"
+
+    def _download(self, file: DataFile, copy: IO[bytes]) -> bool:
+        copy.seek(0)
+        copy.truncate()
+        with suppress(MissingFile):
+            self._catalog.download_to(file, copy)
+            return True
+        return False
+
+
+def _content(catalog: Catalog, file: DataFile) -> bytes | None:
+    with suppress(MissingFile):
+        catalog.download_to(file, content := BytesIO())
+        return content.getvalue()
+    return None
 
 
 class CommitFiles:
-    """Temporary copies of some files of a commit, until `remove`, or the end of this object."""
+    """Temporary copies of some files of a commit, until the end of this object."""
 
-    def __init__(self, catalog: Catalog, commit: Commit, files: Sequence[DataFile]) -> None:
+    def __init__(
+        self, downloads: Downloads, commit: Commit, files: Sequence[DataFile], memory_bytes: int
+    ) -> None:
+        """The files, and their rows, stay in memory if each fit into `memory_bytes`."""
         self.lost: dict[DataFile, str] = {}
         """The files that cannot be read, with the reason: `expired`, `missing` or `damaged`."""
-        self._folder = tempfile.mkdtemp(prefix="cute-replay-")
-        self.remove = weakref.finalize(self, _remove_folder, self._folder, os.getpid())
+        self._scratch, self._memory_bytes = downloads.scratch, memory_bytes
+        self._held_rows: Any = None
         self._unpacked: _Block | None = None
         self._row_bytes = 1
         found = []
+        is_small = sum(file.size for file in files) <= memory_bytes
         for number, file in enumerate(files):
-            path = f"{self._folder}/{number}"
-            try:
-                with _download(catalog, commit, file) as content, open(path, "wb") as copy:
-                    content.seek(0)
-                    shutil.copyfileobj(content, copy)
-            except MissingFile:
-                self.lost[file] = "expired" if catalog.is_expired(commit, file) else "missing"
-            except HistoryError:
-                self.lost[file] = "damaged"
-            except BaseException:
-                self.remove()
-                raise
-            else:
-                found += _row_groups(path)
+            path = "" if is_small else f"{self._folder}/{number}"
+            with open(path, "w+b") if path else BytesIO() as copy:
+                if why := downloads.save(commit, file, copy):
+                    self.lost[file] = why
+                    continue
+                copy.seek(0)
+                source = path or pq.ParquetFile(pa.BufferReader(copy.read()), pre_buffer=False)
+            found += _row_groups(source)
         self._blocks: list[_Block] = []
         for each in sorted(found, key=attrgetter("first")):
             if self._blocks and each.first <= (block := self._blocks[-1]).last:
@@ -79,6 +136,12 @@ class CommitFiles:
                 block.row_groups += each.row_groups
             else:
                 self._blocks.append(each)
+
+    @cached_property
+    def _folder(self) -> str:
+        path = self._scratch.new_folder()
+        weakref.finalize(self, remove_folder, path, os.getpid())
+        return path
 
     def offset_after(self, index: int) -> int:
         """Return the offset that follows the last record up to a Raft index; 0 if there is none."""
@@ -108,48 +171,51 @@ class CommitFiles:
         return records[::-1] if is_down else records, count * self._row_bytes
 
     def _rows(self, block: _Block) -> Any:
-        path = f"{self._folder}/rows"
         if self._unpacked is not block:
             self._unpacked, rows = None, _unpack(block)
-            with pa.OSFile(path, "wb") as file, pa.ipc.new_stream(file, rows.schema) as writer:
-                writer.write(rows)
             size = rows.nbytes + _HEADER_BYTES * len(rows["headers"].flatten())
+            self._held_rows = rows if size <= self._memory_bytes else None
+            if self._held_rows is None:
+                with (
+                    pa.OSFile(f"{self._folder}/rows", "wb") as file,
+                    pa.ipc.new_stream(file, rows.schema) as writer,
+                ):
+                    writer.write(rows)
             self._unpacked, self._row_bytes = block, _RECORD_BYTES + size // len(rows)
             return rows
-        with pa.memory_map(path) as mapped:
+        if self._held_rows is not None:
+            return self._held_rows
+        with pa.memory_map(f"{self._folder}/rows") as mapped:
             return pa.ipc.open_stream(mapped).read_next_batch()
 
 
-def _remove_folder(path: str, owner: int) -> None:
-    if os.getpid() == owner:  # not the child of a fork
-        shutil.rmtree(path, ignore_errors=True)
+@contextmanager
+def _opened(source: Any) -> Iterator[Any]:
+    """Yield the `ParquetFile` for a path, or one that is in memory."""
+    if isinstance(source, str):
+        with pa.OSFile(source) as content, pq.ParquetFile(content, pre_buffer=False) as file:
+            yield file
+    else:
+        yield source
 
 
-def _download(catalog: Catalog, commit: Commit, file: DataFile) -> IO[bytes]:
-    """Download a file, also if a killed copy has yet to publish it, or does so right now."""
-    for name in (file.name, catalog.staged_path(commit, commit.files.index(file))):
-        with suppress(MissingFile):
-            return catalog.download(replace(file, name=name))
-    return catalog.download(file)
-
-
-def _row_groups(path: str) -> list[_Block]:
-    with pa.OSFile(path) as content:
-        metadata, found = pq.ParquetFile(content).metadata, []
+def _row_groups(source: Any) -> list[_Block]:
+    with _opened(source) as file:
+        metadata, found = file.metadata, []
     for number in range(metadata.num_row_groups):
         offsets, indexes = (
             metadata.row_group(number).column(SCHEMA.names.index(name)).statistics
             for name in ("offset", "raft_index")
         )
-        found.append(_Block(offsets.min, offsets.max, indexes.max, [(path, number)]))
+        found.append(_Block(offsets.min, offsets.max, indexes.max, [(source, number)]))
     return found
 
 
 def _unpack(block: _Block) -> Any:
     """Return a block's rows as one batch, by offset, with one column for each field of a record."""
     tables = []
-    for path, number in block.row_groups:
-        with pa.OSFile(path) as content, pq.ParquetFile(content, pre_buffer=False) as file:
+    for source, number in block.row_groups:
+        with _opened(source) as file:
             tables.append(file.read_row_group(number, _COLUMNS, use_threads=False))
     table = pa.concat_tables(tables).sort_by("offset") if tables[1:] else tables[0]
     columns = {name: table[name] for name in ("offset", "raft_index", "headers")}

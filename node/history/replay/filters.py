@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from typing import TypeAlias
 
 from msgspec import UNSET
@@ -19,8 +19,15 @@ from cute_logger.replication.streams.search.where import build_items
 from cute_logger.storage.batches.record import StoredRecord
 
 from ...requests.queries import field_filter
+from .partition import ALL_TIMES
 
 Predicate: TypeAlias = Callable[[Record], bool]
+
+
+def field_names_of(wanted: RecordFilter | None) -> Collection[str]:
+    """Return the names in a filter by fields; each may be that of a secondary index."""
+    where = wanted and field_filter(wanted.where or UNSET, wanted.level or UNSET)
+    return field_names(where) if where else ()
 
 
 def predicate(
@@ -29,8 +36,10 @@ def predicate(
     headers: Headers | None,
     times: range,
     indexes: Mapping[str, str],
-) -> Predicate:
+) -> Predicate | None:
     """Return the test for options that a node has accepted. `indexes` has sources by name."""
+    if (wanted, key, headers, times) == (None, None, None, ALL_TIMES):
+        return None
     wanted = wanted or RecordFilter(None, False)
     where = field_filter(wanted.where or UNSET, wanted.level or UNSET) or ((),)
     items = build_items(where, {name: source_named(name, indexes) for name in field_names(where)})

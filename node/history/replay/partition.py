@@ -4,15 +4,21 @@ from __future__ import annotations
 
 import threading
 from bisect import bisect_left
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
+from math import inf
 from typing import NamedTuple
 
 from cute_logger.client import Record
+from cute_logger.client.models.log import stream_number
+from cute_logger.storage.errors import StorageError
 
 from ..catalog import Catalog, Commit, DataFile
 from ..source import content_of
 from .chain import Chain
-from .files import CommitFiles
+from .files import CommitFiles, Downloads
+from .prefetch import COMMITS_MAX, Prefetcher
+from .scratch import Scratch
 
 ALL_TIMES = range(-(2**63), 2**63)
 _OPEN_COMMITS = 2
@@ -36,9 +42,16 @@ class Step(NamedTuple):
     hole: Hole | None = None
 
 
-def _stream_number(stream_id: str | None) -> str:
-    """Return the part of a stream's id that a restore of the whole cluster keeps."""
-    return (stream_id or "").rpartition("-")[2]
+def time_range(since: int | None, before: int | None) -> range:
+    return range(since or ALL_TIMES.start, ALL_TIMES.stop if before is None else before)
+
+
+def _files_within(commit: Commit, times: range) -> list[DataFile]:
+    return [
+        each
+        for each in commit.files
+        if each.max_timestamp >= times.start and each.min_timestamp < times.stop
+    ]
 
 
 class Partition:
@@ -46,7 +59,14 @@ class Partition:
     the commit that the stream continues.
     """
 
-    def __init__(self, catalog: Catalog, stream_id: str | None, known: Partition | None) -> None:
+    def __init__(
+        self,
+        catalog: Catalog,
+        stream_id: str | None,
+        known: Partition | None,
+        prefetcher: Prefetcher,
+        scratch: Scratch,
+    ) -> None:
         """Read the newest commit. `known` is the same partition before a trim, with its files."""
         self.catalog = catalog
         self.stream_id = stream_id
@@ -54,7 +74,17 @@ class Partition:
         """Time in ms that the trimmed records beyond `end` are taken not to exceed."""
         self.has_holes = False
         """True once a hole was reported that a repair of the location might close."""
-        self._chain = Chain(catalog)
+        self.proven_end = 0
+        """The offset up to which the stream is known to have had every copied record.
+
+        Beyond its log start offset, a restore may have lost some of the others.
+        """
+        self.checked_at = -inf
+        """Monotonic time of the last check that the copy keeps up with compaction."""
+        self._chain = Chain(catalog, prefetcher)
+        self._prefetcher, self._downloads = prefetcher, Downloads(catalog, prefetcher, scratch)
+        self._last_read, self._streak = -1, 0
+        """The number of the commit that was read last, and how many were read in a row before."""
         self.former: tuple[int, int] | None = known.former if known else None
         """The result of `former_records`, once no trim can change it."""
         self._lock: threading.RLock = known._lock if known else threading.RLock()
@@ -65,14 +95,37 @@ class Partition:
         """The offset up to which the location is proven to have this stream."""
         return self._chain.end
 
+    @property
+    def last(self) -> Commit | None:
+        return self._chain.last
+
+    @property
+    def predecessor(self) -> Commit | None:
+        """The last commit of the generations that have none of this stream's records."""
+        return self._chain.predecessor
+
+    @property
+    def was_compacted(self) -> bool:
+        return self.last is not None and self.last.was_compacted
+
+    @property
+    def indexes(self) -> Mapping[str, str] | None:
+        return self.last.indexes if self.last else None
+
+    def join_newest(self) -> Commit | None:
+        """Join the newest generation without any proof, and return its last commit."""
+        self._chain.end_at(self._chain.head)
+        return self.last
+
     def join_by_notes(self, tokens: Collection[str]) -> None:
         """Join by the tokens in groups (see `Source.record_progress`), else by the stream's id."""
         noted = self._chain.newest(lambda each: each.token in tokens) if tokens else None
         self._chain.end_at(noted or self._chain.newest(lambda c: c.stream_id == self.stream_id))
+        self.proven_end = self.end
 
     def join_by_record(self, record: Record) -> bool:
         """Join the newest generation, and return whether it has this record of the nodes."""
-        self._chain.end_at(self._chain.head)
+        self.join_newest()
         copies = self.read(range(record.offset, record.offset + 1)).records
         return [*map(content_of, copies)] == [content_of(record)]
 
@@ -84,8 +137,20 @@ class Partition:
             )
         )
 
+    def join_erased(self) -> None:
+        """Join whatever was copied of a stream that was deleted with its records."""
+        number = stream_number(self.stream_id)
+        last = self._chain.newest(lambda each: stream_number(each.stream_id) <= number)
+        self._chain.end_at(last if last and self._has_same_indexes(last) else None)
+
     def _has_same_indexes(self, commit: Commit) -> bool:
-        return _stream_number(commit.stream_id) == _stream_number(self.stream_id)
+        return stream_number(commit.stream_id) == stream_number(self.stream_id)
+
+    def first_own_offset(self) -> int:
+        """Return the first offset whose copy has its Raft index from after any `restore-stream`."""
+        with self._lock:
+            first = next(self._chain.candidates(self._has_same_indexes), None)
+        return first.start if first else self.end
 
     def former_records(self, log_start: int, trimmed_at: int) -> tuple[int, int]:
         """Describe the records whose copies have their Raft indexes from before `restore-stream`.
@@ -157,12 +222,13 @@ class Partition:
         first = offsets[-1 if is_down else 0]
         if first >= self.end:
             part = range(max(offsets.start, self.end), offsets.stop)
-            if self.newest_uncopied is not None and times.start > self.newest_uncopied:
-                return Step([], 0, rest_after(part))
-            reason = "it has no copy of them" if self._chain.head else "it has no such history"
-            return Step([], 0, rest_after(part), Hole(part, "trim", reason))
+            return Step([], 0, rest_after(part), self._beyond_end(part, times))
         with self._lock:
             commit = self._chain.commit_at(first)
+            if older := self._chain.older_than(commit, times.start):
+                part = range(max(offsets.start, older.start), min(offsets.stop, older.stop))
+                return Step([], 0, rest_after(part))
+            self._fetch_ahead(commit, offsets, times, -1 if is_down else 1)
             part = range(max(offsets.start, commit.start), min(offsets.stop, commit.end))
             gaps = commit.gaps if commit.token else [(commit.start, commit.end)]
             for gap in (range(max(low, part.start), min(high, part.stop)) for low, high in gaps):
@@ -170,13 +236,7 @@ class Partition:
                     return Step([], 0, rest_after(gap), self._uncopied(commit, gap, times))
                 if gap:
                     part = range(gap.stop, part.stop) if is_down else range(part.start, gap.start)
-            wanted = [
-                each
-                for each in commit.files
-                if each.max_timestamp >= times.start and each.min_timestamp < times.stop
-            ]
-            if not wanted:
-                self._chain.read_ahead(commit.number, -1 if is_down else 1)
+            if not (wanted := _files_within(commit, times)):
                 return Step([], 0, rest_after(part))
             files = self._files(commit, wanted)
             if lost := files.lost:  # its offsets are those that no other file has
@@ -194,6 +254,56 @@ class Partition:
             del records[bisect_left(ends, True, key=lambda n: abs(records[n].offset - first) > n) :]
         done = range(records[-1].offset, records[-1].offset + 1) if records else part
         return Step(records, size, rest_after(done))
+
+    def extend(
+        self, step: Step, times: range, limit: int, bytes_max: int, *, is_down: bool
+    ) -> Step:
+        """Add the records of the following commits to a small step, up to a hole or an error."""
+        records, size, rest, _ = step
+        with suppress(StorageError, OSError):  # the next read raises it
+            for _ in range(min(self._streak, COMMITS_MAX)):
+                if not rest or len(records) >= limit or 2 * size > bytes_max:
+                    break
+                more = self.read(
+                    rest, times, limit - len(records), bytes_max - size, is_down=is_down
+                )
+                if more.hole is not None:
+                    break
+                records, size, rest = records + more.records, size + more.size, more.rest
+        return Step(records, size, rest)
+
+    def fetch_start(self, times: range) -> None:
+        """Request the first files, for a reader that is about to open many partitions."""
+        with self._lock:
+            if self.end and not self._open:
+                self._downloads.fetch_ahead(_files_within(self._chain.commit_at(0), times))
+
+    def _fetch_ahead(self, commit: Commit, offsets: range, times: range, step: int) -> None:
+        """Request the next commits and their files; the more, the longer the reader has gone on."""
+        if commit.number in (self._last_read, self._last_read - step):
+            return
+        self._streak = self._streak + 1 if commit.number == self._last_read + step else 0
+        self._last_read, count = commit.number, 0
+        files = _files_within(commit, times)
+        if self._streak > 1:
+            size = sum(each.size for each in files)
+            count = min(8 * self._streak, self._prefetcher.window(self, size))
+            if self._streak > 4 and self._streak % (1 + count // 4):
+                return  # requests cost less CPU time in bursts
+        self._chain.fetch_ahead(commit.number, step, 2 * count)
+        if tuple(files) in self._open:
+            files = []
+        for distance in range(1, count + 1):
+            later = self._chain.arrived(commit.number + step * distance)
+            if later and later.start < offsets.stop and later.end > offsets.start:
+                files += _files_within(later, times)
+        self._downloads.fetch_ahead(files)
+
+    def _beyond_end(self, offsets: range, times: range) -> Hole | None:
+        if self.newest_uncopied is not None and times.start > self.newest_uncopied:
+            return None
+        reason = "it has no copy of them" if self._chain.head else "it has no such history"
+        return Hole(offsets, "trim", reason)
 
     def _uncopied(self, commit: Commit, offsets: range, times: range) -> Hole | None:
         """Return a hole without files, unless the records around it put it outside `times`."""
@@ -213,13 +323,9 @@ class Partition:
         found = kept.pop(key, None)
         if len(kept) >= _OPEN_COMMITS:
             del kept[next(iter(kept))]
-        kept[key] = found or CommitFiles(self.catalog, commit, files)
+        memory_bytes = self._prefetcher.share(self) // COMMITS_MAX if self._streak else 0
+        kept[key] = found or CommitFiles(self._downloads, commit, files, memory_bytes)
         return kept[key]
-
-    def release_files(self) -> None:
-        """Remove the temporary files, without waiting for a reader."""
-        for files in [*self._open.values()]:
-            files.remove()
 
     def describe(self, hole: Hole) -> str:
         """Return the message for a hole that is about to be reported."""

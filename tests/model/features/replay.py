@@ -29,6 +29,35 @@ async def replay_history(run: Run) -> None:
     require(all(each.stop <= start for each in holes), f"replay from {start}: false gaps {holes}")
 
 
+@operation()
+async def resume_replay_after_trim(run: Run) -> None:
+    """Stop a consumer within a batch, trim that batch, and have the consumer finish it."""
+    partition = await run.partition()
+    pattern, start = _pattern(partition), partition.end
+    after = (await run.log.read_log_page(pattern, until=0, consistency="linearizable")).index
+    await run.append(partition, run.some(partition))
+    location = run.folder / f"replay-{run.random.getrandbits(64):x}"
+    await run.cute("history", "copy", pattern, location, "--group", "replay")
+    start = max(start, (await run.log.stream(partition.name)).log_start_offset)
+    await run.log.commit_offset("resuming", f"@{pattern}", after)
+    records = []
+    for count in (1, partition.end + 1):
+        async with (
+            AsyncHistoryClient(location, run.cluster.urls) as log,
+            log.consume_log(pattern, group="resuming", until_empty=True, on_gap="skip") as consumer,
+        ):
+            if batch := await consumer.batch(count):
+                await consumer.transact()
+            records += batch
+        if not partition.is_immutable:
+            await run.log.trim(partition.name, partition.end)
+            partition.trim(partition.end)
+    for group in ("replay", "resuming"):
+        await run.log.delete_group(group)
+    lacking = _compare(f"resumed replay of {partition.name}", partition, records)
+    require(all(offset < start for offset in lacking), f"the resumed replay lacks {lacking}")
+
+
 @observer
 @asynccontextmanager
 async def replay_across_clusters(run: Run) -> AsyncIterator[None]:

@@ -11,8 +11,11 @@ from typing import Any
 import pytest
 
 from cute_logger.client import AsyncClient, Record
+from cute_logger.client.api import partial_results
+from cute_logger.node.history.replay import copies
 from support.command import Finished, cute_here
 from support.parquet import rows_in
+from support.waiting import DEADLINE_S
 
 from ..conftest import Node
 
@@ -53,6 +56,13 @@ class Site:
 
     def files(self) -> list[Path]:
         return sorted(self.path.glob("stream=*/*/*"))
+
+
+@pytest.fixture(autouse=True)
+def patient_warnings(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Raise the time limits of the requests for warnings, which a busy machine would exceed."""
+    monkeypatch.setattr(partial_results, "_CHECK_S", DEADLINE_S)
+    monkeypatch.setattr(copies, "_OPTIONAL_S", DEADLINE_S)
 
 
 @pytest.fixture

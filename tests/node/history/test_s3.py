@@ -10,6 +10,8 @@ from typing import Any
 
 import pytest
 
+from cute_logger.client import Unavailable
+from cute_logger.history import AsyncHistoryClient
 from cute_logger.node.backup.location import UnreadableFile, parse_location
 from support.command import start_cute
 
@@ -178,3 +180,33 @@ def test_file_that_appears_just_after_a_denied_read_is_read(
     assert location.read("head.json") == b"{}"
     assert not refusals
     s3fs.S3FileSystem.clear_instance_cache()
+
+
+async def test_replay_reads_a_file_with_one_request_and_tells_its_errors_apart(
+    bucket: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    serve, faults, methods = Guarded.__call__, {}, []
+
+    def failing(self: Guarded, environ: dict[str, Any], start: Any) -> Any:
+        method, name = environ["REQUEST_METHOD"], environ["PATH_INFO"]
+        methods.extend([method] if name.endswith(".parquet") else [])
+        if method != "GET" or not (fault := faults.get(name.rpartition(".")[2])):
+            return serve(self, environ, start)
+        start(fault, [("Content-Type", "application/xml")])
+        return [DENIED.replace(b"AccessDenied", fault[4:].encode())]
+
+    await bucket.append("a")
+    await bucket.trim()
+    s3fs.S3FileSystem.clear_instance_cache()
+    for name, value in (bucket.variables | {"AWS_MAX_ATTEMPTS": "1"}).items():
+        monkeypatch.setenv(name, value)
+    monkeypatch.setattr(Guarded, "__call__", failing)
+    async with AsyncHistoryClient(bucket.path, bucket.server) as log:
+        faults = {"json": "500 InternalError"}
+        with pytest.raises(Unavailable):
+            await log.read("logs")
+        faults = {"parquet": "403 InvalidObjectState"}
+        with pytest.raises(Unavailable, match="cold storage"):
+            await log.read("logs")
+        faults, methods = {}, []
+        assert (len(await log.read("logs")), methods) == (1, ["GET"])

@@ -1,0 +1,130 @@
+"""The source of a client's pages. Every read, tail and consumer is made of its two methods."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Mapping
+from dataclasses import replace
+from functools import partial
+from time import monotonic
+from typing import Protocol
+
+from ..api.read_options import ReadOptions
+from ..api.reads import request_page
+from ..arguments import checked_timeout
+from ..errors import InvalidRequest, Refused, SessionLost
+from ..models.log import LogPage, log_page_from
+from ..models.streams import Page
+from ..protocol import wire
+from ..transport.call import Call
+from ..transport.caller import ClusterCaller
+from ..transport.retry import Attempts
+from .options import LogOptions
+
+
+class PageSource(Protocol):
+    allows_pushes: bool
+    """True if a tail may bypass `page`, and have a node push its records."""
+
+    async def page(
+        self, stream: str, options: ReadOptions, timeout: float | None, *, is_exact: bool
+    ) -> Page:
+        """Return one page of a stream. Unless `is_exact`, it may exceed the record limit."""
+        ...
+
+    def log_pages(
+        self, options: LogOptions, timeout: float | None = None
+    ) -> AsyncGenerator[LogPage, None]:
+        """Yield consecutive pages of the global order, until the caller stops."""
+        ...
+
+
+class NodePages:
+    """The pages that the nodes have."""
+
+    allows_pushes = True
+
+    def __init__(self, caller: ClusterCaller, timeout: float) -> None:
+        """`timeout` is the default time limit of a request, in seconds."""
+        self._caller = caller
+        self._timeout = timeout
+
+    def _new_attempts(self, timeout: float | None, wait_s: float = 0) -> Attempts:
+        seconds = self._timeout if timeout is None else checked_timeout(timeout)
+        return Attempts(monotonic() + seconds + wait_s)
+
+    async def page(
+        self, stream: str, options: ReadOptions, timeout: float | None, *, is_exact: bool
+    ) -> Page:
+        attempts = self._new_attempts(timeout, options.wait_ms / 1000)
+        return await request_page(self._caller, stream, options, attempts, is_exact=is_exact)
+
+    async def log_pages(
+        self, options: LogOptions, timeout: float | None = None
+    ) -> AsyncGenerator[LogPage, None]:
+        while True:
+            page = await self.log_page(options.for_request(), timeout)
+            since, before = options.times
+            if since and options.timestamp is None and page.after > options.after:
+                # `from_time` has moved the start past removed records, which may be a gap.
+                page = await self.log_page(replace(options, times=(None, before)), timeout)
+            yield page
+            options = options.next_options(page)
+
+    async def log_page(self, options: LogOptions, timeout: float | None = None) -> LogPage:
+        """Request one page of the global order."""
+        try:
+            return await self._request_log_page(options, timeout)
+        except SessionLost as lost:
+            if options.cursor_term is None or options.cluster == self._caller.session.cluster:
+                raise
+            # This cluster may have been restored from the cursor's, with everything up to it.
+            origin = {"cluster": options.cluster, "term": options.cursor_term}
+            try:
+                return await self._request_log_page(replace(options, cluster=None), timeout, origin)
+            except InvalidRequest as refusal:
+                if refusal.facts.get("field") in origin:  # an older node, or a malformed cursor
+                    raise lost from None
+                raise
+
+    async def _request_log_page(
+        self,
+        options: LogOptions,
+        timeout: float | None,
+        origin: Mapping[str, int | str | None] | None = None,
+    ) -> LogPage:
+        session, wait_s = self._caller.session, options.wait_ms / 1000
+        attempts = self._new_attempts(timeout, wait_s)
+        attempts.cluster = options.cluster
+        decode = partial(log_page_from, is_down=options.order == "desc")
+        seen = session.index if session.index > options.after else None
+        query, accept = (
+            {**options.query(), "min_index": seen, **(origin or {})},
+            {"Accept": wire.LOG},
+        )
+        call = Call("GET", wire.build_path("v1", "log"), query, accept, wait_s=wait_s)
+        try:
+            page = await self._caller.call(call, attempts, decode)
+        except SessionLost as lost:
+            if seen is None or "log_end" not in lost.facts:
+                raise
+            session.reset(lost.detail)  # retry, checking only `after`
+            return await self._request_log_page(options, timeout, origin)
+        except Refused as refusal:
+            field = refusal.facts.get("field")
+            if field in ("from_time", "to_time") and options.times != (None, None):  # before 0.4.0
+                untimed = replace(options, times=(None, None))
+                return await self._request_log_page(untimed, timeout, origin)
+            if options.wanted is not None and options.wanted.can_fall_back(refusal):
+                page = await self._request_log_page(replace(options, wanted=None), timeout, origin)
+                return replace(page, records=options.wanted.apply(page.records))
+            if refusal.code == "not_found":
+                refusal.add_note("This node runs an older version that does not support /v1/log.")
+            raise
+        session.advance(page.index)
+        began = options.began
+        if page._shared_index is not None:  # later indexes stand for other removals here
+            began = min(began, page._shared_index)
+        gaps = [gap for gap in page.gaps if gap.at > began]
+        earlier = [gap for gap in page.gaps if gap.at <= began]
+        began = page.index if options.is_first else began
+        return replace(page, gaps=gaps, cluster=session.cluster, began=began, _earlier_gaps=earlier)

@@ -1,0 +1,81 @@
+"""The requests to the nodes by which a stream is matched with its copy."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any, TypeVar
+
+from cute_logger.client import InvalidRequest, OffsetTrimmed, Page, StreamInfo
+from cute_logger.client.api.read_options import ReadOptions
+from cute_logger.client.global_order.source import NodePages
+from cute_logger.client.models.indexes import indexes_from
+from cute_logger.client.models.streams import stream_info_from, streams_from
+from cute_logger.client.partitions import EXPECTED_MAX
+from cute_logger.client.protocol import wire
+from cute_logger.client.transport.call import Call
+
+T = TypeVar("T")
+
+_TOKEN = re.compile(r"\b[0-9a-f]{16}\b")
+
+
+def is_compacted(info: StreamInfo) -> bool:
+    return "compact" in str(info.config.get("cleanup.policy"))
+
+
+class Cluster(NodePages):
+    """The nodes' pages, and the facts about their streams."""
+
+    async def bounds(self, stream: str, stream_id: str | None) -> Page:
+        """Return an empty page whose log start offset is that of `trimmed_below`."""
+        if len(self._caller.partitioned) < EXPECTED_MAX:
+            self._caller.partitioned.add(stream)  # the pattern covers the other partitions too
+        options = ReadOptions(limit=1, until=0, stream_id=stream_id)
+        page = await self.page(stream, options, None, is_exact=True)
+        return replace(page, log_start_offset=await self.trimmed_below(page))
+
+    async def trimmed_below(self, page: Page) -> int:
+        """Return the offset below which a page's stream is trimmed.
+
+        The page's own log start offset is higher if compaction has removed the records after that.
+        """
+        if page.log_start_offset:
+            first = ReadOptions(0, 1, stream_id=page.stream_id)
+            try:
+                await self.page(page.stream, first, None, is_exact=True)
+            except OffsetTrimmed as trimmed:
+                return trimmed.log_start_offset
+        return 0
+
+    async def stream(self, name: str) -> StreamInfo:
+        return await self._get(stream_info_from, "streams", name, after=None)
+
+    async def streams(self) -> list[StreamInfo]:
+        return await self._get(streams_from, "streams")
+
+    async def indexes(self, stream: str) -> dict[str, str]:
+        """Return the sources of the indexes that a partition's filters can name."""
+        found: dict[str, str] = {}
+        for name in dict.fromkeys([stream.partition("@")[0], stream]):
+            indexes = await self._get(indexes_from, "streams", name, "indexes", after=None)
+            found |= {each.name: each.on for each in indexes}
+        return found
+
+    async def noted_tokens(self, stream: str) -> set[str]:
+        """Return the tokens of commits in the metadata of the groups that the caller may see."""
+
+        def decode(shape: Any) -> set[str]:
+            positions = (each for group in shape["groups"] for each in group["streams"])
+            notes = (each.get("metadata", "") for each in positions if each["stream"] == stream)
+            return {*_TOKEN.findall(" ".join(notes))}
+
+        with suppress(InvalidRequest):  # an older node lists only all groups
+            return await self._get(decode, "groups", stream=stream, after=None)
+        return await self._get(decode, "groups", after=None)
+
+    async def _get(self, decode: Callable[[Any], T], *path: str, **query: str | None) -> T:
+        call = Call("GET", wire.build_path("v1", *path), query)
+        return await self._caller.call(call, self._new_attempts(None), decode)

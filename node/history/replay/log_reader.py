@@ -1,0 +1,225 @@
+"""One reader's pages of the global order, with the trimmed records.
+
+The nodes are asked first. The gaps of their page name the streams whose copies are merged with it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Callable, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from datetime import datetime
+from time import monotonic
+
+from cute_logger.client import LogGap, LogPage, StreamInfo
+from cute_logger.client.api.read_options import to_epoch_ms
+from cute_logger.client.arguments import checked_patterns
+from cute_logger.client.errors import Gap, UnknownStream
+from cute_logger.client.global_order.options import LogOptions
+
+from ..cluster import Cluster, is_compacted
+from .copies import FRESH_S, Copies, Copy, first_since, in_parallel, run
+from .filters import Predicate, field_names_of, predicate
+from .merge import Merge, Trimmed, ambiguous_trims
+from .partition import ALL_TIMES, Partition
+from .restored import Restores
+
+_SINGLE_REQUESTS_MAX = 64
+"""Number of streams above which one listing of all streams replaces a request for each."""
+
+
+class LogReader:
+    def __init__(
+        self, cluster: Cluster, copies: Copies, report: Callable[[str, Gap], None]
+    ) -> None:
+        """`report` is as in `PartialResults`."""
+        self._cluster, self._copies, self._report = cluster, copies, report
+        self._restores = Restores(cluster, copies)
+        self._compacted: list[StreamInfo] = []
+        """The trimmed streams that have compaction, or are known to have had it."""
+        self._listed_index, self._listed_at = 0, 0.0
+        """The Raft index and the monotonic time of that list. Beyond it, the reader is live."""
+
+    async def pages(
+        self, options: LogOptions, timeout: float | None
+    ) -> AsyncGenerator[LogPage, None]:
+        """Yield consecutive pages, until the caller stops."""
+        self._copies.drop_incomplete()
+        while True:
+            self._copies.drop_idle()
+            page, merge = await self._next_page(options.for_request(), timeout)
+            if merge is None:
+                yield page
+            else:
+                pages = merge.pages()
+                while merged := await run(next, pages, None):
+                    yield merged
+            options = options.next_options(page)
+
+    async def _next_page(
+        self, options: LogOptions, timeout: float | None
+    ) -> tuple[LogPage, Merge | None]:
+        """Return the nodes' page, and the merge that replaces it if the location adds records."""
+        # Nodes list no gaps after 0, and none before `from_time`. Entry 1 never has records.
+        asked = replace(
+            options, after=options.after or 1, timestamp=None, times=(None, options.times[1])
+        )
+        if options.is_first:
+            asked = replace(asked, began=ALL_TIMES.stop)
+        since = to_epoch_ms("timestamp", options.timestamp)
+        if since:
+            asked = replace(asked, after=max(asked.after, await self._index_before(asked, since)))
+        if isinstance(options.until, str | datetime):
+            until = to_epoch_ms("until", options.until) or 0
+            asked = replace(asked, until=await self._index_before(asked, until, is_end=True))
+        page = await self._cluster.log_page(asked, timeout)
+        trims, gaps = await self._fill_gaps(page, asked)
+        compacted = await self._compacted_copies(page, asked, trims)
+        began = page.index if trims or options.is_first else page.began
+        after = page.after if since else options.after
+        page = replace(page, gaps=gaps, _earlier_gaps=[], began=began, after=after)
+        if not (trims or compacted):
+            return page, None
+        partitions = [each.partition for each in trims] + [each.partition for each in compacted]
+        filters = await self._filters(partitions, options)
+        retained_from = ALL_TIMES.stop
+        if filters and trims:  # the page hides records, which a later trim adds to their entry
+            probe = replace(_probe(options), after=asked.after)
+            records = (await self._cluster.log_page(probe)).records
+            retained_from = records[0].index if records else retained_from
+        asked, warn = replace(asked, times=options.times), self._copies.warn_of_tombstones
+        return page, Merge(page, asked, trims, compacted, filters, retained_from, warn)
+
+    async def _fill_gaps(
+        self, page: LogPage, options: LogOptions
+    ) -> tuple[list[Trimmed], list[LogGap]]:
+        """Return the gaps of the nodes' page that the location may fill, and the others."""
+        trims, gaps, moved = [], [], []
+        found = [*page.gaps, *page._earlier_gaps] if page.until > page.after else []
+        for gap, trim in zip(found, await in_parallel(self._trimmed, found), strict=True):
+            is_new = gap.at > page.began
+            if trim is not None:
+                former, moved_at = trim.partition.former or await run(
+                    trim.partition.former_records, trim.end, gap.at
+                )
+                if former > gap.through or (is_new and moved_at > page.began):
+                    moved.append(gap)
+                if former <= gap.through:
+                    trims.append(trim)
+            elif is_new or gap.why == "trim":
+                gaps.append(gap)
+            else:
+                detail = f"the replay omits deleted streams ({gap.stream or 'names unknown'})"
+                error = Gap(page.after + 1, gap.through + 1, facts={"gaps": [gap]}, detail=detail)
+                self._report(checked_patterns(options.streams), error)
+        trims = await self._restores.without_repeats(trims, found, page.until)
+        if options.within and trims:
+            moved += await run(ambiguous_trims, trims, options, page.began)
+        for gap in dict.fromkeys(moved):
+            detail = f"the position of the trimmed records of {gap.stream} is unknown"
+            gaps.append(replace(gap, _detail=f"{detail}: start over, or read it alone"))
+        return trims, gaps
+
+    async def _trimmed(self, gap: LogGap) -> Trimmed | None:
+        copy = await self._copies.of_gap(gap) if gap.why == "trim" else None
+        return None if copy is None else Trimmed(gap, copy.partition, copy.log_start)
+
+    async def _index_before(self, options: LogOptions, ms: int, *, is_end: bool = False) -> int:
+        """Return the Raft index before the first record at or after a time.
+
+        A hole that may have that record is left within the range, which then reports it.
+        """
+        probe = _probe(options)
+        index = (await self._cluster.log_page(replace(probe, until=0, timestamp=ms))).after
+        for trim in await in_parallel(self._trimmed, (await self._cluster.log_page(probe)).gaps):
+            if trim is not None:
+                step = await first_since(trim.partition, trim.end, ms)
+                if step.records:
+                    index = min(index, step.records[0].index - 1)
+                elif step.hole and not is_end:
+                    index = min(index, await run(trim.partition.index_before, step.rest.start))
+        return index
+
+    async def _compacted_copies(
+        self, page: LogPage, options: LogOptions, trims: Sequence[Trimmed]
+    ) -> list[Copy]:
+        """Return the copies that may have tombstones which compaction has dropped from the page."""
+
+        async def copy_of(info: StreamInfo) -> Copy | None:
+            since = max(self._listed_at, monotonic() - FRESH_S)
+            with suppress(UnknownStream):
+                return await self._copies.of_compacted(info.name, info.id, since)
+            return None
+
+        if page.until <= page.after:
+            return []
+        if not self._listed_index or any(each.gap.at > self._listed_index for each in trims):
+            self._listed_index, self._listed_at = page.index, monotonic()
+            self._compacted = await self._list_compacted(options)
+        if page.after >= self._listed_index and not page.more:
+            return []
+        return [*filter(None, await in_parallel(copy_of, self._compacted))]
+
+    async def _list_compacted(self, options: LogOptions) -> list[StreamInfo]:
+        async def info_of(name: str) -> StreamInfo | None:
+            with suppress(UnknownStream):
+                return await self._cluster.stream(name)
+            return None
+
+        def was_compacted(info: StreamInfo) -> bool:
+            known = self._copies.known(info.id)
+            return known is not None and known.partition.was_compacted
+
+        names = (await self._cluster.log_page(replace(_probe(options), after=0))).trimmed
+        if len(names) > _SINGLE_REQUESTS_MAX:
+            infos = [each for each in await self._cluster.streams() if each.name in names]
+        else:
+            infos = [*filter(None, await in_parallel(info_of, [*names]))]
+        return [each for each in infos if is_compacted(each) or was_compacted(each)]
+
+    async def _filters(
+        self, partitions: Sequence[Partition], options: LogOptions
+    ) -> dict[str, Predicate]:
+        """Return the filter of each stream by name; none if the read has no filter."""
+        fields, filters, deleted = field_names_of(options.wanted), {}, []
+        for partition in partitions:
+            name, indexes = partition.catalog.name, dict(partition.indexes or {})
+            try:
+                indexes = await self._cluster.indexes(name) if fields else {}
+            except UnknownStream:
+                deleted.append(partition)
+            if test := predicate(options.wanted, options.key, options.headers, ALL_TIMES, indexes):
+                filters[name] = test
+        if deleted:
+            await self._check_index_names(deleted, options)
+        return filters
+
+    async def _check_index_names(self, deleted: Sequence[Partition], options: LogOptions) -> None:
+        """Warn if the filter may name an index of a deleted stream that its copy does not list."""
+        fields = {n for n in field_names_of(options.wanted) if ":" not in n and "/" not in n}
+        usual: dict[str, str] = {}
+        if records := (await self._cluster.log_page(replace(_probe(options), after=0))).records:
+            with suppress(UnknownStream):
+                usual = await self._cluster.indexes(records[0].stream)
+        for partition in deleted:
+            known = partition.indexes
+            if names := fields if known is None else fields & (usual.keys() - known.keys()):
+                self._copies.warn(
+                    f"indexes of {checked_patterns(options.streams)}",
+                    f"the result may be incomplete: in deleted streams such as"
+                    f" {partition.catalog.name}, {min(names)} is read as a field of the value. If"
+                    " it was an index, filter by its source, such as header:NAME",
+                )
+                return
+
+
+def _probe(options: LogOptions) -> LogOptions:
+    """Return the options of the smallest unfiltered page of the same streams."""
+    return LogOptions(
+        options.streams,
+        1,
+        limit=1,
+        max_bytes=1,
+        consistency=options.consistency,
+        max_lag_ms=options.max_lag_ms,
+    )
