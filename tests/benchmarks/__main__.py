@@ -48,6 +48,7 @@ LOADS = {
     ),
     "order": Load("benchmarks.loads.order", "--records 20000 --rounds 1 --places 10 --readers 20"),
     "millions": Load("benchmarks.loads.millions", "--records 20000 --restarts 1 --reads 100"),
+    "keys": Load("benchmarks.loads.keys", "--streams 6"),
     "streams": Load("benchmarks.loads.streams", "--count 3000 --idle-s 5"),
     "indexes": Load(
         "benchmarks.loads.indexes", "--records 30000 --segment 1MiB --rounds 1 --seconds 0.5"
@@ -64,6 +65,7 @@ LOADS = {
     "otlp": Load("benchmarks.loads.otlp", "--lines 20000 --kills 1 --rounds 1"),
     "history-age": Load("benchmarks.loads.history_age", "--hours 48 --rounds 3"),
     "replay": Load("benchmarks.loads.replay", "--records 4000 --streams 10 --rounds 1"),
+    "replay-year": Load("benchmarks.loads.replay_year", "--hours 24"),
     "history": Load("benchmarks.loads.history", "--mib 24 --step-mib 8 --lines 20000 --rounds 1"),
     "handler": Load("benchmarks.loads.handler", "--lines 500 --rounds 1"),
     "sends": Load("benchmarks.loads.appends", "--records 5000 --rounds 1"),

@@ -5,19 +5,14 @@ from __future__ import annotations
 import asyncio
 import statistics
 import time
-from pathlib import Path
-from unittest import mock
 
 from benchmarks.tools.trial import Trial
 from cute_logger import AsyncClient, Record
 from cute_logger.node.backup.location import Folder
-from cute_logger.node.history.catalog import FORMAT, Catalog, Commit
-from cute_logger.node.history.parquet import Writer
-from cute_logger.node.history.source import last_record
+from cute_logger.node.history.catalog import Catalog
 from cute_logger.testing.cluster import ProcessCluster
 from support.command import cute_here
-
-HOUR_MS = 3_600_000
+from support.hourly_history import HOUR_MS, write_hourly
 
 
 async def history_age(trial: Trial, hours: int = 8760, rounds: int = 9) -> None:
@@ -37,7 +32,8 @@ async def history_age(trial: Trial, hours: int = 8760, rounds: int = 9) -> None:
             for first in range(0, count, 24):
                 await log.produce(name, lines[first : first + 24])
             records, info = await log.read_log(name, limit=count), await log.stream(name)
-            await asyncio.to_thread(_write_hourly, trial.folder / name, records, info.id)
+            catalog = Catalog(Folder(str(trial.folder / name)), name, 0)
+            await asyncio.to_thread(write_hourly, catalog, ([each] for each in records), info.id)
             await log.trim(name, count // 2)
         for number in range(rounds + 1):
             for name, count in sizes.items():
@@ -54,14 +50,3 @@ async def history_age(trial: Trial, hours: int = 8760, rounds: int = 9) -> None:
     trial.compare("year", "day")
     day, year = (statistics.median(trial.rounds[name]["CPU ms"]) for name in sizes)
     trial.expect(year <= 2 * day, "a year of files costs over twice as much as a day's")
-
-
-def _write_hourly(folder: Path, records: list[Record], stream_id: str | None) -> None:
-    catalog = Catalog(Folder(str(folder)), folder.name, 0)
-    with mock.patch("os.fsync"):
-        for end, record in enumerate(records, 1):
-            with Writer(catalog, 1) as writer:
-                writer.add([record])
-                files, contents = writer.finish()
-                facts = (stream_id, end - 1, end, last_record(record), record.timestamp, files)
-                catalog.append(Commit(FORMAT, end, f"{end:016x}", 1, *facts), contents)

@@ -69,7 +69,7 @@ async def _compare(
             ]
             await asyncio.gather(*map(log.transact, twins))
     await asyncio.to_thread(
-        _run, cluster, "history", "copy", "old-*", location, "--trim-older-than=1h"
+        run_measured, cluster, "history", "copy", "old-*", location, "--trim-older-than=1h"
     )
     case, suffix, ratios = (
         f"{records:,} records, {streams:,} streams",
@@ -80,7 +80,9 @@ async def _compare(
     for _ in range(rounds):
         digests, rates = set(), []
         for row, words in reads.items():
-            digest, seconds, cpu_s, mib = await asyncio.to_thread(_run, cluster, "read", *words)
+            digest, seconds, cpu_s, mib = await asyncio.to_thread(
+                run_measured, cluster, "read", *words
+            )
             digests.add(digest)
             rates.append(records / seconds)
             figures = {
@@ -96,12 +98,14 @@ async def _compare(
     trial.expect(statistics.median(ratios) >= 0.5 or not is_long, f"{case}: the replay is too slow")
 
 
-def _run(cluster: ProcessCluster, *words: str) -> tuple[str, float, float, float]:
+def run_measured(
+    cluster: ProcessCluster, *words: str, prefix: tuple[str, ...] = ()
+) -> tuple[str, float, float, float]:
     """Run `cute`; return its output's digest, its time, CPU time with the node's, and MiB."""
     pids, digest = [each.pid for each in cluster.processes.values()], xxhash.xxh3_128()
     began, nodes_s = time.monotonic(), cpu_s_of(pids)
     with subprocess.Popen(
-        (sys.executable, "-c", MEASURED, *words),
+        (*prefix, sys.executable, "-c", MEASURED, *words),
         env=os.environ | {"CUTE_SERVER": ",".join(cluster.urls)},
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
