@@ -37,7 +37,7 @@ def assemble(
         recovered.members,
         timing=config.timing,
         journal=journal,
-        gate=Gate(journal, host.emit),
+        gate=Gate(journal, host.emit, host.reconnect),
         machine=machine or recovered.machine,
     )
     return Engine(

@@ -32,7 +32,6 @@ from pysyncobj.node import Node
 from ..config import Timing
 from ..errors import MembershipConflict
 from ..runtime import clock
-from .elections import DRAINED_WAIT
 from .following import Machine
 from .gate import Gate
 from .journal import RaftJournal
@@ -147,7 +146,8 @@ class RaftCore(LeaderRole):
         """Stop leading without a successor, and give the others time to elect one."""
         self._SyncObj__setState(FOLLOWER)
         self._leader = None
-        self._deadline += DRAINED_WAIT * self.timing.election_timeout_s_max
+        self._resigned_at = clock.now()
+        self.gate.reconnect()  # queued entries would count as heartbeats
 
     def successor(self, among: Collection[str] | None = None) -> str | None:
         """Return the id of the best follower to take over leadership now, or None.

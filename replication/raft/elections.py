@@ -117,6 +117,7 @@ class Elections(SyncObj):  # type: ignore[misc]
         """Disk id that each peer named in its `Hello`, by node id."""
         self._sequence = 0
         self._heard = float("-inf")
+        self._resigned_at = float("-inf")
         self._voters: set[str] = set()
         self._pre_vote: PreVote | None = None
         self._expired_round: int | None = None
@@ -342,10 +343,11 @@ class Elections(SyncObj):  # type: ignore[misc]
         return False
 
     def _defers_to_others(self) -> bool:
-        """Return whether this node is drained and still waits for another to win the election."""
-        if not self.members.is_drained or self.gate.transfer_term == self._term + 1:
+        """Return whether this node is drained or has resigned, and waits for another to win."""
+        if self.gate.transfer_term == self._term + 1:
             return False
-        return clock.now() < self._deadline + DRAINED_WAIT * self.timing.election_timeout_s_max
+        since = self._deadline if self.members.is_drained else self._resigned_at
+        return clock.now() < since + DRAINED_WAIT * self.timing.election_timeout_s_max
 
     def _may_campaign(self) -> bool:
         self._pre_vote = None

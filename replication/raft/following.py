@@ -225,7 +225,7 @@ class FollowerRole(Elections):
     ) -> None:
         room = (self.disk_is_short, self.disk_is_full)
         reply = AppendReply(self._term, message.sequence, next_index, success, *room)
-        if not self.gate.post(node.id, reply):
+        if not self.gate.post(node.id, reply) and clock.now() >= self._alive_at:
             self._send_alive(node)
 
     def on_still_receiving(self, peer: str) -> bool:
@@ -243,9 +243,8 @@ class FollowerRole(Elections):
 
     def _send_alive(self, node: Node) -> None:
         """Keep the leader from mistaking a slow disk or link for a dead node, and stepping down."""
-        if clock.now() >= self._alive_at:
-            self._alive_at = clock.now() + self.timing.append_period_s
-            self.gate.post(node.id, Alive(self._term))
+        self._alive_at = clock.now() + self.timing.append_period_s
+        self.gate.post(node.id, Alive(self._term))
 
     def _on_snapshot_offer(self, node: Node, offer: SnapshotOffer) -> None:
         """Store a snapshot offer for the engine to fetch, unless its index is committed here."""

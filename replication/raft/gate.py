@@ -41,13 +41,19 @@ class Durability(Protocol):
 class Gate(Transport):  # type: ignore[misc]
     """The transport given to pysyncobj; it delays votes and acknowledgements until the fsync.
 
-    `emit(peer, message)` sends a message, or drops it.
+    `emit(peer, message)` sends a message, or drops it. `reconnect()` drops all that are unsent.
     """
 
-    def __init__(self, log: Durability, emit: Callable[[str, Message], None]) -> None:
+    def __init__(
+        self,
+        log: Durability,
+        emit: Callable[[str, Message], None],
+        reconnect: Callable[[], None] = lambda: None,
+    ) -> None:
         super().__init__(None, None, None)
         self._log = log
         self._emit = emit
+        self.reconnect = reconnect
         self._held: defaultdict[str, deque[tuple[int, Message]]] = defaultdict(deque)
         self._vote_position = 0
         self.sent_bytes = 0

@@ -198,6 +198,11 @@ class Peers:
         if link is not None:
             link.send(message)
 
+    def reconnect(self) -> None:
+        """Abort the outbound connections with their unsent messages; each is dialled again."""
+        for link in self.outbound.values():
+            link.transport.abort()
+
     def on_link_lost(self, link: Outbound) -> None:
         """Notify Raft that `link` broke, and dial again."""
         if self.outbound.get(link.peer) is link:

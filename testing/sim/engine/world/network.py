@@ -187,6 +187,11 @@ class Network:
         if connection is not None:
             self._break(connection)
 
+    def reconnect(self, source: Endpoint) -> None:
+        for connection in self._outbound.values():
+            if connection.source is source:
+                self._scheduler.after(0.0, partial(self._time_out, connection))
+
     def impair(self, source: str, target: str, link: BadLink) -> None:
         """Degrade the messages from `source` to `target` until `heal` is called."""
         self._bad_links[source, target] = link

@@ -169,6 +169,7 @@ class SimNode(Machine):
             self._config(),
             Host(
                 emit=partial(self._emit, self.life),
+                reconnect=partial(world.network.reconnect, self),
                 on_failure=self._on_fatal_error,
                 on_applied=self._on_applied,
                 on_members=partial(world.network.follow, self),
