@@ -5,6 +5,7 @@ The form is recognized by the body, since shippers and people often send another
 
 from __future__ import annotations
 
+import asyncio
 import codecs
 import re
 from collections.abc import Generator, Iterable, Iterator
@@ -103,8 +104,10 @@ async def append_lines(request: Request, query: LinesQuery) -> web.StreamRespons
         return respond(request, StoredLines(stream, **packer.counts))
 
     steps = (_decompress_file, partial(_as_utf_8, request.headers.get("Content-Type", "")))
+    # Loading a zone reads a file, and may import the package `tzdata`.
+    clock = _clock(query) if query.time_zone is UNSET else await asyncio.to_thread(_clock, query)
     add = partial(
-        convert, is_json=is_json, time_field=time_field, is_repeatable=has_key, clock=_clock(query)
+        convert, is_json=is_json, time_field=time_field, is_repeatable=has_key, clock=clock
     )
     return await store_logs(request, query, add, make_response, steps)
 
