@@ -13,8 +13,8 @@ from ...replication.errors import NoLeader, NotLeader
 from ..requests.admission.audit import BEGUN, DONE, AuditEvent, bounded_body, log
 from ..requests.problems import Problem, to_problem
 from ..requests.queries import WriteQuery
-from .forward import FORWARDED, NotConnected, ResponseLost, serve_on_leader
-from .origin import origin_of
+from .forward import NotConnected, ResponseLost, serve_on_leader
+from .origin import FORWARDED, origin_of
 from .request import Request
 
 _PATH_MAX: Final = 500

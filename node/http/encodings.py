@@ -7,9 +7,10 @@ from collections.abc import Callable, Iterable, Iterator
 from itertools import chain
 from typing import Final
 
-from ...common.plain_text import PIECE_BYTES, NotPlainText, decompress_gzip
+from ...common.plain_text import GZIP, PIECE_BYTES, NotPlainText, decompress_gzip
 from ...storage.batches.codec import ZSTD_WINDOW_LOG_MAX
 from ...storage.batches.compression import zstd
+from ..requests.admission.turns import EXPANSION
 from ..requests.problems import invalid
 
 SLICE_BYTES: Final = 16 * 1024
@@ -59,6 +60,13 @@ DECODERS: Final[dict[str, Callable[[Iterable[bytes]], Iterator[bytes]]]] = {
     "deflate": _inflate,
     "zstd": _decompress_zstd,
 }
+
+
+def estimated_size(body: bytes) -> int:
+    """Estimate the size of a compressed body after decompression; gzip states it at its end."""
+    if body.startswith(GZIP):
+        return max(len(body), int.from_bytes(body[-4:], "little"))
+    return len(body) * 2 * EXPANSION
 
 
 def decompress_slices(encoding: str, slices: Iterable[bytes]) -> Iterator[bytes]:

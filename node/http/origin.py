@@ -11,6 +11,7 @@ from typing import Final
 from ..addresses import is_address
 from .request import Request
 
+FORWARDED: Final = "Cute-Forwarded"
 ORIGIN: Final = "Cute-Origin"
 CONTINUED: Final = "Cute-Continued"
 """The mark of a later batch of a split body, which was admitted under the token's quota whole."""

@@ -13,8 +13,9 @@ from ...logs import LAST_LINES, Line
 from ...requests.problems import Problem, invalid
 from ...requests.queries import Count, Query
 from ...suggestions import unknown_name_message
-from ..forward import FORWARDED, NotConnected, ResponseLost
+from ..forward import NotConnected, ResponseLost
 from ..history import Sample
+from ..origin import FORWARDED
 from ..request import Request
 from ..responses import respond
 from .status import assessed_status

@@ -19,6 +19,7 @@ from ...requests.problems import Problem, invalid
 from ...requests.queries import Count, WriteQuery
 from ...requests.writes.compression import compress_append
 from ...stream_settings import RECORDS_MAX
+from ..bodies import end_work
 from ..request import Request
 from ..responses import respond
 from .groups import LeaseNumber, Metadata, lease_number
@@ -100,6 +101,7 @@ async def transact(request: Request, query: WriteQuery, body: JsonTx | MsgpackTx
     appends = [await _build_append(context, part, at) for at, part in enumerate(parts)]
     done = [DoneJobs(each.group, each.stream, each.lease, each.offsets) for each in jobs]
     transaction = Transaction(appends, _build_commits(commits), key, done)
+    end_work(request)
     receipt = await context.live_replica().groups.transact(
         transaction, timeout_s=query.timeout_ms / 1000
     )

@@ -19,20 +19,23 @@ from aiohttp import web
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from cute_logger.common.plain_text import GZIP
 from cute_logger.replication.errors import ReplicationError, UnknownStream
 from cute_logger.replication.model.types import Receipt
 from cute_logger.replication.state.settings import APPEND_BYTES, has_compact_policy
 from cute_logger.storage.batches.batch import BATCH_HEADER_SIZE, build_batch
 from cute_logger.storage.batches.record import Row, encode_rows, row_size
 
+from ...requests.admission.turns import is_budget_refusal
 from ...requests.problems import TABLE, Facts, Problem, to_problem
 from ...requests.queries import AppendQuery, WriteQuery
 from ...requests.reads.freshness import stream_or_catch_up, wait_started
 from ...requests.writes.appends import SentAppend, checked_append
 from ...requests.writes.conditions import parse_conditions
 from ...stream_settings import RECORDS_MAX, whole_stream_config
-from ..bodies import BATCHES, JSON, read_body, reserve_bytes
+from ..bodies import BATCHES, JSON, read_body
 from ..first_append import append_or_create, create_missing
+from ..flows import enter_admission
 from ..forward import LeaderHandler, serve_on_leader
 from ..handlers.records import idempotency_key
 from ..origin import continuation_header
@@ -46,6 +49,7 @@ _ROW_BYTES: Final = 48
 _PROGRESS: Final = ("Cute-Node", "Cute-Leader", "Cute-Term", "Cute-Index")
 _PASSING: Final = ("throttled", "no_leader", "not_ready")
 """Refusals that are waited out once a part of the body is stored."""
+_GZIP_RATIO_MAX: Final = 1032
 _PAUSE_S: Final = 0.1
 
 
@@ -124,7 +128,7 @@ async def create_packer(request: Request, stream: str, bytes_max: int) -> Packer
 
 
 async def pack(request: Request, stream: str, convert: Callable[[bytes, Packer], None]) -> Packer:
-    """Convert the request's body on a thread; the batches take its place in the body budget."""
+    """Convert the request's body on a thread, in its turn."""
     context, raw = request.context, await read_body(request)
     bytes_max = max(context.body_bytes_max, context.bodies.bytes_max * 3 // 4)
     packer = await create_packer(request, stream, bytes_max)
@@ -133,9 +137,13 @@ async def pack(request: Request, stream: str, convert: Callable[[bytes, Packer],
         convert(raw, packer)
         packer.flush()
 
-    await context.unpacking.run(run)
-    request.body = b""
-    reserve_bytes(request, sum(map(len, packer.batches)))
+    turn = request.turn or enter_admission(request, "records", len(raw))
+    if raw.startswith(GZIP):  # a file, sent without a Content-Encoding
+        await turn.grow(min(len(raw) * _GZIP_RATIO_MAX, context.body_bytes_max))
+    await turn.run(run)
+    request.body, size = b"", sum(map(len, packer.batches))
+    request.expanded_bytes = max(request.expanded_bytes, size)
+    turn.submit(size)
     return packer
 
 
@@ -168,7 +176,7 @@ async def append_all(
     async def get_batch(number: int) -> bytes:
         return batches[number] if isinstance(batches, list) else await batches.get(number)
 
-    response = await _append(request, query, stream, await get_batch(0), key)
+    response = await _append_first(request, query, stream, await get_batch(0), key)
     if response.status == 307:
         return response
     total = _parse_receipt(response)
@@ -187,6 +195,21 @@ async def append_all(
     final = respond(total)
     final.headers.update({n: response.headers[n] for n in _PROGRESS if n in response.headers})
     return final
+
+
+async def _append_first(
+    request: Request, query: AppendQuery, stream: str, batch: bytes, key: str | None
+) -> web.Response:
+    """Append the first batch. If the leader has no memory for it, wait: it is converted already."""
+    clock = asyncio.get_running_loop().time
+    deadline = clock() + query.timeout_ms / 1000
+    while True:
+        response = await _append(request, query, stream, batch, key)
+        if response.status != 429 or not is_budget_refusal(_parse_problem(response)):
+            return response
+        await asyncio.sleep(_PAUSE_S)
+        if clock() >= deadline or request.context.stopping or request.transport is None:
+            return response
 
 
 async def _append_next(

@@ -1,4 +1,4 @@
-"""The path of a request on both log routes: receive, decompress, convert, append, count.
+"""The path of a request on both log routes: receive, wait, decompress, convert, append, count.
 
 A body may be larger than the node's memory budget, so every stage writes to a `Spool`. Nothing is
 appended until all of the body is converted: senders repeat or drop a refused request as a whole.
@@ -10,7 +10,6 @@ import asyncio
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack, closing
-from functools import partial
 from typing import Final, TypeAlias
 
 from aiohttp import web
@@ -20,22 +19,22 @@ from cute_logger.common.log_lines import LOG_STREAM_CONFIG
 from cute_logger.common.units import MiB
 from cute_logger.replication.model.types import Receipt
 
-from ...requests.admission.time_slices import bytes_cost_us
+from ...config import LOG_BYTES_MAX
+from ...requests.admission.turns import TINY_BYTES, Turn
 from ...requests.names import STREAM_NAME, checked_name
 from ...requests.problems import Problem, invalid
 from ...requests.queries import AppendQuery, WriteQuery
 from ...requests.reads.freshness import catch_up_before_refusing
-from ..bodies import body_too_large, check_headers, reserve_bytes, wait_for_body
-from ..encodings import SLICE_BYTES, decompress_slices
+from ..bodies import body_too_large, check_headers, refuse_unless_room, reserve_bytes, wait_for_body
+from ..encodings import SLICE_BYTES, decompress_slices, estimated_size
+from ..flows import enter_admission
 from ..request import Request
 from .batches import Packer, append_all, create_packer, create_stream
-from .spool import MEMORY_BYTES, Bytes, Spool, SpooledBatches, slices
+from .spool import Bytes, Spool, SpooledBatches, slices
 
 STREAM: Final = "logs"
 RECORDS_BYTES_MAX: Final = 512 * MiB
 """Limit on the records of one request, each of which has a copy of its OTLP resource."""
-_SMALL_BYTES_MAX: Final = MiB
-"""Largest body that is converted in turn with other decodes; one above may take seconds."""
 
 Step: TypeAlias = Callable[[Bytes], Iterable[bytes] | None]
 """A function that returns the pieces of a rewritten body, or None to leave it as it is."""
@@ -68,6 +67,7 @@ async def store_logs(
     """
     context, stream = request.context, checked_name(*_given_stream(request), writes=True)
     request.caller.check("write", stream=stream)
+    request.stream = request.slot.stream = stream
     if (request.content_length or 0) > context.log_bytes_max and context.has_caught_up:
         await catch_up_before_refusing(context)  # a stream's new settings may have raised the limit
     if encoding := check_headers(request, context.log_bytes_max):
@@ -85,13 +85,11 @@ async def store_logs(
                 batches.finish()
 
             try:
-                await body.convert(steps, pack)
-                reserve_bytes(
-                    request, min(batches.bytes_in_memory, context.bodies.bytes_max * 3 // 4)
-                )
+                turn = await body.convert(steps, pack, is_encoded=bool(encoding))
             finally:  # the bytes that the request holds are charged when it ends
                 size = max(body.size, batches.size)
                 request.caller.charge(max(0, size - request.body_bytes_taken))
+        turn.submit(batches.bytes_in_memory)
 
         def on_stored(receipt: Receipt | None) -> web.Response:
             counts = Counter[str]() if receipt and receipt.duplicate else packer.counts
@@ -108,13 +106,18 @@ async def store_logs(
         return await append_all(request, creating, stream, batches, on_stored, has_part_keys=True)
 
 
+class _Outgrown(Exception):
+    """The body has expanded beyond the size for which it has a turn."""
+
+
 class _Body:
     """A request's body in its current stage; `spools` closes whatever is left of the stages."""
 
     def __init__(self, request: Request, spools: ExitStack) -> None:
         self._request = request
         self._spools = spools
-        self._spool = self._new_spool()
+        self._received = spools.enter_context(closing(Spool(request.context, is_received=True)))
+        self._spool = self._received
         self.size = 0
         """Size of the body, as far as it was decompressed."""
 
@@ -124,31 +127,42 @@ class _Body:
             if request.content.is_eof():
                 await self._read(request)
             else:
+                if self._spool.has_room(size := request.content_length or 0):
+                    refuse_unless_room(request, size)
                 await wait_for_body(request, self._read, is_retried=True)
         except (HttpProcessingError, web.RequestPayloadError) as error:
             raise invalid("body", "invalid transfer encoding") from error
         request.body = b""
-        unpaid_us = bytes_cost_us(min(len(self._spool), MEMORY_BYTES)) - request.paid_us
-        await request.context.time_slices.take(request.slot.share, max(unpaid_us, 0))
 
-    async def convert(self, steps: Sequence[Step], pack: Callable[[Bytes], None]) -> None:
-        """Call `pack` on a thread with the body, after `steps` have rewritten it."""
+    async def convert(
+        self, steps: Sequence[Step], pack: Callable[[Bytes], None], *, is_encoded: bool
+    ) -> Turn:
+        """Wait for a turn; call `pack` on a thread with the body, after `steps` have rewritten it.
 
-        def begin() -> Bytes | None:
-            """Rewrite the body. Return it if it is large, else convert it too."""
-            data = self._spool.finish()
-            for step in steps:
-                data = data if (pieces := step(data)) is None else self._rewrite(pieces)
+        A body that is much larger than estimated starts again, in the lane for its size.
+        """
+
+        def run() -> bool:
+            data = self._received.finish()
+            size_max = None if turn.lane is large else 2 * max(turn.size, TINY_BYTES)
+            try:
+                for step in steps:
+                    data = (
+                        data if (pieces := step(data)) is None else self._rewrite(pieces, size_max)
+                    )
+            except _Outgrown:
+                return False
             self.size = len(data)
-            if self.size > _SMALL_BYTES_MAX:
-                return data
             pack(data)
-            return None
+            return True
 
-        context = self._request.context
-        if (large := await context.unpacking.run(begin)) is not None:
-            reserve_bytes(self._request, self._spool.bytes_in_memory)
-            await context.unpacking_logs.run(partial(pack, large))
+        size, large = len(self._received), self._request.context.admission.large
+        if is_encoded and self._received.bytes_in_memory == size:
+            size = min(estimated_size(self._received.finish()[:size]), LOG_BYTES_MAX)
+        turn = enter_admission(self._request, "logs", size)
+        while not await turn.run(run):
+            await turn.grow(2 * self.size)
+        return turn
 
     async def _read(self, request: Request) -> None:
         spool = self._spool
@@ -160,18 +174,22 @@ class _Body:
             else:
                 await asyncio.to_thread(spool.add, chunk)
 
-    def _rewrite(self, pieces: Iterable[bytes]) -> Bytes:
-        spool = self._new_spool()
-        for piece in pieces:
-            self._check_size(piece, spool)
-            spool.add(piece)
-            self.size = len(spool)
-        self._spool.close()
-        self._spool = spool
+    def _rewrite(self, pieces: Iterable[bytes], size_max: int | None) -> Bytes:
+        """Return the next stage. Raises _Outgrown above `size_max`, and keeps only the first."""
+        previous = self._spool
+        spool = self._spool = self._spools.enter_context(closing(Spool(self._request.context)))
+        try:
+            for piece in pieces:
+                self._check_size(piece, spool)
+                spool.add(piece)
+                self.size = len(spool)
+                if size_max is not None and self.size > size_max:
+                    spool.close()
+                    raise _Outgrown
+        finally:
+            if previous is not self._received or size_max is None:
+                previous.close()
         return spool.finish()
-
-    def _new_spool(self) -> Spool:
-        return self._spools.enter_context(closing(Spool(self._request.context)))
 
     def _check_size(self, piece: bytes, spool: Spool) -> None:
         if len(spool) + len(piece) > (limit := self._request.context.log_bytes_max):

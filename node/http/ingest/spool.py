@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import shutil
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from tempfile import TemporaryFile
 from typing import IO, Final, TypeAlias, overload
 
@@ -28,8 +28,10 @@ class Spool:
     may use it belong on a thread, and raise Problem `throttled` or `disk_full`.
     """
 
-    def __init__(self, context: Context) -> None:
+    def __init__(self, context: Context, *, is_received: bool = False) -> None:
         self._context = context
+        self._allowances = [context.spool_files, *[context.received_files] * is_received]
+        self._taken = ExitStack()
         self._file: IO[bytes] | None = None
         self._size = 0
         self._memory_max = min(MEMORY_BYTES, context.bodies.bytes_max // 4)
@@ -64,8 +66,8 @@ class Spool:
     def close(self) -> None:
         file, self._file = self._file, None
         self._pieces, self._window, self.bytes_in_memory = [], b"", 0
+        self._taken.close()
         if file is not None:
-            self._context.spool_files.release()
             with suppress(OSError):  # it flushes what a failed write has left
                 file.close()
 
@@ -85,19 +87,17 @@ class Spool:
         return self._window[start - self._start : end - self._start]
 
     def _write(self) -> None:
-        config, files = self._context.config, self._context.spool_files
+        config = self._context.config
         with _translate_disk_errors():
             if (free := shutil.disk_usage(config.data).free) < config.disk_reserve:
                 detail = f"a large request needs disk space, and {config.id} is low on it"
                 raise Problem("disk_full", detail, free_bytes=free)
             if self._file is None:
-                if not files.acquire(blocking=False):
-                    raise Problem("throttled", "too many large log requests are in flight")
-                try:
-                    self._file = TemporaryFile(dir=config.data)  # noqa: SIM115  # until `close`
-                except OSError:
-                    files.release()
-                    raise
+                for files in self._allowances:
+                    if not files.acquire(blocking=False):
+                        raise Problem("throttled", "too many large log requests are in flight")
+                    self._taken.callback(files.release)
+                self._file = TemporaryFile(dir=config.data)  # noqa: SIM115  # until `close`
             self._file.writelines(self._pieces)
             self._file.flush()
         self._pieces, self.bytes_in_memory = [], 0

@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Final
+from typing import Any, Final, cast
 
+from ....common.units import KiB
 from ....replication.runtime import gc_tuning
 from .context import Context
 from .time_slices import CpuShare
 
 FIRST_REQUEST_TIMEOUT_S: Final = 30.0
 """Time after which a connection without a first request is closed."""
+READ_BYTES: Final = 64 * KiB
+"""Usual size of one read from a socket."""
+READ_BYTES_MAX: Final = 256 * KiB
 
 
 class ConnectionSlot:
@@ -58,6 +62,20 @@ class ConnectionSlot:
         """The client's IP address."""
         return str(self._peer[0]) if self._peer else None
 
+    @property
+    def stream(self) -> str | None:
+        """The stream of the latest request, which stands in for the next one's until it is read."""
+        return self._context.load.connections.get(self)
+
+    @stream.setter
+    def stream(self, name: str | None) -> None:
+        if not self.is_released:
+            self._context.load.connections[self] = name
+
+    def set_read_size(self, size: int) -> None:
+        """Set the most bytes that one read from the socket returns; no effect with TLS."""
+        cast("Any", self._transport).max_size = min(size, READ_BYTES_MAX)
+
     def mark_idle(self) -> None:
         """Mark the connection as idle: the node waits for the client."""
         if not self.is_released:
@@ -79,5 +97,6 @@ class ConnectionSlot:
         if not self.is_released:
             self.is_released = True
             self._context.connections -= 1
+            self._context.load.connections.pop(self, None)
             gc_tuning.set_threshold(self._context.connections)
             self.mark_active()

@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from cute_logger.node.requests.admission.context import DecodeRunner
+from cute_logger.node.requests.admission.decode_runner import DecodeRunner
 from cute_logger.node.requests.problems import invalid
 
 

@@ -1,0 +1,333 @@
+"""Admission of writes, for all protocols: a request waits for its *turn* before any work on it.
+
+    turn = admission.enter(flow, size, held)   the request has arrived, and holds only its body
+    await turn.wait()                          from here on it is never refused for memory
+    await turn.run(decode)
+    turn.submit()                              its records go to the replica, or to the leader
+    turn.finish()                              always, whatever became of it
+
+A decode cannot be interrupted, so requests of very different costs use different *lanes*. A lane
+limits the cost that is being decoded and the bytes that wait for their commit. That bounds the
+working memory, and keeps the backlog here, where it can be reordered and dropped.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable
+from enum import Enum, auto
+from typing import Final, Literal, NamedTuple, TypeAlias, TypeVar
+
+from ....common.units import KiB, MiB
+from ....replication.errors import Throttled
+from ..problems import Problem
+from .decode_runner import DecodeRunner
+from .fair_queue import FairQueue
+from .load_tally import LoadTally
+
+TINY_BYTES: Final = 4 * KiB
+"""Size up to which a request that does not expand needs no turn, only a time slice."""
+EXPANSION: Final = 8
+"""Factor by which compressed data is assumed to expand, until its size is known."""
+GIVE_UP_S: Final = 2.0
+"""Wait after which a sender that closes its connection has given up. Others want no response."""
+WORK_MAX: Final = 512 * KiB
+"""Cost being decoded at which a lane starts no further request; the unit is a byte of JSON."""
+WINDOW_BYTES: Final = 2 * MiB
+"""Uncommitted bytes at which a lane starts no further request."""
+EXPANDED_BYTES_MAX: Final = 8 * MiB
+"""The same limit for bytes beyond the body budget, which also holds while commits are stalled."""
+STALL_S: Final = 0.25
+"""Time without progress after which a lane widens its limits."""
+_WIDENING: Final = 4
+_SCALE_MAX: Final = 16
+_SMALL_PACKED_BYTES: Final = 64 * KiB
+_LARGE_COST: Final = 9 * MiB
+
+T = TypeVar("T")
+Kind: TypeAlias = Literal["packed", "records", "logs"]
+"""The work that a body needs: validation of batches, decoding of records, or parsing of logs."""
+
+
+class Flow(NamedTuple):
+    """Requests that have one share together."""
+
+    stream: str | None
+    kind: Kind
+    is_forwarded: bool = False
+    """Whether they have already waited at a follower."""
+
+
+def _cost_of(kind: Kind, size: int) -> int:
+    # Even a tiny log request can expand to megabytes, so few may be converted together.
+    return max(8 * size, WORK_MAX // 4) if kind == "logs" else max(size, TINY_BYTES)
+
+
+class _State(Enum):
+    NEW = auto()
+    QUEUED = auto()
+    WORKING = auto()
+    SUBMITTED = auto()
+    FINISHED = auto()
+
+
+class Lane:
+    """The queue, the limits and the decoding thread of requests of similar cost."""
+
+    def __init__(self, now: Callable[[], float], *, is_small: bool = False) -> None:
+        self.queue = FairQueue[Turn]()
+        self.runner = DecodeRunner()
+        self._now = now
+        self._is_small = is_small
+        self._active: Counter[Flow] = Counter()
+        """Numbers of working and submitted requests."""
+        self._work = 0
+        self._submitted = 0
+        self._submitted_bytes = 0
+        self._expanded_bytes = 0
+        self._scale = 1
+        """Factor on the limits; above 1 while nothing commits."""
+        self._has_progressed = False
+        self._is_watching = False
+
+    def may_start(self, flow: Flow) -> bool:
+        """Return whether a new request can start at once. An idle flow's small one may overtake."""
+        if self._is_small and flow not in self._active and flow not in self.queue:
+            return self._has_room(max(self._scale, _WIDENING))
+        return not self.queue and self._has_room(self._scale)
+
+    def _has_room(self, scale: int) -> bool:
+        # However large one request is, the next is decoded while it commits.
+        fits_window = self._submitted <= 1 or self._submitted_bytes < WINDOW_BYTES * scale
+        fits_memory = self._expanded_bytes < EXPANDED_BYTES_MAX
+        return fits_window and fits_memory and self._work < WORK_MAX * scale
+
+    def enqueue(self, turn: Turn) -> None:
+        turn.state = _State.QUEUED
+        self.queue.add(turn)
+        self._watch()
+
+    def start(self, turn: Turn) -> None:
+        turn.state = _State.WORKING
+        self._active[turn.flow] += 1
+        self._work += turn.cost
+
+    def submit(self, turn: Turn) -> None:
+        turn.state = _State.SUBMITTED
+        self._work -= turn.cost
+        self._count_submitted(turn, 1)
+        self._start_waiting()
+
+    def release(self, turn: Turn) -> None:
+        """Take a request out of the lane, in any state."""
+        state, turn.state = turn.state, _State.NEW
+        if state is _State.NEW:
+            return
+        if state is _State.QUEUED:
+            self.queue.remove(turn)
+            return
+        if state is _State.WORKING:
+            self._work -= turn.cost
+        else:
+            self._count_submitted(turn, -1)
+        _subtract(self._active, turn.flow, 1)
+        self._scale, self._has_progressed = 1, True
+        self._start_waiting()
+
+    def _count_submitted(self, turn: Turn, sign: int) -> None:
+        self._submitted += sign
+        self._submitted_bytes += sign * turn.size
+        self._expanded_bytes += sign * max(0, turn.size - turn.held_bytes)
+
+    def _start_waiting(self) -> None:
+        while self.queue and self._has_room(self._scale):
+            turn = self.queue.pop(self._now())
+            self.start(turn)
+            turn.wake()
+
+    def _watch(self) -> None:
+        if self.queue and not self._is_watching:
+            self._is_watching = True
+            asyncio.get_running_loop().call_later(STALL_S, self.check_progress)
+
+    def check_progress(self) -> None:
+        """Widen the limits if nothing has finished since the last check, and no decode runs.
+
+        Without a majority, the requests would otherwise wait for their timeouts one after another.
+        """
+        if not (self._has_progressed or self.runner.is_busy):
+            self._scale = min(self._scale * _WIDENING, _SCALE_MAX)
+            self._start_waiting()
+        self._has_progressed = self._is_watching = False
+        self._watch()
+
+
+class Turn:
+    """One write, from its arrival to its outcome."""
+
+    def __init__(self, admission: Admission, flow: Flow, size: int, held_bytes: int) -> None:
+        self.flow = flow
+        self.size = size
+        """Estimated bytes after decompression; once submitted, the bytes that are kept."""
+        self.held_bytes = held_bytes
+        """Bytes of the body budget that the request holds."""
+        self.cost = _cost_of(flow.kind, size)
+        self.arrived_at = admission.now()
+        self.state = _State.NEW
+        self.lane = admission.lane_for(flow.kind, size)
+        self._admission = admission
+        self._is_dropped = False
+        self._woken: asyncio.Future[None] | None = None
+        self._producer: object = None
+        self._earlier: Turn | None = None
+        """The producer's previous request, until that is submitted."""
+        self._later: Turn | None = None
+
+    def keep_order(self, producer: object) -> None:
+        """Start only after the producer's earlier requests are submitted; be dropped with them."""
+        latest = self._admission.producers
+        self._producer, self._earlier = producer, latest.get(producer)
+        latest[producer] = self
+        if self._earlier is not None:
+            self._earlier._later = self
+            self._is_dropped = self._earlier._is_dropped
+
+    def try_start(self) -> bool:
+        """Start the work if that needs no wait; return whether it has started."""
+        if self.state is _State.NEW and self._earlier is None and self.lane.may_start(self.flow):
+            self.lane.start(self)
+        return self.state in (_State.WORKING, _State.SUBMITTED)
+
+    async def wait(self) -> None:
+        """Wait until the work may start. Raises Problem `throttled` if the request is dropped."""
+        while not (self._is_dropped or self.try_start()):
+            if self.state is _State.NEW and self._earlier is None:
+                self.lane.enqueue(self)
+            self._woken = asyncio.get_running_loop().create_future()
+            await self._woken
+        self._check_dropped()
+        if self._woken is not None:
+            self._woken, waited_s = None, self._admission.now() - self.arrived_at
+            self._admission.load.count_wait(self.flow.stream, self.held_bytes, waited_s)
+
+    def wake(self) -> None:
+        if self._woken is not None and not self._woken.done():
+            self._woken.set_result(None)
+
+    async def grow(self, size: int) -> None:
+        """Like `wait`, for a request that turns out to take `size` bytes; it keeps its age."""
+        if size > self.size and self.state is not _State.SUBMITTED:
+            self.lane.release(self)
+            self.size, self.cost = size, _cost_of(self.flow.kind, size)
+            self.lane = self._admission.lane_for(self.flow.kind, size)
+        await self.wait()
+
+    async def run(self, decode: Callable[[], T]) -> T:
+        """Wait for the turn, and return the result of `decode`, which runs on a thread."""
+        await self.wait()
+        return await self.lane.runner.run(decode)
+
+    def submit(self, size: int | None = None) -> None:
+        """End the work; the request keeps `size` bytes, by default its estimate, until `finish`.
+
+        Raises Problem `throttled` if it was dropped meanwhile. Afterwards it cannot be dropped.
+        """
+        self._check_dropped()
+        if self.state is _State.WORKING:
+            self.size = self.size if size is None else size
+            self.lane.submit(self)
+            self._unlink()
+
+    def finish(self) -> None:
+        """Release all that the request holds here."""
+        if self.state is not _State.FINISHED:
+            self.lane.release(self)
+            self.state = _State.FINISHED
+            self._unlink()
+            _subtract(self._admission.held_bytes, self.flow.stream, self.held_bytes)
+
+    def on_disconnect(self) -> None:
+        """Drop the request, and its producer's later ones, if the sender has given up on it."""
+        now = self._admission.now()
+        if now - self.arrived_at < GIVE_UP_S or self.state is _State.FINISHED:
+            return
+        self.lane.queue.record_departure(self, now)
+        turn = None if self.state is _State.SUBMITTED else self
+        while turn is not None and not turn._is_dropped:
+            turn._is_dropped = True
+            turn.wake()
+            waited_s = now - turn.arrived_at
+            self._admission.load.count_drop(turn.flow.stream, turn.held_bytes, waited_s)
+            turn = turn._later
+
+    def _check_dropped(self) -> None:
+        if self._is_dropped:
+            raise Problem("throttled", "the sender gave up on this request or on an earlier one")
+
+    def _unlink(self) -> None:
+        """Leave the producer's order."""
+        earlier, later, producer = self._earlier, self._later, self._producer
+        self._earlier = self._later = self._producer = None
+        if earlier is not None:
+            earlier._later = later
+        if later is not None:
+            later._earlier = earlier
+            later.wake()
+        elif earlier is not None:
+            self._admission.producers[producer] = earlier
+        elif producer is not None:
+            del self._admission.producers[producer]
+
+
+class Admission:
+    """A node's lanes, and the writes that are in them."""
+
+    def __init__(self, load: LoadTally, now: Callable[[], float]) -> None:
+        self.load = load
+        self.now = now
+        self.held_bytes: Counter[str | None] = Counter()
+        """Bytes of the body budget that the requests with a turn hold, by stream."""
+        self.producers: dict[object, Turn] = {}
+        """Each producer's latest request that is not submitted yet."""
+        self.small = Lane(now, is_small=True)
+        self.packed = Lane(now)
+        self.medium = Lane(now)
+        self.large = Lane(now)
+
+    def enter(self, flow: Flow, size: int, held_bytes: int) -> Turn:
+        """Return the turn of a request that has arrived whole; the caller must `finish` it."""
+        self.held_bytes[flow.stream] += held_bytes
+        return Turn(self, flow, size, held_bytes)
+
+    def lane_for(self, kind: Kind, size: int) -> Lane:
+        if kind == "packed":
+            return self.small if size <= _SMALL_PACKED_BYTES else self.packed
+        if (cost := _cost_of(kind, size)) <= WORK_MAX:
+            return self.small
+        return self.medium if cost < _LARGE_COST else self.large
+
+    def overdraft(self, stream: str | None, budget_bytes: int) -> int:
+        """Return the bytes by which a request may exceed a body budget that other streams fill.
+
+        A request whose stream is not known may be a part of the flood, so it gets half as much.
+        """
+        total, own = self.held_bytes.total(), self.held_bytes[stream]
+        if 2 * own * len(self.held_bytes) >= total:  # half of the mean
+            return 0
+        return budget_bytes // (16 if stream is None else 8)
+
+    def count_if_overload(self, error: Exception, stream: str | None, size: int) -> None:
+        """Count a write's error if it is due to a full budget or queue, and not to a quota."""
+        if isinstance(error, Throttled) or is_budget_refusal(error):
+            self.load.count_refusal(stream, size)
+
+
+def is_budget_refusal(error: Exception) -> bool:
+    return isinstance(error, Problem) and error.code == "throttled" and "limit_bytes" in error.facts
+
+
+def _subtract(counts: Counter[T], key: T, amount: int) -> None:
+    counts[key] -= amount
+    if not counts[key]:
+        del counts[key]
