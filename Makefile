@@ -25,7 +25,7 @@ ALIASES := memory catchup backup archive disaster compaction millions streams or
 
 .PHONY: help up test test-slow test-fast test-all lint docs site dist load $(ALIASES) figures \
 	bench bench-peers peers-installed growth profile screenshots hours model chaos mutations \
-	contract fuzz properties saturation constraints clean
+	contract fuzz properties saturation overload constraints clean
 
 help:
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-11s %s\n", $$1, $$2 }' Makefile
@@ -121,6 +121,9 @@ hours: $(STAMP)
 
 saturation: $(STAMP)
 	$(MODULE) campaigns.saturation $(BENCH)
+
+overload: $(STAMP)
+	$(MODULE) campaigns.overload $(BENCH)
 
 model: $(STAMP)  ## check the whole product against a model, for ten minutes
 	$(MODULE) model $(BENCH)
