@@ -20,12 +20,12 @@ from pathlib import Path
 from random import Random
 from typing import Any, NamedTuple
 
-import aiohttp
 import msgpack
 import pytest
 
 from cute_logger.client import AsyncClient
 from cute_logger.common import frames
+from cute_logger.node.http import forward
 from cute_logger.node.http.routes import ROUTES
 from cute_logger.node.kafka.handlers import membership
 from cute_logger.node.kafka.protocol.messages import MESSAGES
@@ -250,7 +250,7 @@ class Site:
 @pytest.fixture(params=["plain", "TLS"])
 async def site(request: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
     # Pooled connections from the follower to the leader would look like leaks.
-    monkeypatch.setattr(aiohttp, "TCPConnector", partial(aiohttp.TCPConnector, force_close=True))
+    monkeypatch.setattr(forward, "LeaderPool", partial(forward.LeaderPool, force_close=True))
     monkeypatch.setattr(membership, "SESSION_S_MIN", 0.0)
     certs, tls = tmp_path / "certs", None
     if request.param == "TLS":
