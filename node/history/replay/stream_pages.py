@@ -47,7 +47,7 @@ class StreamPages:
             self._copies.drop_incomplete()
         page, start = await self._page(stream, options, timeout, is_exact=is_exact)
         if options.order == "desc":
-            is_at_start = not page.next_offset and len(page.records) < options.limit
+            is_at_start = not page.next_offset
         else:
             is_at_start = not start and options.until != 0
         if is_at_start:

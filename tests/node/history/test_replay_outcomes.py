@@ -168,6 +168,20 @@ async def test_restored_stream_is_replayed_once(
     assert await printed(site, "*") == "dabaa"[:start]
 
 
+async def test_full_last_page_of_a_descending_read_reports_the_earlier_stream(
+    site: Site, caplog: Any
+) -> None:
+    await site.append("X")
+    await site.trim()
+    await site.log.delete_stream("logs")
+    await site.append("a")
+    async with AsyncHistoryClient(site.path, site.server) as log:
+        assert (
+            text_of([r async for r in log.read_iter("logs", order="desc", page_records=1)]) == "a"
+        )
+    assert "omits the history" in caplog.text
+
+
 async def test_emptied_streams_are_reported_unless_retention_explains_them(
     site: Site, caplog: Any
 ) -> None:
