@@ -289,7 +289,6 @@ class Reports:
 
     def poll(self, now: float) -> None:
         """Send the reports if they are due; called periodically."""
-        self.latencies.load.count(self._core.gate.sent_bytes, now)
         inodes = self._capacity.inodes
         if (
             inodes is not None
@@ -308,6 +307,7 @@ class Reports:
             before = now - (CAUGHT_UP_S if self.is_lagging else LAG_S)
             voters = self._heard.keys() & self._core.members.newest.voters()
             self.is_lagging = any(self._is_behind(peer, before) for peer in voters)
+            self.latencies.load.count(self._core.gate.sent_bytes, now)
             for peer in sorted(self._heard):
                 self.send_report(peer)
 
