@@ -21,7 +21,7 @@ from ...common.plain_text import NotPlainText
 from ..log_lines.times import parse_zone
 from ..ship.entries import Source, checked_encoding
 from ..ship.file_sender import FileSender, error_text
-from ..ship.files import list_files
+from ..ship.files import hidden_by_errors, list_files
 from ..ship.pipes import PipeSender, preview
 from ..ship.positions import positions_stream
 from .connect import FIRST_CONTACT_S, json_option, server_option, server_urls, stream_argument
@@ -157,7 +157,10 @@ def _send_pipe(sender: PipeSender, bar: ByteBar) -> int:
 def _print_preview(files: Sequence[str], source: Source) -> int:
     paths, errors = ["-"], dict[str, str]()
     if "-" not in files:
-        listing, errors = list_files([*map(os.path.abspath, files)])
+        patterns = [*map(os.path.abspath, files)]
+        listing, errors = list_files(patterns)
+        for warning in hidden_by_errors(patterns):
+            _warn(warning)
         paths = [each.name for each in listing.values() if not each.is_sibling]
     for path in paths:
         try:

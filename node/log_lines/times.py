@@ -21,6 +21,8 @@ ZONE_HOURS: Final = {
 _OFFSET: Final = re.compile(r"([+-])([01]\d)(?::?([0-5]\d))?", re.ASCII)
 _SEPARATORS: Final = re.compile(r"(?:\W|(?<=\d)T)+")
 _CACHED_MAX: Final = 4096
+_DISORDER_S: Final = 120
+"""Time by which a line may be older than the one before it."""
 
 
 def parse_zone(name: str) -> tzinfo:
@@ -41,12 +43,32 @@ def parse_zone(name: str) -> tzinfo:
 class Clock:
     """The clock that dated a sequence of lines."""
 
-    def __init__(self, zone: tzinfo | None = None, written_at: float | None = None) -> None:
-        """The defaults are the local zone, and that the last line was written now."""
+    def __init__(
+        self,
+        zone: tzinfo | None = None,
+        written_at: float | None = None,
+        previous: float | None = None,
+    ) -> None:
+        """The defaults are the local zone, and that the last line was written now.
+
+        Without `previous`, the first line is taken to be from the hour before `written_at`.
+        """
         self.zone = zone
         self._written_at = written_at or math.inf
-        self._previous = min(self._written_at, time.time()) - 1800
+        if previous is None:
+            previous = self.written_at - (3599 - _DISORDER_S if written_at else 1800)
+        self.previous = previous
+        """Time of the previous line, in seconds since the epoch."""
         self._minutes: dict[tuple[str, str | None], list[int]] = {}
+
+    @property
+    def written_at(self) -> float:
+        return min(self._written_at, time.time())
+
+    def was_just_set_back(self) -> bool:
+        """Return whether daylight saving time ended in the two hours before the last write."""
+        times = (self.written_at - ago for ago in (0, 1800, 3600))
+        return any(datetime.fromtimestamp(each, self.zone).fold for each in times)
 
     def minute_s(self, text: str, layout: str, zone: str | None) -> int | None:
         """Return the seconds since the epoch of a date, hour and minute; None if unsure.
@@ -65,14 +87,14 @@ class Clock:
         if not meanings:
             return None
         first, last = meanings[0], meanings[-1]
-        self._previous = chosen = last if first < self._previous - 120 <= last else first
+        self.previous = chosen = last if first < self.previous - _DISORDER_S <= last else first
         return chosen
 
     def _parse(self, text: str, layout: str) -> datetime:
         """Parse a time. A missing year is the last in which it is not after the time of writing."""
         if "%y" in layout.lower():
             return datetime.strptime(text, layout)
-        latest = datetime.fromtimestamp(min(self._written_at, time.time())) + timedelta(days=1)
+        latest = datetime.fromtimestamp(self.written_at) + timedelta(days=1)
         for year in range(latest.year, latest.year - 5, -1):
             with suppress(ValueError):  # the 29th of February
                 if (at := datetime.strptime(f"{year} {text}", f"%Y {layout}")) <= latest:

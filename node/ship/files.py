@@ -12,7 +12,7 @@ import sys
 import time
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from itertools import count, takewhile
 from typing import Final, NamedTuple
 from zlib import crc32
@@ -22,6 +22,10 @@ from cute_logger.common.units import KiB
 
 CHECKED_BYTES: Final = 64 * KiB
 """Bytes that identify a file, both at its beginning and before a position."""
+DISTINCT_BYTES: Final = KiB
+"""Size below which equal content may well be a coincidence."""
+DISTINCT_HEADS: Final = DISTINCT_BYTES.bit_length() - 2
+"""Number of `head_checksums` that cover DISTINCT_BYTES."""
 _DATE: Final = r"[._-]\d{4}-?\d\d-?\d\d(?:[\d._T:-]*\d)?"
 _ROTATIONS: Final = [
     re.compile(r"\.(?:gz|xz|zst|bz2|old|\d{1,4})$"),
@@ -51,6 +55,15 @@ def origins(name: str) -> frozenset[str]:
     return frozenset(earlier.union(*map(origins, earlier)))
 
 
+def family(name: str) -> frozenset[str]:
+    """Return a file's name and its `origins`. Generations of one log share one of these."""
+    return origins(name) | {name}
+
+
+def are_related(name: str, other: str) -> bool:
+    return not family(name).isdisjoint(family(other))
+
+
 def head_checksums(data: bytes) -> list[int]:
     """Return the checksums of the first 4, 8, 16, … bytes, up to CHECKED_BYTES."""
     return [crc32(data[: 1 << n]) for n in range(2, min(len(data), CHECKED_BYTES).bit_length())]
@@ -68,7 +81,7 @@ def list_files(
     errors: dict[str, str] = {}
     for pattern in patterns:
         paths = [pattern]
-        if glob.escape(pattern) != pattern and not os.path.lexists(pattern):
+        if _has_wildcards(pattern):
             paths = sorted(filter(os.path.isfile, glob.glob(pattern, recursive=True)))
             alike = fnmatch.filter(known, pattern)
             gone |= {each: each for each in alike if each.count("/") == pattern.count("/")}
@@ -89,6 +102,29 @@ def list_files(
     return found, errors
 
 
+def _has_wildcards(pattern: str) -> bool:
+    return glob.escape(pattern) != pattern and not os.path.lexists(pattern)
+
+
+def hidden_by_errors(patterns: Sequence[str]) -> list[str]:
+    """Return a warning for each folder or link that may hide matches from `list_files`."""
+    warnings = set()
+    for parts in (each.split("/") for each in patterns if _has_wildcards(each)):
+        for depth in range(2, len(parts) + 1):
+            below = "".join(parts[depth : depth + 1])
+            is_searched = glob.escape(below) != below or parts[depth - 1] == "**"
+            for path in glob.iglob("/".join(parts[:depth]), recursive=True):
+                try:
+                    os.stat(f"{path}/." if below else path)
+                    if is_searched:
+                        os.scandir(path).close()
+                except (FileNotFoundError, NotADirectoryError):
+                    pass
+                except OSError as error:
+                    warnings.add(f"{path.rstrip('/')} is skipped: {error.strerror}")
+    return sorted(warnings)
+
+
 def _siblings(names: dict[str, str]) -> Iterator[tuple[str, str]]:
     for folder in sorted({path.rpartition("/")[0] for path in names}):
         with suppress(OSError):
@@ -102,6 +138,19 @@ def _version(status: os.stat_result) -> tuple[int, int, int]:
     return status.st_size, status.st_mtime_ns, status.st_ctime_ns
 
 
+class Writers:
+    """A snapshot of the files that processes write to, taken at its first use."""
+
+    @cached_property
+    def paths(self) -> set[str]:
+        found = set()
+        for link in glob.iglob("/proc/[0-9]*/fd/*"):
+            with suppress(OSError):
+                if os.lstat(link).st_mode & stat.S_IWUSR:
+                    found.add(os.readlink(link))
+        return found
+
+
 class LogFile:
     """One inode. Offsets count uncompressed bytes. Methods raise OSError and FileChanged."""
 
@@ -109,6 +158,7 @@ class LogFile:
         """With `keeps_open`, the file remains readable after it is moved or deleted."""
         self.key, self.listed = key, listed
         self.is_listed = True
+        self.is_deleted = False
         self.is_gzip = False
         self.inode = ""
         """The inode's number, and its generation if the file system tells reused inodes apart."""
@@ -150,6 +200,11 @@ class LogFile:
     def idle_s(self) -> float:
         return max(time.time() - self.written_at, self.watched_s)
 
+    @property
+    def untouched_s(self) -> float:
+        """Time since the inode changed. Unlike `idle_s`, it is not inherited by a copy."""
+        return max(time.time() - self.version[2] / 1e9, self.watched_s)
+
     @contextmanager
     def _opened(self) -> Iterator[tuple[int, os.stat_result]]:
         try:
@@ -175,6 +230,7 @@ class LogFile:
     def refresh(self) -> None:
         """Forget what is known of the content, if that may have changed."""
         with self._opened() as (descriptor, status):
+            self.is_deleted = not status.st_nlink
             if self.version != _version(status):
                 self.version, self._changed_at = _version(status), time.monotonic()
             elif self._is_settled:
@@ -188,6 +244,14 @@ class LogFile:
                     self.inode += "-" + fcntl.ioctl(descriptor, _FS_IOC_GETVERSION, bytes(8)).hex()
         self._checksums, self._heads, self._length, self.damage = {}, None, None, None
         self.drop_buffer()
+
+    def sync(self) -> None:
+        """Flush the file to its disk if possible, so that a power cut takes no line that was sent.
+
+        A file that has lost the bytes before its position would pass for a new one.
+        """
+        with self._opened() as (descriptor, _), suppress(OSError):
+            getattr(os, "fdatasync", os.fsync)(descriptor)
 
     def read(self, start: int, size: int) -> bytes:
         """Return `size` bytes from `start` on; fewer at the end of the file."""
@@ -242,16 +306,17 @@ class LogFile:
             self.drop_buffer()
         return self._checksums[offset]
 
-    def has_writer(self) -> bool:
+    def is_prefix_of(self, other: LogFile) -> bool:
+        if self.heads() != other.heads()[: len(self.heads())] or not (end := self.length()):
+            return False
+        return self.checksum(end) == other.checksum(end)
+
+    def has_writer(self, writers: Writers) -> bool:
         """Return whether a process that this one may inspect has the file open for writing."""
         if time.monotonic() < self._writer_seen_at + 5:
             return True
-        path = None
         with self._opened() as (descriptor, _), suppress(OSError):
-            path = os.readlink(f"/proc/self/fd/{descriptor}")
-        for link in glob.iglob("/proc/[0-9]*/fd/*"):
-            with suppress(OSError):
-                if os.readlink(link) == path and os.lstat(link).st_mode & stat.S_IWUSR:
-                    self._writer_seen_at = time.monotonic()
-                    return True
+            if os.readlink(f"/proc/self/fd/{descriptor}") in writers.paths:
+                self._writer_seen_at = time.monotonic()
+                return True
         return False

@@ -9,51 +9,68 @@ from __future__ import annotations
 
 import os
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator, Sequence
-from contextlib import suppress
+from collections.abc import Collection, Iterable, Sequence
 from typing import Final
 
 from msgspec.structs import replace
 
-from .files import FileChanged, Listed, LogFile, list_files, origins
-from .positions import Position
+from .copies import Copies
+from .files import (
+    CHECKED_BYTES,
+    DISTINCT_BYTES,
+    DISTINCT_HEADS,
+    FileChanged,
+    LogFile,
+    are_related,
+    family,
+    list_files,
+    origins,
+)
+from .positions import Position, Positions
 
-_DISTINCT_BYTES: Final = 1024
-"""Size below which equal content may well be a coincidence."""
 _COPYING_S: Final = 60
+_LAST_WRITE_S: Final = 2
+"""Time between the last read of a file and the last write to its copy."""
 REWRITING_S: Final = 2
 
 
 def assign(
-    files: Sequence[LogFile], positions: Collection[Position]
+    files: Sequence[LogFile], positions: Positions, copies: Copies
 ) -> dict[LogFile, Position | None]:
     """Return each file's position, or None for a new file; copies of other files are left out.
 
     `files` are in the order of their age. Raises FileChanged.
     """
     files = _without_twins(files)
-    free = {each.id: each for each in sorted(positions, key=lambda p: -p.offset) if each.offset}
-    by_inode = defaultdict(list)
-    for position in free.values():
-        by_inode[position.inode].append(position)
     found: dict[LogFile, Position | None] = {}
+    taken: set[str] = set()
     for file in files:
-        own = (each for each in by_inode[file.inode] if each.id in free and holds(file, each))
-        if first := next(own, None):
-            found[file] = free.pop(first.id)
+        free = (each for each in positions.in_inode(file.inode) if each.id not in taken)
+        if first := next((each for each in free if holds(file, each)), None):
+            found[file] = first
+            taken.add(first.id)
     by_name = defaultdict(list)
     for file in files:
         by_name[file.basename].append(file)
     others = [each for each in files if each not in found and not _is_copy(each, by_name)]
     for inherit, heirs in ((_inherit, others), (_inherit_part, others[::-1])):
-        for file in heirs:
-            inherited = (inherit(file, each) for each in free.values())
-            if file not in found and (first := next(filter(None, inherited), None)):
+        for file in (each for each in heirs if each not in found):
+            free = (each for each in _candidates(file, positions) if each.id not in taken)
+            if first := next(filter(None, (inherit(file, each) for each in free)), None):
                 found[file] = first
-                del free[first.id]
+                taken.add(first.id)
+    new = copies.without_copies([each for each in others if each not in found], found.keys())
     if others:
         _check_unchanged(found)
-    return dict.fromkeys(others) | found
+    return dict.fromkeys(new) | found
+
+
+def _candidates(file: LogFile, positions: Positions) -> Iterable[Position]:
+    """Yield the positions that a file may inherit, whole or in part."""
+    yield from positions.beginning_like(file.heads())
+    may_be_rotated = origins(file.basename) or not file.is_listed
+    if may_be_rotated and 0 < len(file.heads()) < DISTINCT_HEADS:
+        yield from (each for each in positions.active.values() if _is_part_of(file, each))
 
 
 def _check_unchanged(found: dict[LogFile, Position | None]) -> None:
@@ -86,34 +103,10 @@ def is_on_disk(position: Position, *, in_its_inode: bool = False) -> bool:
     return False
 
 
-def find_moved(positions: Iterable[Position]) -> Iterator[tuple[LogFile, Position]]:
-    """Find the files of positions by inode, whatever they are now called in their folders."""
-    folders: dict[str, list[Position]] = defaultdict(list)
-    for position in positions:
-        folders[os.path.dirname(os.fsdecode(position.path))].append(position)
-    for folder, wanted in folders.items():
-        paths = {}
-        with suppress(OSError), os.scandir(folder) as entries:
-            paths = {str(each.inode()): each.path for each in entries if each.is_file()}
-        for position in wanted:
-            with suppress(KeyError, OSError):
-                status = os.stat(path := paths[position.inode.partition("-")[0]])
-                file = LogFile(
-                    (status.st_dev, status.st_ino), Listed(path, os.fsdecode(position.name))
-                )
-                file.refresh()
-                if file.inode == position.inode and not file.is_gzip and holds(file, position):
-                    yield file, position
-
-
-def _are_related(name: str, other: str) -> bool:
-    return not (origins(name) | {name}).isdisjoint(origins(other) | {other})
-
-
 def _is_rotation_of(file: LogFile, position: Position) -> bool:
     name = os.path.basename(os.fsdecode(position.path))
     if file.is_gzip or not file.is_listed:
-        return _are_related(file.basename, name)
+        return are_related(file.basename, name)
     return name in origins(file.basename)
 
 
@@ -124,18 +117,31 @@ def _inherit(file: LogFile, position: Position) -> Position | None:
     path, is_rotation = os.fsdecode(position.path), _is_rotation_of(file, position)
     if is_rotation and (not file.is_listed or file.folder == os.path.dirname(path)):
         return position
-    is_likely = is_rotation or file.listed.path == path or position.offset >= _DISTINCT_BYTES
+    is_same_log = file.listed.name == os.fsdecode(position.name)
+    if file.is_deleted and is_same_log and position.offset >= DISTINCT_BYTES:
+        return position  # another process has continued in a copy
+    is_likely = is_rotation or file.listed.path == path or position.offset >= DISTINCT_BYTES
     return position if is_likely and not is_on_disk(position, in_its_inode=True) else None
 
 
 def _inherit_part(file: LogFile, position: Position) -> Position | None:
     """Return the end of a copy that lacks lines which were sent between copying and truncating."""
-    is_older = file.written_at <= position.written_at
-    if not (is_older and _is_part_of(file, position) and _is_rotation_of(file, position)):
+    if not _is_part_of(file, position):
+        return None
+    path, age_s = os.fsdecode(position.path), position.written_at - file.written_at
+    if _is_rotation_of(file, position):
+        is_copy = age_s >= 0
+    elif file.folder == os.path.dirname(path) and not are_related(
+        file.basename, os.path.basename(path)
+    ):
+        is_slow = file.is_gzip or file.length() >= CHECKED_BYTES
+        is_older = age_s >= -_LAST_WRITE_S if is_slow else age_s > 0
+        is_copy = is_older and not position.is_retired and file.length() >= DISTINCT_BYTES
+    else:
         return None
     if not file.is_unchanged():  # it was still being copied
         raise FileChanged
-    if file.damage or is_on_disk(position, in_its_inode=True):
+    if not is_copy or file.damage or is_on_disk(position, in_its_inode=True):
         return None
     end = file.length()
     return replace(position, offset=end, heads=file.heads(), checksum=file.checksum(end))
@@ -157,12 +163,12 @@ def _is_copy(file: LogFile, by_name: dict[str, list[LogFile]]) -> bool:
     """Return whether rotation is copying or compressing another file to this one."""
     sources = [each for name in origins(file.basename) for each in by_name.get(name, ())]
     for source in [each for each in sources if each.folder == file.folder] or sources:
-        if not (source.is_listed and _is_prefix(file, source)):
+        if not (source.is_listed and file.is_prefix_of(source)):
             continue
         if file.basename == f"{source.basename}.gz":
             return True
         is_earlier_run = file.written_at < source.written_at and file.length() == source.length()
-        if not is_earlier_run and (file.idle_s < _COPYING_S or file.length() >= _DISTINCT_BYTES):
+        if not is_earlier_run and (file.idle_s < _COPYING_S or file.length() >= DISTINCT_BYTES):
             return True
     return False
 
@@ -173,20 +179,17 @@ def _without_twins(files: Sequence[LogFile]) -> list[LogFile]:
     Either may have the position, since another process sees only the latter.
     """
     twins = set()
+    relatives = defaultdict(list)
+    for file in files:
+        for name in family(file.basename):
+            relatives[name].append(file)
     for deleted in (each for each in files if not each.is_listed):
-        for file in files:
+        for file in (each for name in sorted(family(deleted.basename)) for each in relatives[name]):
             if file is deleted or file in twins or deleted in twins:
                 continue
-            is_compressed = file.is_gzip and _are_related(file.basename, deleted.basename)
-            if is_compressed or deleted.basename in origins(file.basename):
-                if _is_prefix(file, deleted):
+            if file.is_gzip or deleted.basename in origins(file.basename):
+                if file.is_prefix_of(deleted):
                     twins.add(file)
-            elif file.listed.path == deleted.listed.path and _is_prefix(deleted, file):
+            elif file.listed.path == deleted.listed.path and deleted.is_prefix_of(file):
                 twins.add(deleted)
     return [each for each in files if each not in twins]
-
-
-def _is_prefix(file: LogFile, other: LogFile) -> bool:
-    if file.heads() != other.heads()[: len(file.heads())] or not (end := file.length()):
-        return False
-    return file.checksum(end) == other.checksum(end)

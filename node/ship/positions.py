@@ -2,6 +2,7 @@
 
 A position has the key `HOST/ID`, and is written only if that key is unchanged. A new one also
 writes the key `HOST/` in the same way, so that two processes cannot both give one to a file.
+The journal's positions have `HOST:journal` in place of `HOST`.
 """
 
 from __future__ import annotations
@@ -14,12 +15,14 @@ from urllib.parse import quote
 import msgspec
 from msgspec.structs import replace
 
-from cute_logger.client.errors import InvalidRequest, StreamExists, UnknownStream
+from cute_logger.client.errors import InvalidRequest, Refused, StreamExists, UnknownStream
 from cute_logger.client.models.conditions import Unchanged
 from cute_logger.client.models.groups import TxAppend
 from cute_logger.client.models.streams import StreamInfo
 from cute_logger.client.record import Record
 from cute_logger.client.sync_client import Client
+
+from .files import DISTINCT_HEADS
 
 CHANGES_MAX: Final = 99
 """Positions in one transaction. An append takes 100 conditions."""
@@ -42,9 +45,15 @@ class Position(msgspec.Struct, frozen=True, kw_only=True):
     checksum: int | None = 0
     written_at: float = 0
     """Modification time of the file when the offset was reached."""
+    minute_s: float = 0
+    """Time of the last dated line, which tells the two passes of a repeated hour apart."""
     finished: tuple[int, int] | None = None
     """Size and modification time of a gzip file that needs no further decompression."""
     absent_since: float | None = None
+    is_retired: bool = False
+    """True once the file is gone, and its folder has been searched for a copy."""
+    cursor: str = ""
+    """For the journal, the last entry that is stored."""
     stream_ids: tuple[str | None, str | None] = (None, None)
     """Ids of the stream of lines and that of positions. A restore of the cluster changes both."""
 
@@ -56,11 +65,15 @@ def positions_stream(stream: str) -> str:
 class Positions:
     """A snapshot of the positions, with this process's changes. Discard it after any failure."""
 
-    def __init__(self, log: Client, stream: StreamInfo, host: str) -> None:
+    def __init__(self, log: Client, stream: StreamInfo, host: str, suffix: str = "") -> None:
         self._log, self._stream = log, stream
         self._name = positions_stream(stream.name)
-        self._host = f"{quote(host, '', errors='replace')}/".encode()
+        self._host = f"{quote(host, '', errors='replace')}{suffix}/".encode()
         self.by_id: dict[str, Position] = {}
+        self.active: dict[str, Position] = {}
+        """Positions that are not retired, by id."""
+        self._index: dict[str | int | None, dict[str, Position]] = {}
+        """Positions by each of their `_index_keys`, and by id."""
         self.changes: dict[bytes, bytes | None] = {}
         self._written: dict[bytes, int] = {}
         try:
@@ -72,25 +85,66 @@ class Positions:
         if log.stream(self._name).config.get("cleanup.policy") != "compact":
             raise InvalidRequest(f"stream {self._name} must have cleanup.policy=compact")
         self._ids = stream.id, page.stream_id
-        self._last_offset = -1
+        self._last_offset = page.log_start_offset - 1
         self.stale: list[Position] = []
         """Positions whose lines went to an earlier stream of this name."""
-        for position in self._read():
+        for position in (each.json(Position) for each in self._read() if each.value):
             lines_id, own_id = position.stream_ids
             if lines_id != stream.id and (own_id == page.stream_id or not stream.high_watermark):
                 self.stale.append(position)
             else:
-                self.by_id[position.id] = position
+                self._add(position)
 
-    def _read(self) -> list[Position]:
+    def _read(self) -> list[Record]:
         """Read up to the moving end: compaction may drop a record for one that came meanwhile."""
         newest: dict[bytes, Record] = {}
         while True:
-            page = self._log.read_page(self._name, self._last_offset + 1, limit=5000)
+            page = self._log.read_page(
+                self._name,
+                self._last_offset + 1,
+                limit=5000,
+                consistency="linearizable",
+                stream_id=self._ids[1],
+            )
             newest |= {each.key: each for each in page.records if each.key.startswith(self._host)}
             self._last_offset = page.next_offset - 1
             if page.next_offset >= page.high_watermark:
-                return [each.json(Position) for each in newest.values() if each.value]
+                return [*newest.values()]
+
+    def is_current(self) -> bool:
+        """Return whether no other process has changed a position. If one has, discard these."""
+        try:
+            return all(each.offset <= self._written.get(each.key, -1) for each in self._read())
+        except Refused:
+            return False
+
+    def in_inode(self, inode: str) -> list[Position]:
+        """Return the positions that were last seen in an inode, the furthest first."""
+        return self._find([inode])
+
+    def beginning_like(self, heads: list[int]) -> list[Position]:
+        """Return the positions that a file with these checksums may hold, the furthest first."""
+        return self._find([None, *heads[:DISTINCT_HEADS]])
+
+    def _find(self, keys: list[str | int | None]) -> list[Position]:
+        found = (each for key in keys for each in self._index.get(key, {}).values())
+        return sorted(found, key=lambda each: -each.offset)
+
+    def _add(self, position: Position) -> None:
+        self._remove(position.id)
+        self.by_id[position.id] = position
+        if not position.is_retired:
+            self.active[position.id] = position
+        for key in _index_keys(position):
+            self._index.setdefault(key, {})[position.id] = position
+
+    def _remove(self, position_id: str) -> None:
+        self.active.pop(position_id, None)
+        if position := self.by_id.pop(position_id, None):
+            for key in _index_keys(position):
+                del self._index[key][position_id]
+                if not self._index[key]:
+                    del self._index[key]
 
     def is_replaced(self) -> bool:
         """Return whether the stream of lines was restored or recreated. Raises UnknownStream."""
@@ -101,11 +155,11 @@ class Positions:
         if position.id not in self.by_id:
             self.changes[self._host] = b""
         if position != self.by_id.get(position.id):
-            self.by_id[position.id] = position
+            self._add(position)
             self.changes[self._host + position.id.encode()] = msgspec.json.encode(position)
 
     def forget(self, position: Position) -> None:
-        self.by_id.pop(position.id, None)
+        self._remove(position.id)
         self.changes[self._host + position.id.encode()] = None
 
     def commit(self, records: list[Record]) -> None:
@@ -120,3 +174,9 @@ class Positions:
         receipt = self._log.transact(appends).appends[0]
         self._written |= dict.fromkeys(self.changes, receipt.last_offset)
         self.changes = {}
+
+
+def _index_keys(position: Position) -> list[str | int | None]:
+    """Return a position's inode and the checksum of its beginning; nothing for the offset 0."""
+    heads = position.heads[:DISTINCT_HEADS]
+    return [position.inode, heads[-1] if heads else None] if position.offset else []

@@ -1,4 +1,4 @@
-"""The stream, batch and retries that the senders of files and of pipes share."""
+"""The stream, batch and retries that the senders of files, pipes and the journal share."""
 
 from __future__ import annotations
 
@@ -6,18 +6,34 @@ import time
 from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Final
+from typing import Final, TypeVar
 
-from cute_logger.client.errors import CuteError, StreamExists, UnknownStream
+from cute_logger.client.errors import (
+    BatchTooLarge,
+    ConditionFailed,
+    CuteError,
+    RecordTooLarge,
+    SessionLost,
+    StreamExists,
+    UnknownStream,
+)
 from cute_logger.client.models.streams import StreamInfo
 from cute_logger.client.sync_client import Client
 from cute_logger.common.log_lines import LOG_STREAM_CONFIG
+from cute_logger.common.units import KiB
 
 from .entries import Batch, Source
+from .files import FileChanged
+from .positions import Positions
 
 POLL_S: Final = 0.5
 TRACEBACK_S: Final = 1.0
 """Time for which the last line waits for a traceback that continues it."""
+CHECK_S: Final = 30.0
+"""Interval at which even an idle sender looks for a restore, which may have lost its lines."""
+_RELOAD_S: Final = 3600.0
+_WARNINGS_MAX: Final = 10_000
+_Result = TypeVar("_Result")
 
 
 class Sender:
@@ -61,3 +77,57 @@ class Sender:
         if self._outage:
             self._warn("the cluster responds again")
         self._outage = None
+
+
+class ResumingSender(Sender):
+    """A sender that commits positions with its lines, and starts from them after any failure."""
+
+    def __init__(
+        self,
+        log: Client,
+        stream: str,
+        source: Source,
+        *,
+        create: bool,
+        follow: bool,
+        warn: Callable[[str], None],
+    ) -> None:
+        super().__init__(log, stream, source, create=create, warn=warn)
+        self._follows = follow
+        self._reload_at, self._checked_at = 0.0, time.monotonic()
+        self._positions: Positions
+        self._warned: set[str] = set()
+
+    def _retry(self, attempt: Callable[[bool], _Result]) -> _Result:
+        """Call `attempt` until it succeeds. It gets True if it must load the positions."""
+        while True:
+            if is_fresh := time.monotonic() >= self._reload_at:
+                self._reload_at = time.monotonic() + _RELOAD_S
+            try:
+                return attempt(is_fresh)
+            except (FileChanged, ConditionFailed, SessionLost):
+                time.sleep(0.02)
+            except BatchTooLarge:  # for a proxy, or by the escapes of JSON
+                if self._batch.window < 16 * KiB:
+                    raise
+                self._batch.window //= 2
+            except (UnknownStream, RecordTooLarge):  # the stream may have changed
+                if is_fresh:
+                    raise
+            except CuteError as error:
+                if not self._follows and error.facts.get("last_code") != ConditionFailed.code:
+                    raise
+                self._wait_out(error)
+            self._reload_at = 0
+            self._batch.clear()
+
+    def _commit(self) -> None:
+        self._positions.commit(self._batch.records)
+        self._count_batch()
+
+    def _warn_once(self, text: str) -> None:
+        if len(self._warned) >= _WARNINGS_MAX:
+            self._warned.clear()
+        if text not in self._warned:
+            self._warned.add(text)
+            self._warn(text)

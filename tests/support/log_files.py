@@ -51,6 +51,28 @@ def rotate(path: Path, copies: bool, compresses: bool, step: Callable[[], object
         compress(first, step)
 
 
+ROTATIONS = ("rename", "rename and gzip", "gzip", "copytruncate", "gzip and truncate")
+
+
+def rotate_to(path: Path, name: str, method: str, step: Callable[[], object] = bool) -> None:
+    """Rotate a file to any name by one of ROTATIONS; call `step` in each intermediate state."""
+    target = path.with_name(name)
+    if "rename" in method:
+        path.rename(target)
+        step()
+        if "gzip" in method:
+            compress(target, step)
+    elif "gzip" in method:
+        _write_in_steps(Path(f"{target}.gz"), gzip.compress(path.read_bytes()), step)
+    else:
+        _write_in_steps(target, path.read_bytes(), step)
+    if method == "gzip":
+        path.unlink()
+        step()
+    path.write_bytes(b"")
+    step()
+
+
 def compress(path: Path, step: Callable[[], object] = bool) -> None:
     _write_in_steps(Path(f"{path}.gz"), gzip.compress(path.read_bytes()), step)
     shutil.copystat(path, f"{path}.gz")

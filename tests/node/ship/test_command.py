@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gzip
 import lzma
+import os
 import random
 import re
 import shutil
@@ -198,3 +199,27 @@ async def test_a_preview_is_utf_8_in_any_locale() -> None:
         "ship", "logs", "-", "--dry-run", stdin="Köln".encode(), PYTHONIOENCODING="ascii"
     )
     assert "Köln".encode() in done.stdout
+
+
+@pytest.mark.skipif(os.getuid() == 0 and not shutil.which("setpriv"), reason="needs setpriv")
+def test_unreadable_folders_and_links_are_named_without_failing_the_run(
+    cute_cluster, tmp_path
+) -> None:
+    for name, mode in (("open", 0o700), ("closed", 0), ("unlisted", 0o100)):
+        (tmp_path / name).mkdir()
+        write(tmp_path / name / "app.log", [name])
+        (tmp_path / name).chmod(mode)
+    (tmp_path / "open/link.log").symlink_to(tmp_path / "closed/app.log")
+    command = ["setpriv", "--bounding-set=-all", "--inh-caps=-all"] if os.getuid() == 0 else []
+    command += [
+        *CUTE,
+        "ship",
+        "logs",
+        f"{tmp_path}/**/*.log",
+        "--create",
+        "--server",
+        cute_cluster.urls[0],
+    ]
+    done = subprocess.run(command, capture_output=True, text=True, check=True, timeout=DEADLINE_S)
+    assert re.findall(r"([\w.]+) is skipped", done.stderr) == ["closed", "link.log", "unlisted"]
+    assert messages(cute_cluster.client()) == ["open"]

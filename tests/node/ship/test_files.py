@@ -2,23 +2,28 @@
 
 from __future__ import annotations
 
+import errno
+import itertools
+import json
 import os
 import random
 import shutil
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from zoneinfo import ZoneInfo
 
 import pytest
 
-from cute_logger import Client
-from cute_logger.node.ship import file_sender, identity
+from cute_logger import Client, Record
+from cute_logger.node.ship import file_sender, identity, watcher
 from cute_logger.node.ship.entries import Source
 from cute_logger.node.ship.file_sender import FileSender
 from cute_logger.node.ship.positions import Positions
 from support.extent import extent
-from support.log_files import compress, messages, numbered, rotate, write
+from support.log_files import ROTATIONS, compress, messages, numbered, rotate, rotate_to, write
 from support.seeds import seeds
 from support.waiting import until_blocking
 
@@ -55,8 +60,30 @@ def follower(log: Client) -> Iterator[FileSender]:
         yield made
 
 
+@pytest.fixture
+def cut_power(monkeypatch) -> Callable[[Callable[[], object]], list[str]]:
+    """A function that appends lines, calls `send`, and drops them again unless they were synced."""
+    synced: dict[int, int] = {}
+
+    def sync(descriptor: int) -> None:
+        status = os.fstat(descriptor)
+        synced[status.st_ino] = status.st_size
+
+    def cut(send: Callable[[], object]) -> list[str]:
+        before = APP.stat()
+        synced[before.st_ino] = before.st_size
+        lines = write(APP, [f"before the power cut {next(numbers)}"])
+        send()
+        os.truncate(APP, synced[before.st_ino])
+        return lines if APP.stat().st_size > before.st_size else []
+
+    numbers = itertools.count()
+    monkeypatch.setattr(os, "fdatasync", sync, raising=False)
+    return cut
+
+
 @pytest.mark.parametrize("seed", seeds(extent(2, 40)))
-def test_two_senders_store_each_line_once_at_any_step_of_a_rotation(log, seed) -> None:
+def test_two_senders_store_each_line_once_at_any_step_of_a_rotation(log, cut_power, seed) -> None:
     rng, written = random.Random(seed), []
     pattern, banner = rng.choice(["app.log", "*.log", "app.log*"]), BANNER * (seed % 2)
     write(APP, banner)
@@ -74,6 +101,7 @@ def test_two_senders_store_each_line_once_at_any_step_of_a_rotation(log, seed) -
             for _ in range(2):
                 written += write(APP, numbered(len(written), rng.choice([1, 3, 40, 900])))
                 maybe_send()
+            written += cut_power(maybe_send)
             rotate(APP, rng.random() < 0.5, rng.random() < 0.5, maybe_send)
             write(APP, banner)
             maybe_send()
@@ -82,6 +110,185 @@ def test_two_senders_store_each_line_once_at_any_step_of_a_rotation(log, seed) -
     stored = messages(log)
     assert [each for each in stored if each not in banner] == written
     assert len(stored) == len(written) + 9 * len(banner)
+
+
+@pytest.mark.parametrize("pattern", ["app.log", "*"])
+@pytest.mark.parametrize("seed", seeds(extent(2, 30)))
+def test_each_line_is_stored_once_under_arbitrary_rotation_names(
+    log, cut_power, monkeypatch, pattern, seed
+) -> None:
+    monkeypatch.setattr(file_sender, "COPY_S", 3600)
+    monkeypatch.setattr(file_sender, "MOVED_S", seed % 2 * 60)
+    rng, written = random.Random(seed), []
+    with ExitStack() as stack:
+
+        def start() -> FileSender:
+            return stack.enter_context(closing(sender(log, pattern, follow=True)))
+
+        def maybe_send() -> None:
+            if rng.random() < 0.1:
+                senders.pop(0).close()
+                senders.append(start())
+            if rng.random() < 0.3:
+                rng.choice(senders).send_round()
+
+        senders = [start(), start()]
+        for method in rng.sample(ROTATIONS, len(ROTATIONS)):
+            written += write(APP, numbered(len(written), rng.choice([20, 900])))
+            if pattern != "*" or rng.random() < 0.5:  # an unnamed file must be partly sent
+                rng.choice(senders).send_round()
+            written += cut_power(maybe_send)
+            written += write(APP, numbered(len(written), rng.choice([0, 1, 40])))
+            name = rng.choice(["app-{}.log", "app__{}.log", "{}", "z{}.txt"])
+            rotate_to(APP, name.format(rng.randbytes(3).hex()), method, maybe_send)
+    ship(log, pattern)
+    assert sorted(messages(log)) == sorted(written)
+
+
+@pytest.mark.parametrize("method", ROTATIONS)
+def test_an_unnamed_rotation_is_continued_and_a_later_one_is_reported(log, capsys, method) -> None:
+    write(APP, numbered(0, 20))
+    ship(log)
+    write(Path("other.log"), [*numbered(0, 19), *BANNER])
+    for number, lines in enumerate([numbered(20, 5), BANNER]):
+        write(APP, lines)
+        rotate_to(APP, f"app-{number}.log", method)
+    write(APP, numbered(25, 5))
+    assert (ship(log), messages(log)) == (10, numbered(0, 30))
+    (warning,) = capsys.readouterr().out.splitlines()
+    assert "app-1.log" in warning
+    assert (ship(log), ship(log, "app*")) == (0, len(BANNER))
+
+
+def test_a_neighbour_with_the_same_lines_is_not_taken_for_a_rotation(log) -> None:
+    for name, count in (("short", 2), ("open", 20), ("sent", 30)):
+        for suffix in ("log", "txt"):
+            write(Path(f"{name}.{suffix}"), [name, *numbered(0, count)])
+    ship(log, "*.log", "sent.txt")
+    for path in [*Path().glob("*.log")]:
+        write(path.with_suffix(".txt"), ["private"])
+        path.unlink()
+    with open("open.txt", "a"):
+        assert ship(log, "*.log") == 0
+
+
+def test_an_unknown_copy_without_the_last_sent_lines_is_not_sent_again(log) -> None:
+    write(APP, numbered(0, 50))
+    shutil.copy(APP, "app__1.log")
+    os.utime("app__1.log", (time.time() - 1,) * 2)
+    write(APP, numbered(50, 5))
+    ship(log)
+    os.truncate(APP, 0)
+    assert ship(log, "*") == 0
+
+
+def test_two_followed_files_that_keep_getting_the_same_lines_are_both_sent(
+    log, monkeypatch
+) -> None:
+    monkeypatch.setattr(file_sender, "COPY_S", 0.3)
+    written: list[str] = []
+    with closing(sender(log, "*.log", follow=True)) as both:
+
+        def is_complete() -> bool:
+            lines = numbered(len(written), 20)
+            written.extend(write(APP, lines) + write(Path("all.log"), lines))
+            both.send_round()
+            return both.counts["stored"] == len(written)
+
+        until_blocking(is_complete)
+
+
+def test_a_failed_sync_fails_no_run(log, monkeypatch, capsys) -> None:
+    def fail(_: int) -> None:
+        raise OSError(errno.EINVAL, "Invalid argument")
+
+    monkeypatch.setattr(os, "fdatasync", fail, raising=False)
+    write(APP, ["one"])
+    assert (ship(log), capsys.readouterr().out) == (1, "")
+
+
+@pytest.mark.parametrize("compresses", [False, True])
+def test_a_backlog_delays_only_the_later_files_of_its_own_log(log, monkeypatch, compresses) -> None:
+    monkeypatch.setattr(file_sender, "SHARE_BYTES", 1)
+    write(APP, numbered(0, 2000))
+    rotate(APP, copies=False, compresses=compresses)
+    write(APP, numbered(2000, 1))
+    write(Path("other.log"), ["other"])
+    with closing(sender(log, "*", follow=True)) as both:
+        until_blocking(lambda: both.send_round() and both.counts["stored"] >= 2002)
+    stored = messages(log)
+    assert stored.index("other") < 2000
+    assert [each for each in stored if each != "other"] == numbered(0, 2001)
+
+
+def test_a_file_that_comes_and_goes_during_a_slow_commit_is_sent(
+    log, follower, monkeypatch
+) -> None:
+    commit = Positions.commit
+
+    def slow_commit(*arguments) -> None:
+        APP.unlink()
+        write(APP, ["two"])
+        inode = APP.stat().st_ino
+        until_blocking(lambda: inode in [key[1] for key in [*follower._watcher._files]])
+        APP.unlink()
+        commit(*arguments)
+
+    write(APP, ["one"])
+    with monkeypatch.context() as patch:
+        patch.setattr(watcher, "WATCH_S", 0.01)
+        patch.setattr(Positions, "commit", slow_commit)
+        follower.send_round()
+    follower.send_round()
+    assert messages(log) == ["one", "two"]
+
+
+def test_earlier_files_cost_no_listing_each(log, monkeypatch) -> None:
+    for number in range(60):
+        write(Path(f"job-{number}x"), numbered(number, 1))
+    ship(log, "job-*")
+    for number in range(30):
+        os.unlink(f"job-{number}x")
+    listed, listdir = [], os.listdir
+    monkeypatch.setattr(os, "listdir", lambda path: listed.append(path) or listdir(path))
+    write(APP, ["one"])
+    assert (ship(log), ship(log, "job-*")) == (1, 0)
+    assert len(listed) < 10
+
+
+def test_a_position_of_0_6_0_resumes_after_a_trim(log) -> None:
+    write(APP, numbered(0, 20))
+    ship(log)
+    last = log.read("logs.positions")[-1]
+    released = {
+        k: v for k, v in last.json().items() if k not in ("minute_s", "is_retired", "cursor")
+    }
+    receipt = log.produce("logs.positions", Record(json.dumps(released), last.key))
+    log.trim("logs.positions", receipt.last_offset)
+    write(APP, numbered(20, 1))
+    assert (ship(log), messages(log)) == (1, numbered(0, 21))
+
+
+@pytest.mark.parametrize(
+    "runs",
+    [[range(60)], [range(60, 120)], [range(120)], [[10], [80], [81]], [range(70), range(70, 300)]],
+)
+def test_lines_of_a_repeated_hour_get_their_true_times(log, runs) -> None:
+    zone, start = ZoneInfo("Europe/Berlin"), datetime(2025, 10, 26, tzinfo=UTC)
+    expected = []
+    for minutes in runs:
+        times = [start + timedelta(minutes=each) for each in minutes]
+        write(APP, [f"{each.astimezone(zone):%F %T} INFO order taken" for each in times])
+        os.utime(APP, (times[-1].timestamp(),) * 2)
+        expected += [each.timestamp() * 1000 for each in times]
+        once = FileSender(
+            log, "logs", Source("h", zone), [str(APP)], create=True, follow=False, warn=print
+        )
+        with closing(once):
+            once.run()
+    assert [
+        each.timestamp for each in log.read_iter("logs", consistency="linearizable")
+    ] == expected
 
 
 def test_equal_files_are_distinct_by_name_and_host_but_not_by_link(log) -> None:

@@ -1,0 +1,50 @@
+"""Opening of new files while a backlog or an outage holds up their sender."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from typing import Final
+
+from .files import Listed, LogFile
+
+WATCH_S: Final = 0.5
+
+
+class Watcher:
+    """A thread that opens files, so that they remain readable if rotation deletes them."""
+
+    def __init__(
+        self,
+        unopened: Callable[[], Iterable[tuple[tuple[int, int], Listed]]],
+        room: Callable[[], int],
+    ) -> None:
+        """`unopened` lists the files that the sender lacks; `room` is how many more may be open."""
+        self._unopened, self._room = unopened, room
+        self._files: dict[tuple[int, int], LogFile] = {}
+        self._lock = threading.Lock()
+
+    @contextmanager
+    def watching(self) -> Iterator[None]:
+        done = threading.Event()
+        thread = threading.Thread(target=self._watch, args=[done], daemon=True)
+        thread.start()
+        try:
+            yield
+        finally:
+            done.set()
+            thread.join()
+
+    def take(self) -> list[LogFile]:
+        """Return the files that were opened. The caller must close them."""
+        with self._lock:
+            files, self._files = self._files, {}
+        return [*files.values()]
+
+    def _watch(self, done: threading.Event) -> None:
+        while not done.wait(WATCH_S):
+            for key, listed in self._unopened():
+                with self._lock, suppress(OSError):
+                    if key not in self._files and len(self._files) < self._room():
+                        self._files[key] = LogFile(key, listed, keeps_open=True)
