@@ -51,9 +51,9 @@ EARLIEST_US: Final = 365 * _DAY_US
 IGNORED: Final = b" \t\r\n\f\v\0\x1a\x1e"
 """White space; the holes of a truncated file; the end of a DOS file; JSON's record separator."""
 _BRACE: Final = ord("{")
-_NAME_CHARS_MAX: Final = 250
+NAME_CHARS_MAX: Final = 250
 """Longest level or logger that becomes a header."""
-_HEADERS_BYTES_MAX: Final = 8 * _NAME_CHARS_MAX + len("levellogger")
+_HEADERS_BYTES_MAX: Final = 8 * NAME_CHARS_MAX + len("levellogger")
 _DECODED_BYTES_MAX: Final = 64 * KiB
 """Longest line whose nested values are decoded: they can take seventy times their size."""
 _DEPTH_MAX: Final = 500
@@ -228,7 +228,7 @@ class LineConverter:
             line["severity"] = given
         if loggers:
             line["logger"] = headers["logger"] = logger = fields.pop(loggers[0])
-            if type(logger) is not str or not 0 < len(logger) <= _NAME_CHARS_MAX or loggers[1:]:
+            if type(logger) is not str or not 0 < len(logger) <= NAME_CHARS_MAX or loggers[1:]:
                 return False
         if services:
             line["service"] = service = fields.pop(services[0])
@@ -277,7 +277,7 @@ class LineConverter:
     def _normalize_level(self, text: str) -> tuple[str | None, bool]:
         level = normalized_level(text)
         found = level, text.upper() != level
-        if len(self._levels) < _CACHED_MAX and len(text) <= _NAME_CHARS_MAX:
+        if len(self._levels) < _CACHED_MAX and len(text) <= NAME_CHARS_MAX:
             self._levels[text] = found
         return found
 
@@ -301,11 +301,11 @@ class LineConverter:
         else:
             if unknown := _pop_text(fields, [name for name in levels if name != "PRIORITY"]):
                 line["level"] = unknown = unknown.upper()
-                if len(unknown) <= _NAME_CHARS_MAX:
+                if len(unknown) <= NAME_CHARS_MAX:
                     headers["level"] = unknown
         if loggers and (logger := _pop_text(fields, loggers)):
             line["logger"] = logger
-            if len(logger) <= _NAME_CHARS_MAX:
+            if len(logger) <= NAME_CHARS_MAX:
                 headers["logger"] = logger
         if services and (service := _pop_text(fields, services)):
             line["service"] = service

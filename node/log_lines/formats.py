@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from cute_logger.common.log_levels import SPELLINGS, normalized_level
+from cute_logger.common.log_levels import LEVELS, SPELLINGS, normalized_level
 
 from .times import ZONE_HOURS, Clock
 
@@ -32,7 +32,7 @@ _BRACKETS: Final = r"\[(?>[^\[\]]++|\[[^\[\]]*+\])*+\]"
 _LEVEL: Final = re.compile(
     # Up to five of: [thread], process id, dotted.name or user@database, and a column of its own.
     rf"[\s,:|\]-]*+(?>(?:{_BRACKETS}|\([^()]*+\)|#?\d++\b|root\b|\w*[.@_][\w.@$/-]*+(?::\d++)?"
-    r"|\{[\w.:]++\}|user=\S++(?= [A-Z]++:  )"
+    r"|[\w-]++@[\w.-]++|\{[\w.:]++\}|user=\S++(?= [A-Z]++:  )"
     # After Python's milliseconds also a logger's plain name, unless it reads like prose.
     r"|(?<=,\d{3} )(?!(?i:no|an?|the|got|saw|found|\w*ed) )[\w-]++"
     r"(?= (?:DEBUG|INFO|WARNING|ERROR|CRITICAL)\b)"
@@ -45,17 +45,31 @@ _LEVEL: Final = re.compile(
 )
 """The text from the end of a line's time to its level."""
 _LEVEL_FIRST: Final = re.compile(
-    rf"(?:({_UPPER})(?::| |\t|(?=\[))|\[((?i:{_NAMES})) *\]|(panic|fatal)(?: error)?: "
+    rf"(?:({_UPPER})(?::| |\t|(?=\[))|\[ ?((?i:{_NAMES})) *\]|(panic|fatal)(?: error)?: "
+    r"| (INFO|WARN)[ :]"  # Log4j's %5p
     rf"|(?:[DIWEF], (?=\[\d)))\s*+(?:- )?(?:(?!\[\d){_BRACKETS} )?",
     re.ASCII,
 )
 _PRIORITY: Final = re.compile(r"<(\d\d?|1[0-8]\d|19[01])>(?:1 )?", re.ASCII)
 _SYSLOG_TAG: Final = re.compile(
-    r" [\w.-]++ ([\w./-]++)(?:\(\w++\))?(?:\[\d++\])?: "
-    r"(?:\[?(DEBUG|INFO|WARN|WARNING|ERROR|CRITICAL|FATAL)\]?[: ])?",
+    r" (?P<host>[\w.-]++) (?P<service>[\w./-]++)(?:\(\w++\))?(?:\[\d++\])?: (?P<text>)"
+    r"(?:\[?(?P<level>DEBUG|INFO|WARN|WARNING|ERROR|CRITICAL|FATAL)\]?[: ])?",
     re.ASCII,
 )
-_RFC_5424_TAG: Final = re.compile(r" \S++ (?!- )(\S++) \S++ \S++ [-\[]()")
+_RFC_5424_TAG: Final = re.compile(
+    r" (?:-|(?P<host>\S++)) (?!- )(?P<service>\S++) \S++ \S++ "
+    r"(?:-|(?:\[(?>[^\]\\]++|\\.)*+\]?)++) ?\ufeff?(?P<text>)(?P<level>)"
+)
+CRASH: Final = re.compile(
+    rb"(?: {2}\+ Exception Group )?Traceback \(most recent call last\):|Fatal Python error: "
+    rb"|Exception in thread \"|Unhandled [Ee]xception[.:] "
+    rb"|thread '[^']*+' (?:\(\d++\) )?panicked at "
+    rb"|(?:\[[^\]]*+\] )?PHP Fatal error: |terminate called after throwing "
+    rb"|[^\s:]++:\d++:in [`'][^']*+': .* \([A-Z][\w:]*+\)(?:\n|$)"
+)
+"""The first line of an uncaught exception in Python, Java, .NET, Rust, PHP, C++ or Ruby."""
+EXCEPTION: Final = re.compile(rb"[\w.$]++(?:(?<=Error)|(?<=Exception))(?: \[\w++\])?(?:: |\n|$)")
+"""The line of a traceback that names the exception."""
 _COLOR: Final = re.compile(r"\x1b\[[\d;]*+m")
 _PAIR: Final = re.compile(r'([\w.@/-]++)=("(?>[^"\\]++|\\.)*+"|[^\s"]*+)(?: ++|\Z)')
 _LOGFMT_NAMES: Final = frozenset({"time", "ts", "t", "timestamp", "level", "lvl", "msg"})
@@ -87,8 +101,8 @@ class _Format(NamedTuple):
 
 
 _FORMATS: Final = {
-    "Python, Java, Go, PostgreSQL, nginx's errors, RFC 5424": _Format(
-        r"\[?", rf"\d{{4}}[-/.]\d\d[-/.]\d\d[T ]{_HOUR}", "%Y %m %d %H %M"
+    "Python, Java, Go, PostgreSQL, MariaDB, nginx's errors, RFC 5424": _Format(
+        r"\[?", r"\d{4}[-/.]\d\d[-/.]\d\d(?:[T ]\d|  )\d:\d\d", "%Y %m %d %H %M"
     ),
     "syslog": _Format("", rf"{_MONTH} [ \d]?\d {_HOUR}", "%b %d %H %M", "(?= )", has_level=False),
     "access logs": _Format(
@@ -117,7 +131,7 @@ _PATTERNS: Final = [
     for each in _FORMATS.values()
 ]
 _UNSURE_TIME: Final = re.compile(
-    rf"\[?(?:(?:[\d./-]{{6,10}},? )?\d?\d:{_HOUR}(?:[.,]\d++)?(?i: ?[ap]m)?|\d{{6}} \d{{6}}\b)"
+    rf"\[?(?:(?:[\d./-]{{6,10}},?  ?)?\d?\d:{_HOUR}(?:[.,]\d++)?(?i: ?[ap]m)?|\d{{6}} \d{{6}}\b)"
 )
 """A time without a date, or with one such as 01/02/2026. Only the level after it is used."""
 
@@ -131,6 +145,17 @@ class Header(msgspec.Struct, gc=False):
     service: str | None = None
     is_caption: bool = False
     """True if the level and the message are on the next line."""
+    host: str | None = None
+    """The host that a syslog line names."""
+    text: str = ""
+    """The service's own text within a syslog line."""
+
+
+def higher_level(level: str | None, other: str | None) -> str | None:
+    """Return the more severe level. One with an unknown name stays."""
+    if level in LEVELS and other in LEVELS:
+        return max(level, other, key=LEVELS.index)
+    return level or other
 
 
 def level_named(name: str) -> str | None:
@@ -140,7 +165,14 @@ def level_named(name: str) -> str | None:
 
 def read_header(text: str, clock: Clock) -> Header | None:
     """Return the time and the level of a line; None unless it begins like a logger's."""
-    head, header = text[:_HEAD_CHARS], Header()
+    header = _read_head(text[:_HEAD_CHARS], clock)
+    if header and header.text:
+        header.text += text[_HEAD_CHARS:]
+    return header
+
+
+def _read_head(head: str, clock: Clock) -> Header | None:
+    header = Header()
     if "\x1b" in head:
         head = _COLOR.sub("", head)
     if _read_time(head, clock, header):
@@ -175,10 +207,17 @@ def _read_time(head: str, clock: Clock, header: Header, tag: re.Pattern[str] = _
         header.us, header.has_zone = (start + int(second)) * 1_000_000 + part, zone is not None
     if form.after and "letter" in pattern.groupindex:
         header.level = level_named(found["letter"])
-    elif form.has_level and not header.level and (level := _LEVEL.match(head, found.end())):
+        return True
+    program = tag.match(head, found.end()) if zone or not form.has_level else None
+    if form.has_level and not header.level and (level := _LEVEL.match(head, found.end())):
         header.level = level_named(level[level.lastindex or 0])
-    elif (zone or not form.has_level) and (program := tag.match(head, found.end())):
-        header.service, header.level = program[1], header.level or level_named(program[2] or "")
+        at = level.start(level.lastindex or 0)
+        if program and (at < program.start("text") or program["host"].isdigit()):
+            return True  # not syslog: "INFO shop: text", or a process id
+    if program:
+        header.host, header.service = program.group("host", "service")
+        header.level = higher_level(header.level, level_named(program["level"] or ""))
+        header.text = head[program.start("text") :]
     return True
 
 

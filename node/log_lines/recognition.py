@@ -9,6 +9,7 @@ from typing import Any, Final
 
 import msgspec
 
+from cute_logger.common.log_levels import LEVELS
 from cute_logger.common.log_lines import add_fields
 from cute_logger.common.moments import timestamp_us
 
@@ -23,7 +24,7 @@ from .fields import (
     message_of,
     parse_fields,
 )
-from .formats import Header, level_named, read_header, read_logfmt
+from .formats import CRASH, EXCEPTION, Header, higher_level, level_named, read_header, read_logfmt
 from .times import Clock
 
 _CRI: Final = re.compile(rb"(\d{4}-[\d-]{5}T[\d:.Z+-]{9,30}) (stdout|stderr) ([FP])(?: |\r?\Z)")
@@ -43,6 +44,10 @@ class Entry(msgspec.Struct, gc=False):
     """True if the container runtime has split the line, and more of it follows."""
     fields: dict[str, Any] | None = None
     header: Header | None = None
+    is_crash: bool = False
+    """True for joined lines that show an exception which no logger has reported."""
+    journal: dict[str, Any] | None = None
+    """The fields of the journal entry whose message this is."""
 
 
 class RecognizingConverter(LineConverter):
@@ -53,6 +58,8 @@ class RecognizingConverter(LineConverter):
     ) -> None:
         super().__init__(packer, time_field, is_repeatable=is_repeatable)
         self._clock = clock
+        self._inner_clock = Clock()
+        """A clock for the text within lines, whose times must not affect those of the lines."""
         self._needs_zone = False
         """True while a time without a zone must not be used."""
         self._source: dict[str, str] = {}
@@ -112,6 +119,7 @@ class RecognizingConverter(LineConverter):
         ms, has_time = None, False
         # A container's zone is rarely its host's, and its runtime has dated the line.
         self._needs_zone = wrapper is not None and "stream" in wrapper
+        is_from_journal = fields is not None and ("PRIORITY" in fields or "__CURSOR" in fields)
         if fields is not None:
             fields = _with_usual_names(fields)
             ms, has_time = self._extract(fields, len(raw), line, headers, marks)
@@ -125,6 +133,9 @@ class RecognizingConverter(LineConverter):
             line["message"] = message_of(raw, bare, len(raw))
         if wrapper:
             ms, fields = self._merge_wrapper(wrapper, ms, line, headers, fields or {})
+        inner = self._inner_level(entry, line, is_from_journal)
+        if inner and higher_level(line.get("level"), inner) == inner:
+            line["level"] = headers["level"] = inner
         if ms is None:
             marks.append("redated" if has_time or self._time_field else "undated")
         if marks:
@@ -132,7 +143,38 @@ class RecognizingConverter(LineConverter):
         if fields:
             add_fields(line, fields, "attribute")
         add_fields(line, self._source, "ship")
+        ms = self._complete(entry, line, headers, ms, marks)
         self._store(line, headers, ms, marks, raw, is_cut)
+
+    def _complete(
+        self,
+        entry: Entry,
+        line: dict[str, Any],
+        headers: dict[str, str],
+        ms: int | None,
+        marks: list[str],
+    ) -> int | None:
+        """Let a subclass add to a finished line; return its time in ms."""
+        return ms
+
+    def _inner_level(self, entry: Entry, line: dict[str, Any], is_from_journal: bool) -> str | None:
+        """Return the level of a crash, or of a service's line within syslog or the journal."""
+        if entry.is_crash or ("level" not in line and CRASH.match(entry.raw)):
+            return "ERROR"
+        text = line.get("message") if is_from_journal else entry.header and entry.header.text
+        if not text:
+            return None
+        if header := read_header(text, self._inner_clock):
+            return header.level
+        raw = text.encode()
+        if CRASH.match(raw) or EXCEPTION.match(raw):
+            return "ERROR"
+        if not (fields := parse_fields(raw) if text[0] == "{" else read_logfmt(text.rstrip())):
+            return None
+        inner: dict[str, Any] = {}
+        fields = _with_usual_names(fields)
+        self._extract_fields(fields, self._layout(fields, len(raw)), inner, {})
+        return inner["level"] if inner.get("level") in LEVELS else None
 
     def _merge_wrapper(
         self,

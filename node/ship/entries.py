@@ -5,8 +5,9 @@ from __future__ import annotations
 import codecs
 import re
 from collections import Counter
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import tzinfo
 from enum import IntEnum
 from itertools import chain
@@ -16,16 +17,20 @@ import msgspec
 
 from cute_logger.client.errors import RecordTooLarge
 from cute_logger.client.record import Record
+from cute_logger.common.log_lines import add_fields
 from cute_logger.common.plain_text import NotPlainText, to_plain_text
 from cute_logger.common.units import KiB, MiB
 from cute_logger.storage.batches.record import Row
 
-from ..log_lines.fields import as_text
+from ..log_lines.fields import EPOCH, MICROSECOND, NAME_CHARS_MAX, as_text
 from ..log_lines.recognition import Entry, RecognizingConverter
 from ..log_lines.times import Clock
 from ..log_lines.unicode import BEGINNINGS
+from .crashes import split_crashes
+from .text_fields import Pattern, request_fields
 
 _PYTHON: Final = b"Traceback (most recent call last):"
+_PYTHON_GROUP: Final = b"  + Exception Group " + _PYTHON
 _FRAME: Final = re.compile(rb'\s++(?:at \S|File "|\.\.\. \d++ )|Caused by: ')
 """A line that continues any text."""
 _TRACE: Final = re.compile(
@@ -53,6 +58,11 @@ class Source:
     """The encoding of text without a byte-order mark; None for UTF-8, or else Windows-1252."""
     has_arrival_times: bool = True
     """Whether an undated line gets the current time as its field `time`."""
+    dates_by_file: bool = False
+    """Whether an undated line gets the time of the line before, or of the file's last write."""
+    patterns: Sequence[Pattern] = ()
+    fields: Mapping[str, Any] = field(default_factory=dict)
+    """Values for the fields that a line lacks."""
 
 
 def checked_encoding(name: str) -> str:
@@ -129,6 +139,8 @@ class EntryReader(RecognizingConverter):
         """`head` is the beginning of the file."""
         super().__init__(batch, None, is_repeatable=not source.has_arrival_times, clock=clock)
         self._batch, self._wide = batch, wide_encoding(head)
+        self._options = source
+        self._previous_ms: int | None = None
         self._has_newlines = b"\n" in head
         self._encoding = self._wide or (
             None if head.startswith(codecs.BOM_UTF8) else source.encoding
@@ -214,10 +226,53 @@ class EntryReader(RecognizingConverter):
         return count
 
     def _add_groups(self, groups: list[list[Entry]]) -> None:
-        for group in groups:
-            while len(group) > 1 and not group[-1].raw.strip():
-                group.pop()
-            self.add_entry(group[0] if len(group) == 1 else _joined(group, b"\n"))
+        for lines in groups:
+            for group in split_crashes(lines) if len(lines) > 1 else [lines]:
+                while len(group) > 1 and not group[-1].raw.strip():
+                    group.pop()
+                self.add_entry(group[0] if len(group) == 1 else _joined(group, b"\n"))
+
+    def _complete(
+        self,
+        entry: Entry,
+        line: dict[str, Any],
+        headers: dict[str, str],
+        ms: int | None,
+        marks: list[str],
+    ) -> int | None:
+        """Add the fields from the text and the options. They displace none that the line has."""
+        options, text = self._options, line.get("message")
+        if type(text) is str:
+            for pattern in options.patterns:
+                ms = self._add_match(pattern(text), line, ms, marks)
+            if '" ' in text and (entry.fields is None or entry.journal):
+                for name, value in request_fields(text).items():
+                    line.setdefault(name, value)
+        if entry.header and entry.header.host:
+            line.setdefault("syslog.host", entry.header.host)
+        if options.fields or options.patterns:
+            for name, value in options.fields.items():
+                line.setdefault(name, value)
+            for name in ("level", "logger"):
+                if type(value := line.get(name)) is str and 0 < len(value) <= NAME_CHARS_MAX:
+                    headers.setdefault(name, value)
+        if ms is None and options.dates_by_file:
+            written_ms = max(1, int(self._clock.written_at * 1000))
+            ms = min(self._previous_ms or written_ms, written_ms)
+            line["time"] = EPOCH + ms * 1000 * MICROSECOND
+        self._previous_ms = ms
+        return ms
+
+    def _add_match(
+        self, found: dict[str, Any], line: dict[str, Any], ms: int | None, marks: list[str]
+    ) -> int | None:
+        """Add a pattern's fields, and return the line's time in ms."""
+        is_undated = ms is None and "undated" in marks
+        if is_undated and "time" in found and (ms := self._extract_time(found, ["time"], line)):
+            marks.remove("undated")
+            found.pop("time", None)
+        add_fields(line, {k: v for k, v in found.items() if line.get(k) != v}, "pattern")
+        return ms
 
     def _shorten(
         self, line: dict[str, Any], headers: dict[str, str], ms: int | None, raw: bytes, room: int
@@ -225,6 +280,7 @@ class EntryReader(RecognizingConverter):
         """Spread a long entry's text over several records: add all but the last, and return it."""
         piece = {k: v for k, v in as_text(line, b"").items() if len(str(v)) <= _PIECE_BYTES_MIN}
         piece |= {"cut": True, **self._source}
+        piece |= {k: v for k, v in self._options.fields.items() if line.get(k) is v}
         text, at = raw.decode(), 0
         size = room - len(msgspec.json.encode(piece))
         if size < _PIECE_BYTES_MIN:
@@ -275,7 +331,7 @@ def _continues(group: list[Entry], entry: Entry) -> bool:
         return False
     if (first.wrapper or entry.wrapper) and _without_time(first) != _without_time(entry):
         return False
-    if first.header is None and len(group) == 1 and first.raw != _PYTHON:
+    if first.header is None and len(group) == 1 and first.raw not in (_PYTHON, _PYTHON_GROUP):
         return bool(_FRAME.match(text))
     if text == _PYTHON and first.header is None:
         return not last  # a chained exception follows a blank line

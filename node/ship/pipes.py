@@ -89,13 +89,15 @@ def convert_chunks(
     """Add the entries of a sequential input to `batch`; yield their sizes, and 0 at a pause."""
     rest = head = b""
     read_at, clock = time.monotonic(), Clock(source.zone, written_at)
+    reader = None
     for chunk in chain(_decompressed(chunks), [None]):
         if chunk:
             if not head:
                 check_text(head := chunk)
             rest, read_at = rest + chunk, time.monotonic()
         flush = Flush.LINES if time.monotonic() >= read_at + TRACEBACK_S else Flush.ENTRIES
-        reader = EntryReader(batch, source, file, head, clock)
+        if reader is None or not source.dates_by_file or chunk is head:  # a new arrival time
+            reader = EntryReader(batch, source, file, head, clock)
         while size := reader.read(rest[: batch.window], Flush.ALL if chunk is None else flush):
             rest = rest[size:]
             yield size

@@ -1,16 +1,35 @@
-"""`cute ship`, run again on a file that has grown or was rotated."""
+"""`cute ship`, run again on a file that has grown or was rotated, and on the journal."""
 
 from __future__ import annotations
 
 import json
 from datetime import UTC, datetime
 
-from support.log_files import rotate, write
+from support.journal_files import WRITER, JournalFiles
+from support.log_files import ROTATIONS, rotate, rotate_to, write
 
 from ..contents import EPOCH_MS, SPAN_MS
-from ..model import Content, each_to
-from ..run import Run, operation
+from ..model import Content, Partition, each_to
+from ..run import Run, operation, require
 from .streams import delete
+
+
+async def _create_positions(run: Run, partition: Partition) -> Partition:
+    name = f"{partition.name.replace('@', '.at.')}.positions"
+    if run.model.topic(name):  # restored from a backup
+        await delete(run, name)
+    await run.create(name, {"cleanup.policy": "compact"})
+    (kept,) = run.model.topic(name)
+    return kept
+
+
+async def _appended(run: Run, partition: Partition) -> list[Content]:
+    """Return the records that the model lacks."""
+    await run.applied_index()
+    return [
+        Content(each.key, each.value, tuple(each.headers.items()), each.timestamp)
+        for each in await run.log.read(partition.name, partition.end)
+    ]
 
 
 @operation()
@@ -18,27 +37,43 @@ async def ship_file(run: Run) -> None:
     partition = await run.partition(lambda each: not each.compacts)
     path, choose = run.folder / f"ship-{len(run.steps)}" / "app.log", run.random.choice
     path.parent.mkdir()
-    name = f"{partition.name.replace('@', '.at.')}.positions"
-    if run.model.topic(name):  # restored from a backup
-        await delete(run, name)
-    await run.create(name, {"cleanup.policy": "compact"})
-    (kept,) = run.model.topic(name)
+    kept, sent_bytes = await _create_positions(run, partition), 0
+    options = ["--host=h", "--field=service=shop", "--pattern=ü (?P<mood>.)"]
     for is_rotated in (False, choose([False, True])):
         contents = []
-        for _ in range(choose([1, 3, 25])):
+        for _ in range(choose([1, 3, 35])):
             seconds = (EPOCH_MS + run.random.randrange(SPAN_MS)) // 1000
             at = f"{datetime.fromtimestamp(seconds, UTC):%FT%TZ}"
             (text,) = write(path, [f"{at} ERROR ü 😀" + choose(["", "\n\tat Cart.pay"])])
             line = {"time": at, "level": "ERROR", "message": text, "host": "h", "file": str(path)}
+            line |= {"mood": "😀", "service": "shop"}
             value = json.dumps(line, ensure_ascii=False, separators=(",", ":")).encode()
             contents.append(Content(None, value, (("level", "ERROR"),), seconds * 1000))
-        if is_rotated:
+        if is_rotated and sent_bytes >= 1024:
+            rotate_to(path, "earlier", choose(ROTATIONS))
+        elif is_rotated:
             rotate(path, choose([False, True]), choose([False, True]))
-        await run.cute("ship", partition.name, path, "--host", "h")
-        await run.applied_index()
-        positions = [
-            Content(each.key, each.value, (), each.timestamp)
-            for each in await run.log.read(name, kept.end)
-        ]
-        run.model.write([*each_to(kept, positions), *each_to(partition, contents)])
-    await delete(run, name)  # or other operations would write to it
+        await run.cute("ship", partition.name, path, *options)
+        sent_bytes = path.stat().st_size
+        run.model.write([*each_to(kept, await _appended(run, kept)), *each_to(partition, contents)])
+    await delete(run, kept.name)  # or other operations would write to it
+
+
+@operation()
+async def ship_journal(run: Run) -> None:
+    if not WRITER:
+        return
+    name = f"journal-{len(run.steps)}"
+    await run.create(name, {})
+    (partition,) = run.model.topic(name)
+    kept, files = await _create_positions(run, partition), JournalFiles(run.folder / name)
+    files.us = EPOCH_MS * 1000
+    for batch in range(2):
+        texts = [f"ERROR: ü {batch}.{number}" for number in range(run.random.choice([1, 5]))]
+        files.write(*texts)
+        await run.cute("ship", name, "--journal", "--directory", files.folder)
+        contents = await _appended(run, partition)  # journalctl orders fields at random
+        stored = [json.loads(each.value)["message"] for each in contents]
+        require(stored == texts, f"expected the entries {texts}, got {stored}")
+        run.model.write([*each_to(kept, await _appended(run, kept)), *each_to(partition, contents)])
+    await delete(run, kept.name)

@@ -184,7 +184,21 @@ async def test_bad_files_are_named_and_the_others_are_sent_with_the_least_token(
     }
 
 
-@pytest.mark.parametrize("word", ["-", "--host=", "--time-zone=Mars", "--encoding=rot13"])
+@pytest.mark.parametrize(
+    "word",
+    [
+        "-",
+        "--host=",
+        "--time-zone=Mars",
+        "--encoding=rot13",
+        "--field=shop",
+        "--field=level=loud",
+        "--pattern=(",
+        "--pattern=unnamed",
+        "--journal",
+        "--unit=shop",
+    ],
+)
 async def test_wrong_arguments_are_usage_errors(word: str) -> None:
     assert (await cute_here("ship", "logs", "app.log", "--dry-run", word)).code == 2
 

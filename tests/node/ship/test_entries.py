@@ -17,6 +17,7 @@ from cute_logger.node.log_lines.recognition import Entry, RecognizingConverter
 from cute_logger.node.log_lines.times import Clock
 from cute_logger.node.ship.entries import Batch, Source
 from cute_logger.node.ship.pipes import convert_chunks
+from cute_logger.node.ship.text_fields import compile_pattern, parse_field
 from support.seeds import seeds
 
 TIME = "2025-01-31T12:00:05Z"
@@ -25,17 +26,25 @@ SECONDS = datetime.fromisoformat(TIME).timestamp()
 
 
 def read(
-    data: str | bytes, step: int = 1 << 20, limit: int = 1 << 20, encoding: str | None = None
+    data: str | bytes,
+    step: int = 1 << 20,
+    limit: int = 1 << 20,
+    encoding: str | None = None,
+    **options: Any,
 ) -> list[dict[str, Any]]:
     raw, batch = data.encode() if isinstance(data, str) else data, Batch(limit)
     chunks = (raw[at : at + step] for at in range(0, len(raw), step))
-    source = Source("", ZoneInfo("Europe/Berlin"), encoding, has_arrival_times=False)
+    source = Source("", ZoneInfo("Europe/Berlin"), encoding, has_arrival_times=False, **options)
     list(convert_chunks(chunks, batch, source, None, SECONDS + 3600))
     assert all(len(each.value) <= limit for each in batch.records)
     return [each.json() for each in batch.records]
 
 
 DATED = {
+    f"{LOCAL}.000 CET [71] shop-api@shop-db ERROR:  deadlock": "ERROR",
+    "2025-01-31  9:00:05 -0300 0 [ERROR] Aborting": "ERROR",
+    f" WARN [main] {LOCAL},000 Pool.java:7 - few": "WARNING",
+    f"[ INFO] {LOCAL},000 ready": "INFO",
     f"{LOCAL},000 INFO shop: no ERROR so far": "INFO",
     f"{LOCAL},000 - shop - WARNING - few": "WARNING",
     f"{LOCAL},000 shop.cart ERROR none": "ERROR",
@@ -84,6 +93,7 @@ DATED = {
     "Jan 31, 2025 1:00:05 PM shop.Cart pay\nSEVERE: none": "ERROR",
 }
 UNDATED = {
+    "250131  9:00:05 [Warning] few": "WARNING",
     "WARNING:root:few": "WARNING",
     "13:00:05.000 [main] ERROR c.e.Cart - none": "ERROR",
     "01/02/2025 13:00:05 ERROR none": "ERROR",
@@ -232,3 +242,140 @@ def test_no_text_is_lost_in_a_mixture_of_formats(seed: int) -> None:
     assert [n for n in range(400) if stored.count(f"<<{n}>>") != 1] == []
     with pytest.raises(NotPlainText, match="binary"):
         read(rng.randbytes(4000))
+
+
+JAVA = "java.lang.IllegalStateException: x\n\tat A.b(A.java:1)"
+CHAINED = f"{PYTHON}\n\nDuring handling of the above exception:\n\n{PYTHON}"
+
+
+@pytest.mark.parametrize("before", ["", f"{LOCAL} INFO a", f"{LOCAL} WARN a\n{CHAINED}"])
+@pytest.mark.parametrize(
+    "crash",
+    [
+        PYTHON,
+        CHAINED,
+        "  + Exception Group Traceback (most recent call last):\n  | ExceptionGroup: x",
+        f'Exception in thread "main" {JAVA}',
+        "Unhandled exception. System.Exception: x\n   at A.B()",
+        "thread 'main' panicked at src/main.rs:2:5:",
+        "a.rb:1:in `pay': none (RuntimeError)",
+    ],
+)
+def test_an_uncaught_exception_is_an_error_of_its_own(before: str, crash: str) -> None:
+    for step in (7, 1000):
+        *others, last = read(f"{before}\n{crash}\n", step)
+        assert (others, last["message"], last["level"]) == (read(before), crash, "ERROR")
+
+
+def test_a_crash_keeps_the_time_of_the_line_before() -> None:
+    for crash in (PYTHON, '  File "a.py", line 1\n    (\n    ^\nSyntaxError: x'):
+        assert read(f"{LOCAL} INFO a\n{crash}")[1] == {
+            "time": TIME,
+            "level": "ERROR",
+            "message": crash,
+        }
+
+
+@pytest.mark.parametrize(
+    ("text", "level"),
+    [
+        (f"{LOCAL} WARN a\n{CHAINED}", "WARNING"),
+        (f"{LOCAL} FATAL a\n{PYTHON}", "CRITICAL"),
+        (f"{LOCAL} INFO retrying\n{JAVA}", "INFO"),
+        ("TypeError [ERR_X]: x\n    at pay (a.js:1:2)", "ERROR"),
+        ('"main" #1 waiting\n\tat A.b(A.java:1)', None),
+    ],
+)
+def test_level_of_a_line_with_frames(text: str, level: str | None) -> None:
+    assert [each.get("level") for each in read(text)] == [level]
+
+
+@pytest.mark.parametrize(
+    ("text", "level"),
+    [
+        (f"{OTHER} ERROR shop: none", "ERROR"),
+        (json.dumps({"msg": "x" * 400, "level": "warn"}), "WARNING"),
+        ("level=error msg=none", "ERROR"),
+        ("KeyError: 'pear'", "ERROR"),
+        (f"{OTHER} DEBUG shop: no ERROR so far", "INFO"),
+        ('{"level": "gold"}', "INFO"),
+    ],
+)
+def test_a_services_level_raises_that_of_syslog_or_the_journal(text: str, level: str) -> None:
+    entry = {
+        "__REALTIME_TIMESTAMP": f"{SECONDS:.0f}000000",
+        "SYSLOG_IDENTIFIER": "shop",
+        "MESSAGE": text,
+    }
+    for priority, expected in ((6, level), (2, "CRITICAL")):
+        for line in (
+            json.dumps(entry | {"PRIORITY": str(priority)}),
+            f"<{priority}>Jan 31 13:00:05 web-1 shop[7]: {text}",
+            f'<{priority}>1 {TIME} web-1 shop 7 - [a b="\\]"] {text}',
+        ):
+            (found,) = read(line)
+            assert (found["time"], found["level"], found["service"]) == (TIME, expected, "shop")
+
+
+ACCESS = '::1 - - [31/Jan/2025:12:00:05 +0000] "GET /cart?id=7 HTTP/1.1" 502 12 "-" "curl"'
+SYSLOG = f"{TIME} db1.example.com backup.sh[7]: ERROR none"
+REQUEST = {"status": 502, "method": "GET", "path": "/cart"}
+
+
+@pytest.mark.parametrize(
+    ("text", "fields"),
+    [
+        (ACCESS, REQUEST | {"size": 12}),
+        (ACCESS.replace(" 12 ", " - "), REQUEST),
+        (ACCESS.replace("GET /cart?id=7 HTTP/1.1", r"\x16\" 200 1"), {"status": 502, "size": 12}),
+        ('INFO:     ::1:5000 - "GET /cart HTTP/1.1" 502 Bad Gateway', REQUEST),
+        (f'{LOCAL} [error] 7#7: none, request: "GET / HTTP/1.1" 200', {}),
+        (SYSLOG, {"service": "backup.sh", "syslog.host": "db1.example.com"}),
+        (f"{TIME} INFO shop: taken", {}),
+    ],
+)
+def test_fields_from_text(text: str, fields: dict[str, Any]) -> None:
+    (found,) = read(text)
+    assert {k: v for k, v in found.items() if k not in ("time", "level")} == fields | {
+        "message": text
+    }
+
+
+def test_parse_auto_adds_no_fields_from_text() -> None:
+    converter = RecognizingConverter(batch := Batch(), None, is_repeatable=True, clock=Clock())
+    for text in (ACCESS, SYSLOG):
+        converter.add(text.encode())
+    assert {k for each in batch.records for k in each.json()} == {
+        "time",
+        "level",
+        "service",
+        "message",
+    }
+
+
+def test_patterns_and_fields_displace_nothing() -> None:
+    pattern = r"(?P<level>\w)\|(?P<time>[^|]+)\|(?P<id>\d+)(?: (?P<message>.+))?"
+    texts = [f"E|{LOCAL}|7 Köln", f"{SYSLOG} W|soon|007", "other"]
+    fields = dict(map(parse_field, ["service=7", "id=0", "level=info"]))
+    lines = read("\n".join(texts), patterns=[compile_pattern(pattern)], fields=fields)
+    assert [each.pop("message") for each in lines] == texts
+    assert lines == [
+        {"time": TIME, "level": "ERROR", "id": 7, "pattern.message": "Köln", "service": "7"},
+        {
+            "time": TIME,
+            "level": "ERROR",
+            "service": "backup.sh",
+            "syslog.host": "db1.example.com",
+            "pattern.level": "WARNING",
+            "pattern.time": "soon",
+            "id": "007",
+        },
+        {"service": "7", "id": 0, "level": "INFO"},
+    ]
+    assert {each["id"] for each in read("x" * 3000, limit=1000, fields=fields)} == {0}
+
+
+def test_undated_lines_can_be_dated_by_their_file() -> None:
+    later, written = "2025-02-01T00:00:00Z", "2025-01-31T13:00:05Z"
+    lines = read(f"a\n{TIME} INFO b\nc\n{later} INFO d\ne", dates_by_file=True)
+    assert [each["time"] for each in lines] == [written, TIME, TIME, later, written]
