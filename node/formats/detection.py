@@ -6,6 +6,7 @@ import json
 import re
 from typing import Final, NamedTuple
 
+from .columns import FIELDS, field_named, has_value
 from .kcat import KCAT_FIELDS
 from .rows import columns_in, first_value
 
@@ -19,12 +20,6 @@ class InputFormat(NamedTuple):
     is_rows: bool = False
     """True if the suggested `command` needs the `--rows` option."""
 
-
-FIELDS: Final = frozenset(
-    {"stream", "offset", "timestamp", "key", "key_b64", "value", "value_b64"}
-    | {"headers", "header_list", "index"}
-)
-"""The names of a record's fields."""
 
 _OBJECTS: Final = {
     KCAT_FIELDS: InputFormat("it is kcat -J output, but not one object per line", is_rows=True),
@@ -115,5 +110,5 @@ def _format_of_text(line: bytes, *, is_first: bool) -> InputFormat | None:
     names = columns_in(line) if is_first else []
     if not names:
         return PLAIN_TEXT
-    command = "import" if _is_record(dict.fromkeys(names)) else "produce"
+    command = "import" if has_value(names) and all(map(field_named, names)) else "produce"
     return InputFormat("it is CSV", command=command, is_rows=True)

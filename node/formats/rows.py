@@ -10,6 +10,7 @@ from io import StringIO
 from typing import IO, Final
 
 from . import CHUNK_BYTES, LINE_BYTES_MAX
+from .columns import has_value, record_converter
 
 _SEPARATORS: Final = ",;\t|"
 _NAME: Final = r'(?:"[^"]*"|\w[\w .()/%€&$#-]*)?'
@@ -50,11 +51,16 @@ def columns_in(line: bytes) -> list[str]:
     return next(csv.reader([found[0]], delimiter=found[1])) if found else []
 
 
-def parse_rows(text: IO[str], note: Callable[[str], None]) -> Iterator[str]:
-    """Yield each row or value as JSON; `note` gets remarks for the user. Raises InvalidRows."""
+def parse_rows(
+    text: IO[str], note: Callable[[str], None], *, as_records: bool = False
+) -> Iterator[str]:
+    """Yield each row or value as JSON; `note` gets remarks for the user. Raises InvalidRows.
+
+    With `as_records`, rows that have a column of values get the format of `cute export`.
+    """
     beginning = text.read(CHUNK_BYTES).lstrip()
     text.seek(0)
-    return _json_values(text) if _is_json(beginning) else _csv_rows(text, note)
+    return _json_values(text) if _is_json(beginning) else _csv_rows(text, note, as_records)
 
 
 def _is_json(beginning: str) -> bool:
@@ -101,32 +107,47 @@ def _json_values(text: IO[str]) -> Iterator[str]:
             part, at, is_all = part[at:] + (more or "\n"), 0, not more
 
 
-def _csv_rows(text: IO[str], note: Callable[[str], None]) -> Iterator[str]:
-    first = text.readline(CHUNK_BYTES)
+def _read_separator(text: IO[str]) -> tuple[str, bool]:
+    """Return the separator of CSV, and whether a space follows it; leave `text` at the header."""
+    lines = iter(lambda: text.readline(CHUNK_BYTES), "")
+    first = next((line for line in lines if line.strip("\r\n")), "")
     if named := _FOR_EXCEL.fullmatch(first):
-        separator = named[1]
-    else:
-        separator = max(_SEPARATORS, key=re.sub('"[^"]*"', "", first).count)
-        text.seek(0)
+        return named[1], False
+    text.seek(0)
+    bare = re.sub('"[^"]*"', "", first)
+    separator = max(_SEPARATORS, key=bare.count)
+    return separator, 0 < bare.count(separator) == bare.count(f"{separator} ")
+
+
+def _csv_rows(text: IO[str], note: Callable[[str], None], as_records: bool) -> Iterator[str]:
     csv.field_size_limit(LINE_BYTES_MAX)
-    rows = csv.reader(text, delimiter=separator, strict=True)
+    separator, is_spaced = _read_separator(text)
+    rows = csv.reader(
+        text, delimiter=separator, skipinitialspace=as_records and is_spaced, strict=True
+    )
     count = empty = 0
     try:
-        heading = next(rows, [])
+        heading = next(filter(any if as_records else None, rows), [])
         names = [name or f"column {number}" for number, name in enumerate(heading, 1)]
         if twice := [name for name in names if names.count(name) > 1]:
             raise InvalidRows(f"duplicate column name {twice[0]!r}: rename one")
+        convert = record_converter(names, note) if as_records else dict
         for row in rows:
             if len(row) > len(names):
                 told = f"the row that ends in line {rows.line_num} has {len(row)} fields"
                 raise InvalidRows(f"{told}, but the header has {len(names)}")
-            if any(row):  # Excel saves rows that were once used as `;;;`
+            is_blank = as_records and "".join(row).isspace() and not has_value(names[: len(row)])
+            if any(row) and not is_blank:  # Excel saves rows that were once used as `;;;`
                 count += 1
-                yield json.dumps(dict(zip(names, row, strict=False)), ensure_ascii=False)
+                yield json.dumps(convert(dict(zip(names, row, strict=False))), ensure_ascii=False)
             elif row or len(names) == 1:
                 empty += 1
     except csv.Error as error:
         raise InvalidRows(f"line {rows.line_num} is not valid CSV: {error}") from error
+    except UnicodeError:
+        raise
+    except ValueError as error:
+        raise InvalidRows(f"line {rows.line_num}: {error}") from error
     if len(names) == 1 and count:
         note(f"read as CSV with the one column {names[0]!r:.100}")
     if names and not count:

@@ -17,7 +17,7 @@ from cute_logger.client.protocol.wire import MalformedResponse, decode_record
 from cute_logger.client.record import build_record
 from cute_logger.common.moments import is_ambiguous_number, moment_text, parse_moment
 
-from ...formats.detection import FIELDS
+from ...formats.columns import FIELDS
 from ...formats.kcat import parse_kcat_line
 from ..output import Counter
 from ..read_command import partitions_of

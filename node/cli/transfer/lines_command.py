@@ -177,7 +177,9 @@ async def import_(
             if not is_history_location(file):
                 source = stack.enter_context(open_input(file))
                 if is_rows:
-                    source = stack.enter_context(open_rows(source, binary=KCAT_BEGINNING))
+                    source = stack.enter_context(
+                        open_rows(source, binary=KCAT_BEGINNING, as_records=True)
+                    )
             count_more = stack.enter_context(progress("imported"))
             # Recovered records that a trim has removed are in history, and would be replayed twice.
             again = is_again if is_again or is_lost_only else None

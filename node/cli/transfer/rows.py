@@ -35,12 +35,14 @@ def open_rows(
     check: Callable[[bytes, int], object] | None = None,
     *,
     binary: re.Pattern[bytes] | None = None,
+    as_records: bool = False,
 ) -> Iterator[int]:
     """Yield the descriptor of a file with a line of JSON for each row or value in `source`.
 
     All input is read first, so that an error near the end fails the command before anything is
     sent. `check` is called with each line and its 1-based number, for further validation.
     Input that is not UTF-8 keeps its bytes if its beginning matches `binary`.
+    With `as_records`, the columns of CSV are the fields and headers of records.
 
     Raises OSError, NoPlainText, and click.ClickException.
     """
@@ -55,7 +57,9 @@ def open_rows(
         saved.seek(0)
         text = TextIOWrapper(saved, encoding, errors, newline="")
         try:
-            for number, parsed in enumerate(parse_rows(text, _print_note), 1):
+            for number, parsed in enumerate(
+                parse_rows(text, _print_note, as_records=as_records), 1
+            ):
                 row = parsed.encode(errors=errors)
                 if check is not None:
                     check(row, number)

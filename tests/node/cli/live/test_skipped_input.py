@@ -67,3 +67,36 @@ async def test_import_fails_if_some_of_its_earlier_records_were_removed(node, ru
     for _ in range(2):
         assert (await run("import", "s", "--again", stdin=lines(letters))).code == 0
         assert await values(node) == [*letters[2:], *letters]
+
+
+@pytest.mark.parametrize(
+    ("text", "headers", "note"),
+    [
+        ("\nKEY; Value ;Time Stamp;\nk;v;2025-01-31T12:00:00Z;\n", {}, ""),
+        ("key,value,Shop\nk,v,north\n", {"Shop": "north"}, "'Shop' is stored as a header"),
+        ('key,value,headers,b\nk,v,"{""a"":""1""}",2\n', {"a": "1", "b": "2"}, "'b' is stored"),
+        ('key, value\n  \nk, "v"\n', {}, "skipped 1 empty row"),
+        ("index,key,value\n7,k,v\n", {}, "'index' is not stored"),
+        ("key,value,value_b64,timestamp\nk,,dg==,\n", {}, "get the current time"),
+    ],
+)
+async def test_import_stores_or_reports_every_column(node, run, text, headers, note):
+    done = await run("import", "s", "--rows", stdin=text.encode())
+    assert (done.code, note in done.stderr, bool(done.stderr)) == (0, True, bool(note)), done.stderr
+    (record,) = (await node.read("s"))["records"]
+    assert (record["key"], record["value"], record["headers"]) == ("k", "v", headers)
+
+
+@pytest.mark.parametrize(
+    ("text", "reason"),
+    [
+        ("value,Value\na,b\n", "both mean value"),
+        ("value,headers\na,\nb,c\n", "line 3: headers: expected a JSON object"),
+        ('value,headers,a\nv,"{""a"":""1""}",2\n', "has two values"),
+        ("Orders,\nkey,value\nk,v\n", "named value in the first row"),
+        ("id,name\n7,pear\n", "cute produce"),
+    ],
+)
+async def test_import_refuses_ambiguous_columns(node, run, text, reason):
+    done = await run("import", "s", "--rows", stdin=text.encode())
+    assert (done.code, reason in done.stderr, await values(node)) == (1, True, [])
