@@ -6,18 +6,25 @@ Such a filter keeps its literal meaning. A hint shows the spelling that works.
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from itertools import islice
 from typing import Any, Final, NamedTuple
 
 import msgspec
 
 from .log_levels import LEVELS, normalized_level
+from .spelling import ALIKE, parts_of, similarity
 from .where import FieldTerm, Groups, TermLiteral, parse_literal, source_named
 
 SAMPLE_RECORDS: Final = 20
 SAMPLE_BYTES: Final = 64 << 10
 _HINTS_MAX: Final = 5
+_NAMES_MAX: Final = 300
+"""Limit on the names that a misspelled one is compared with."""
+_DEPTH_MAX: Final = 3
+_NAME_CHARS_MAX: Final = 250
+_ELEMENT: Final = re.compile(r"/(?:\*|[0-9]+)(?:/|$)")
 _TYPED: Final = re.compile(r"true|false|null|-?[0-9]+(?:\.[0-9]+)?(?:[eE][+-]?[0-9]+)?")
 _NEXT_TERM: Final = re.compile(r"(?<![\s,;&])[\s,;&]++(?=[\w./:-]++!?=)")
 _PATTERN: Final = re.compile(r"[|*]|\.[+?]|^\^|\$$|\\[bdsw.]|\[\w-\w|^%|%$")
@@ -49,12 +56,14 @@ def filter_hints(
     members = {name for name, _ in fields} | {*indexes}
     arrays = {name for name, raw in fields if bytes(raw).startswith(b"[")} - {*indexes}
     headers = {name for _, each in sample for name in each} - members
+    names = [*sorted(members), *(f"header:{name}" for _, each in sample for name in each)]
+    known = dict.fromkeys([*names, *_paths(fields)])
     hints = []
     for term in (term for group in groups or () for term in group):
         if (text := _syntax_hint(term, is_shell)) is not None:
             hints.append(Hint(text, always=True))
             continue
-        if term.name not in members and (text := _name_hint(term, members, headers)):
+        if term.name not in members and (text := _name_hint(term, members, headers, known)):
             hints.append(Hint(text))
         if term.name in arrays:
             path = source_named(term.name, {}).removeprefix("value:")
@@ -94,20 +103,50 @@ def _syntax_hint(term: FieldTerm, is_shell: bool) -> str | None:
     return None
 
 
-def _name_hint(term: FieldTerm, members: set[str], headers: set[str]) -> str | None:
+def _name_hint(
+    term: FieldTerm, members: set[str], headers: set[str], known: Collection[str]
+) -> str | None:
     name = term.name
     if name in headers:
         return f"{name} is a header of these records: write {term._replace(name=f'header:{name}')}"
     if name.startswith(("/", "header:", "value:")):
-        return None
+        return _spelling_hint(term, known)
     plain = name.removeprefix("$").lstrip(".").strip()
     if meant := min((each for each in members if each.lower() == plain.lower()), default=None):
         return f"these records have the field {meant}: write {term._replace(name=meant)}"
     path = re.sub(r"\[([0-9*]*)\]", lambda found: f".{found[1] or '*'}", plain).split(".")
     if path != [name]:
         meant = "/" * (len(path) > 1) + "/".join(path)
+        if meant not in known and "[" not in name and (text := _spelling_hint(term, known)):
+            return text
         return f"dots and brackets are part of a name; for a path write {term._replace(name=meant)}"
-    return None
+    return _spelling_hint(term, known)
+
+
+def _spelling_hint(term: FieldTerm, known: Collection[str]) -> str | None:
+    """Return a hint with the most similar name, if the records lack the term's own."""
+    name = term.name.removeprefix("value:")
+    if name in known or name.count("/") > _DEPTH_MAX or _ELEMENT.search(name):
+        return None
+    parts = parts_of(_words(name))
+    scores = {each: similarity(parts, parts_of(_words(each))) for each in islice(known, _NAMES_MAX)}
+    meant = max(scores, key=scores.__getitem__, default=None)
+    if meant is None or scores[meant] < ALIKE:
+        return None
+    return f"the newest records have no {name}, but {meant}: write {term._replace(name=meant)}"
+
+
+def _words(name: str) -> str:
+    return name.removeprefix("header:").lstrip("/").replace("/", ".")
+
+
+def _paths(fields: Iterable[tuple[str, Any]], parent: str = "") -> Iterator[str]:
+    """Yield the JSON pointers of fields, and of the members of those that are objects."""
+    for name, raw in fields:
+        path = f"{parent}/{name[:_NAME_CHARS_MAX].replace('~', '~0').replace('/', '~1')}"
+        yield path
+        if path.count("/") < _DEPTH_MAX and bytes(raw).startswith(b"{"):
+            yield from _paths(_document(raw).items(), path)
 
 
 def _value_hints(term: FieldTerm, is_shell: bool, of_types: bool, of_levels: bool) -> Iterator[str]:
