@@ -38,7 +38,7 @@ export const isScalar = (value) => value === null || typeof value !== "object" |
 const lines = new WeakMap();
 
 /**
- * Return `{level, service, message, trace, time, fields, rest, text, isLog}`.
+ * Return `{level, service, message, trace, time, fields, rest, text, timestamp, isLog}`.
  *
  * The first five are fields, if the record has them; `rest` are its other fields. A field is
  * `{label, source, value}`, where `source` is as in a secondary index. `text` is the value of a
@@ -57,7 +57,7 @@ function parsed(record) {
   for (const [label, value] of Object.entries(record.headers ?? {}).slice(0, FIELDS_MAX)) {
     if (!labels.has(label)) fields.push({ label, source: `header:${label}`, value });
   }
-  const line = { fields, text: document ? undefined : record.value };
+  const line = { fields, timestamp: record.timestamp, text: document ? undefined : record.value };
   for (const [part, names] of Object.entries(NAMES)) {
     const found = names.map((name) => fields.find((field) => field.label === name && isScalar(field.value)));
     line[part] = found.find((field) => field && field.value !== null);

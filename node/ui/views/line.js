@@ -48,7 +48,7 @@ function Line({ name, record, pattern, actions, isMarked, onToggle }) {
       <${Value} field=${line.service} kind="service" pattern=${pattern} onPick=${onPick} />
       <span class="text">
         ${record.value == null && html`<i>${record.value_b64 === undefined ? "tombstone" : "binary data"}</i>`}
-        <${Message} line=${line} pattern=${pattern} onPick=${onPick} />
+        <${Message} line=${line} pattern=${pattern} onPick=${onPick} hasTrace />
       </span>
       <${Trace} line=${line} pattern=${pattern} />
     </summary>`,

@@ -1,6 +1,7 @@
 // The text of a log line in a row: level, service, message, other fields and traceback.
 
 import { plural } from "../format.js";
+import { exceptionAt, splitText } from "../headline.js";
 import { isScalar, levelOf, textOf } from "../lines.js";
 import { html } from "../vendor/preact.js";
 import { excerpt, marked } from "./text_search.js";
@@ -37,9 +38,20 @@ export function Value({ field, pattern, onPick, kind = "" }) {
 export const Level = ({ line, onPick }) =>
   html`<${Value} field=${line.level} kind="level ${levelOf(line.level?.value)}" onPick=${onPick} />`;
 
-/** The message, then the other fields; those that have a match first. */
-export function Message({ line, pattern, onPick }) {
+/** Return the `{headline, trace}` of a row. The text stays whole if a match would be lost. */
+function partsOf(line, pattern) {
   const text = line.message ? textOf(line.message.value) : line.text;
+  if (line.trace) return { headline: text, trace: textOf(line.trace.value) };
+  if (text == null) return {};
+  const parts = splitText(text, line);
+  const matches = (each) => pattern?.fold(each ?? "").includes(pattern.needle);
+  return matches(text) && !Object.values(parts).some(matches) ? { headline: text } : parts;
+}
+
+/** The message, then the other fields; those that have a match first. With `hasTrace`, `Trace` follows. */
+export function Message({ line, pattern, onPick, hasTrace }) {
+  const { headline, trace } = partsOf(line, pattern);
+  const text = trace && !hasTrace && !line.trace ? `${headline}\n${trace}` : headline;
   const has = (field) => pattern?.fold(textOf(field.value)).includes(pattern.needle);
   const fields = pattern ? line.rest.toSorted((a, b) => has(b) - has(a)) : line.rest;
   return html`${text != null && html`<bdi class="message">${brief(text, MESSAGE_CHARS, pattern)}</bdi>`}
@@ -51,12 +63,16 @@ export function Message({ line, pattern, onPick }) {
     ${fields.length > FIELDS && html` <i>and ${fields.length - FIELDS} more</i>`}`;
 }
 
-/** The first match in a traceback, and its ends: Java names the error in the first line, Python in the last. */
+/** The first match in a traceback, its first line, and its exception or else its last line. */
 export function Trace({ line, pattern }) {
-  if (!line.trace) return null;
-  const all = textOf(line.trace.value).trimEnd().split("\n");
+  const { trace } = partsOf(line, pattern);
+  if (!trace) return null;
+  const all = trace.replace(/^\n+/, "").trimEnd().split("\n");
+  const exception = exceptionAt(all);
+  const last = exception < 0 ? all.findLastIndex((text) => /[^\s^~]/.test(text)) : exception;
   const match = pattern ? all.findIndex((text) => pattern.fold(text).includes(pattern.needle)) : 0;
-  const shown = all.length <= TRACE_LINES ? [...all.keys()] : [...new Set([0, Math.max(0, match), all.length - 1])];
+  const chosen = [...new Set([0, match, last])].filter((number) => number >= 0).sort((a, b) => a - b);
+  const shown = all.length <= TRACE_LINES ? [...all.keys()] : chosen;
   const pieces = shown.map((number, place) => {
     const hidden = (shown[place + 1] ?? all.length) - number - 1;
     return [brief(all[number], MESSAGE_CHARS, pattern), hidden > 0 && html`<i> … ${plural(hidden, "more line")}</i>`, "\n"];

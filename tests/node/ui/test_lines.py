@@ -286,3 +286,24 @@ async def test_a_mistyped_filter_gets_a_hint(single: ProcessCluster, visit) -> N
         await tab.get_by_label("Filter").fill(typed)
         await tab.get_by_role("button", name="Find").click()
         await tab.get_by_text(f"write {cure}").wait_for()
+
+
+async def test_a_row_shows_its_exception_and_repeats_no_column(single: ProcessCluster, visit):
+    frames = '  File "a.py", line 7, in pay\n    pay()\n' * 30
+    traceback = f"Traceback (most recent call last):\n{frames}shop.Empty: no pears\n[SQL: SELECT]"
+    rows = {
+        f"2026-01-31 13:00:00,000 ERROR shop: failed\n{traceback}": "shop: failed",
+        traceback: "shop.Empty: no pears",
+        "[2026-01-31 17:30:00 +0530] [7] [ERROR] none": "[7] none",
+        "ERROR [main] 2026-01-31 12:00:00,000 Cart - none": "[main] Cart - none",
+        '::1 - - [31/Jan/2026:12:00:00 +0000] "GET /"': '::1 - - "GET /"',
+        "ERROR:root:none": "root:none",
+    }
+    rows |= {each: each for each in ("ERROR rates rise", "2026-01-31 12:07:01 is the due date")}
+    address = await stream_of(single, "shipped", [line(each, "ERROR", NOON_MS) for each in rows])
+    tab = await visit(address)
+    await shows(tab, ".message", [*reversed(rows.values())])
+    assert "shop.Empty: no pears" in await tab.locator(".traceback").last.inner_text()
+    await tab.locator(".message").last.click()
+    await tab.locator("dd", has_text="13:00:00,000 ERROR shop: failed").wait_for()
+    await shows(await visit(f"{address}?contains=ERROR:root"), ".message", ["ERROR:root:none"])
