@@ -14,17 +14,26 @@ from benchmarks.tools.trial import Trial
 from cute_logger.testing.cluster import CUTE, ProcessCluster
 from support.log_files import numbered, write
 
+ACCESS = '192.0.2.1 - - [31/Jan/2025:12:00:00 +0000] "GET /item/{} HTTP/1.1" 200 512 "-" "curl/8.5"'
+
 
 async def ship(
-    trial: Trial, lines: int = 500_000, rounds: int = 5, mib: int = 2048, seconds: int = 30
+    trial: Trial,
+    lines: int = 500_000,
+    rounds: int = 5,
+    mib: int = 2048,
+    seconds: int = 30,
+    deleted: int = 10_000,
 ) -> None:
     """Send text files to one node with `cute ship`, and the same lines with `cute import`.
 
     Targets: at least half the rate of `cute import`; under 150 MiB for a file of `mib`, with or
-    without newlines; under 1 % of a core for following 100 quiet files.
+    without newlines; under 1 % of a core for following 100 quiet files, and under 2 % after
+    `deleted` others were sent and deleted.
     """
     text, export = trial.folder / "app.log", trial.folder / "export"
     write(export, [json.dumps({"value": each}) for each in write(text, numbered(0, lines))])
+    write(access := trial.folder / "access.log", [ACCESS.format(each) for each in range(lines)])
     async with ProcessCluster.running(trial.folder / "nodes", count=1) as cluster:
 
         def start(*words: object) -> subprocess.Popen:
@@ -32,17 +41,18 @@ async def ship(
             command += ["--create"] * (words[0] == "ship")
             return subprocess.Popen(command, stdout=subprocess.DEVNULL)
 
-        rates: dict[str, list[float]] = {"import": [], "ship": []}
+        rates: dict[str, list[float]] = {"import": [], "ship": [], "access": []}
         for number in range(rounds):
             await _measure(start("stream", "create", f"import-{number}"))
-            for name, path in (("import", export), ("ship", text)):
-                elapsed, used, _ = await _measure(start(name, f"{name}-{number}", path))
+            for name, path in (("import", export), ("ship", text), ("access", access)):
+                command = "import" if name == "import" else "ship"
+                elapsed, used, _ = await _measure(start(command, f"{name}-{number}", path))
                 rates[name].append(lines / elapsed)
                 trial.note(
                     name, {"lines/s": lines / elapsed, "µs of CPU a line": used / lines * 1e6}
                 )
         trial.compare("ship", "import")
-        theirs, ours = map(statistics.median, rates.values())
+        theirs, ours, _ = map(statistics.median, rates.values())
         trial.expect(ours >= theirs / 2, "less than half the rate of import")
         block = "".join(f"{each * 10}\n" for each in numbered(0, 2000))[:MIB]
         for name, data in (("lines", block), ("one-line", "x" * MIB)):
@@ -53,14 +63,24 @@ async def ship(
             trial.expect(peak < 150, "150 MiB or more")
         for number in range(100):
             write(trial.folder / f"{number}.quiet", numbered(number, 10))
-        with start("ship", "quiet", trial.folder / "*.quiet", "--follow") as process:
-            await asyncio.sleep(5)
-            before = cpu_s(process.pid)
-            await asyncio.sleep(seconds)
-            percent = (cpu_s(process.pid) - before) / seconds * 100
-            process.terminate()
-        trial.note("100 quiet files", {"% of a core": percent})
-        trial.expect(percent < 1 and not process.returncode, "1 % of a core or more")
+        words = ("ship", "quiet", trial.folder / "*.quiet")
+        for count, percent_max in ((0, 1), (deleted, 2)):
+            jobs = [trial.folder / f"job-{number}x.quiet" for number in range(count)]
+            for number, path in enumerate(jobs):
+                write(path, [f"{number} is the job that has ended"])
+            await _measure(start(*words))
+            for path in jobs:
+                path.unlink()
+            await _measure(start(*words))
+            with start(*words, "--follow") as process:
+                await asyncio.sleep(10)
+                before = cpu_s(process.pid)
+                await asyncio.sleep(seconds)
+                percent = (cpu_s(process.pid) - before) / seconds * 100
+                process.terminate()
+            trial.note(f"100 quiet files, {count} deleted", {"% of a core": percent})
+            is_met = percent < percent_max and not process.returncode
+            trial.expect(is_met, f"{percent_max} % of a core or more")
 
 
 async def _measure(process: subprocess.Popen) -> tuple[float, float, float]:

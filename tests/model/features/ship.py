@@ -9,8 +9,8 @@ from support.journal_files import WRITER, JournalFiles
 from support.log_files import ROTATIONS, rotate, rotate_to, write
 
 from ..contents import EPOCH_MS, SPAN_MS
-from ..model import Content, Partition, each_to
-from ..run import Run, operation, require
+from ..model import Content, Partition, each_to, require
+from ..run import Run, operation
 from .streams import delete
 
 
