@@ -58,7 +58,7 @@ _SYSLOG_TAG: Final = re.compile(
 )
 _RFC_5424_TAG: Final = re.compile(
     r" (?:-|(?P<host>\S++)) (?!- )(?P<service>\S++) \S++ \S++ "
-    r"(?:-|(?:\[(?>[^\]\\]++|\\.)*+\]?)++) ?\ufeff?(?P<text>)(?P<level>)"
+    r"(?:-|(?>\[(?>[^\]\\]++|\\.)*+\]?)++) ?\ufeff?(?P<text>)(?P<level>)"
 )
 CRASH: Final = re.compile(
     rb"(?: {2}\+ Exception Group )?Traceback \(most recent call last\):|Fatal Python error: "
@@ -70,7 +70,7 @@ CRASH: Final = re.compile(
 """The first line of an uncaught exception in Python, Java, .NET, Rust, PHP, C++ or Ruby."""
 EXCEPTION: Final = re.compile(rb"[\w.$]++(?:(?<=Error)|(?<=Exception))(?: \[\w++\])?(?:: |\n|$)")
 """The line of a traceback that names the exception."""
-_COLOR: Final = re.compile(r"\x1b\[[\d;]*+m")
+COLOR: Final = re.compile(r"\x1b\[[\d;]*+m")
 _PAIR: Final = re.compile(r'([\w.@/-]++)=("(?>[^"\\]++|\\.)*+"|[^\s"]*+)(?: ++|\Z)')
 _LOGFMT_NAMES: Final = frozenset({"time", "ts", "t", "timestamp", "level", "lvl", "msg"})
 
@@ -126,6 +126,7 @@ _FORMATS: Final = {
         "", rf"\d\d/\d\d/\d\d {_HOUR}", "%y %m %d %H %M", rf"(?= (?:{_UPPER}) [\w.$]++: )"
     ),
 }
+_ACCESS: Final = _FORMATS["access logs"]
 _PATTERNS: Final = [
     (re.compile(f"{each.before}(?P<minute>{each.minute}){_SECOND}{each.after}", re.ASCII), each)
     for each in _FORMATS.values()
@@ -165,22 +166,19 @@ def level_named(name: str) -> str | None:
 
 def read_header(text: str, clock: Clock) -> Header | None:
     """Return the time and the level of a line; None unless it begins like a logger's."""
-    header = _read_head(text[:_HEAD_CHARS], clock)
-    if header and header.text:
-        header.text += text[_HEAD_CHARS:]
-    return header
-
-
-def _read_head(head: str, clock: Clock) -> Header | None:
-    header = Header()
+    head, header = text[:_HEAD_CHARS], Header()
     if "\x1b" in head:
-        head = _COLOR.sub("", head)
-    if _read_time(head, clock, header):
-        return header
-    if found := _PRIORITY.match(head):
+        head = COLOR.sub("", head)
+    has_time = _read_time(head, clock, header)
+    if not has_time and (found := _PRIORITY.match(head)):
         header.level = normalized_level(str(int(found[1]) % 8))
         tag = _RFC_5424_TAG if found[0].endswith(" ") else _SYSLOG_TAG
-        return header if _read_time(head[found.end() :], clock, header, tag) else None
+        if not (has_time := _read_time(head[found.end() :], clock, header, tag)):
+            return None
+    if has_time:
+        if header.text:
+            header.text += text[_HEAD_CHARS:]
+        return header
     if found := _LEVEL_FIRST.match(head):
         header.level = level_named(found[found.lastindex or 0])
         _read_time(head[found.end() :], clock, header)
@@ -205,6 +203,8 @@ def _read_time(head: str, clock: Clock, header: Header, tag: re.Pattern[str] = _
     if (start := clock.minute_s(minute, layout, zone)) is not None:
         part = int(fraction[:6].ljust(6, "0")) if fraction else 0
         header.us, header.has_zone = (start + int(second)) * 1_000_000 + part, zone is not None
+    if form is _ACCESS:
+        return True
     if form.after and "letter" in pattern.groupindex:
         header.level = level_named(found["letter"])
         return True

@@ -58,6 +58,8 @@ class RecognizingConverter(LineConverter):
     ) -> None:
         super().__init__(packer, time_field, is_repeatable=is_repeatable)
         self._clock = clock
+        self._last_us, self._last_time = 0, EPOCH
+        """The previous line's time, which most lines of a busy log share."""
         self._inner_clock = Clock()
         """A clock for the text within lines, whose times must not affect those of the lines."""
         self._needs_zone = False
@@ -73,7 +75,7 @@ class RecognizingConverter(LineConverter):
     def unwrap(self, raw: bytes) -> Entry:
         """Return a line without the wrapper of Docker, CRI or a shipper."""
         entry = Entry(raw)
-        if b" std" in raw[:48] and (found := _CRI.match(raw)):
+        if raw[10:11] == b"T" and (found := _CRI.match(raw)):
             entry.wrapper = {"time": found[1].decode(), "stream": found[2].decode()}
             entry.raw, entry.is_partial = raw[found.end() :], found[3] == b"P"
             return entry  # not recoded yet: it may end within a character
@@ -159,7 +161,8 @@ class RecognizingConverter(LineConverter):
 
     def _inner_level(self, entry: Entry, line: dict[str, Any], is_from_journal: bool) -> str | None:
         """Return the level of a crash, or of a service's line within syslog or the journal."""
-        if entry.is_crash or ("level" not in line and CRASH.match(entry.raw)):
+        may_be_crash = entry.header is None or entry.raw[:1] == b"["  # PHP dates its crashes
+        if entry.is_crash or (may_be_crash and "level" not in line and CRASH.match(entry.raw)):
             return "ERROR"
         text = line.get("message") if is_from_journal else entry.header and entry.header.text
         if not text:
@@ -201,7 +204,9 @@ class RecognizingConverter(LineConverter):
             return None
         if self._needs_zone and not header.has_zone:
             return None
-        line["time"] = EPOCH + us * MICROSECOND
+        if us != self._last_us:
+            self._last_us, self._last_time = us, EPOCH + us * MICROSECOND
+        line["time"] = self._last_time
         return us // 1000
 
     def _extract_time(

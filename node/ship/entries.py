@@ -227,10 +227,13 @@ class EntryReader(RecognizingConverter):
 
     def _add_groups(self, groups: list[list[Entry]]) -> None:
         for lines in groups:
-            for group in split_crashes(lines) if len(lines) > 1 else [lines]:
+            if len(lines) == 1:
+                self.add_entry(lines[0])
+                continue
+            for group in split_crashes(lines):
                 while len(group) > 1 and not group[-1].raw.strip():
                     group.pop()
-                self.add_entry(group[0] if len(group) == 1 else _joined(group, b"\n"))
+                self.add_entry(_joined(group, b"\n"))
 
     def _complete(
         self,
@@ -246,8 +249,8 @@ class EntryReader(RecognizingConverter):
             for pattern in options.patterns:
                 ms = self._add_match(pattern(text), line, ms, marks)
             if '" ' in text and (entry.fields is None or entry.journal):
-                for name, value in request_fields(text).items():
-                    line.setdefault(name, value)
+                request = request_fields(text)
+                line |= request if line.keys().isdisjoint(request) else request | line
         if entry.header and entry.header.host:
             line.setdefault("syslog.host", entry.header.host)
         if options.fields or options.patterns:

@@ -11,16 +11,15 @@ from msgspec import Raw
 from cute_logger.common.log_levels import LEVELS, normalized_level
 from cute_logger.common.units import quote_short
 
-from ..log_lines.formats import level_named
+from ..log_lines.formats import COLOR, level_named
 
 Pattern = Callable[[str], dict[str, Any]]
 """A function that returns the fields in a text."""
 
-_COLOR: Final = r"(?:\x1b\[[\d;]*+m)*+"
 _REQUEST: Final = re.compile(
-    rf'[^"\n]*+(?<=[\]-] )"(?:{_COLOR}([A-Z-]++) ([^\s?]++)\S*+ HTTP/[\d.]++{_COLOR}'
+    r'[^"]*+(?<=[\]-] )"(?:([A-Z-]++) ([^ ]++) HTTP/[0-9.]++'
     r'|(?<=[+-]\d{4}\] ")(?>[^"\\]++|\\.)*+)'  # a malformed request has a status too
-    r'" ([1-5]\d\d)\b(?: (\d{1,18})(?!\S))?',
+    r'" ([1-5]\d\d)(?: ([0-9]{1,18}+)(?!\S)|\b)',
     re.ASCII,
 )
 _NUMBER: Final = re.compile(r"-?(?:0|[1-9]\d{0,18})(?:\.\d{1,18})?", re.ASCII)
@@ -29,12 +28,13 @@ _ALWAYS_TEXT: Final = frozenset({"time", "logger", "service", "message"})
 
 def request_fields(text: str) -> dict[str, Any]:
     """Return the status, method, path and size in a line of an access log; nothing for another."""
-    if not (found := _REQUEST.match(text)):
+    if not (found := _REQUEST.match(COLOR.sub("", text) if "\x1b" in text else text)):
         return {}
-    method, path, status, size = found.groups()
-    fields: dict[str, Any] = {"status": int(status)}
+    method, target, status, size = found.groups()
     if method:
-        fields["method"], fields["path"] = method, path
+        fields = {"status": int(status), "method": method, "path": target.partition("?")[0]}
+    else:
+        fields = {"status": int(status)}
     if size:
         fields["size"] = int(size)
     return fields
