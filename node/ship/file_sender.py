@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import fnmatch
+import heapq
 import os
 import re
 import resource
@@ -10,7 +11,7 @@ import sys
 import time
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import suppress
-from typing import Final, Protocol
+from typing import Final, NoReturn, Protocol
 from zlib import crc32
 
 from msgspec.structs import replace
@@ -51,6 +52,10 @@ COPY_S: Final = 8.0
 """Time for which a followed copy waits for its original to be truncated or deleted."""
 SHARE_BYTES: Final = 2 * MiB
 """Bytes that a followed file may send in one round."""
+_MOVED_POLLED_MAX: Final = 100
+"""Most moved or deleted files that are polled. The others stay open, and are read in each round."""
+_IDLE_CPU_SHARE: Final = 0.005
+"""Share of a core for the rounds that no change has caused."""
 _CLOCK_SAMPLES: Final = 64
 _NUMBER: Final = re.compile(r"\.(\d{1,4})(?:\.gz)?$")
 
@@ -101,20 +106,40 @@ class FileSender(ResumingSender):
 
     def run(self) -> None:
         """Send what the files hold now, or follow them forever. Raises CuteError."""
-        listing = self.send_round()
-        if self.unfinished and not self._follows:
+        if self._follows:
+            self._follow()
+        self.send_round()
+        if self.unfinished:
             time.sleep(SETTLE_S)
             self.send_round()
-        changed_at = due_at = time.monotonic()
-        while self._follows:
-            time.sleep(0 if self._backlog else POLL_S)
-            now, has_moved_files = time.monotonic(), not self._files.keys() <= listing.keys()
-            is_pending = has_moved_files or self._backlog or self._copies.waiting
-            if is_pending or self._list()[0] != listing:
-                changed_at = due_at = now
-            if now >= due_at:  # ever more rarely while all is quiet
-                listing = self.send_round()
-                due_at = now + min(CHECK_S, now - changed_at)
+
+    def _follow(self) -> NoReturn:
+        """Send a round after each change, and ever more rarely while all is quiet."""
+        changed_at = time.monotonic()
+        while True:
+            used_s = time.thread_time()
+            listing = self.send_round()
+            pause_s = time.monotonic() - changed_at
+            if not self.unfinished:
+                pause_s = max(pause_s, (time.thread_time() - used_s) / _IDLE_CPU_SHARE)
+            if self._backlog or self._await_change(listing, min(CHECK_S, pause_s)):
+                changed_at = time.monotonic()
+
+    def _await_change(self, listing: dict[tuple[int, int], Listed], timeout_s: float) -> bool:
+        """Return True once a file differs from the last round's, or False after the timeout."""
+        deadline = time.monotonic() + timeout_s
+        moved = (each for each in self._files.values() if not each.is_listed)
+        polled = heapq.nlargest(_MOVED_POLLED_MAX, moved, key=lambda each: each.written_at)
+        while True:
+            time.sleep(POLL_S)
+            try:
+                is_quiet = all(each.is_unchanged() for each in polled)
+            except (OSError, FileChanged):
+                return True
+            if self._copies.waiting or not is_quiet or self._list()[0] != listing:
+                return True
+            if time.monotonic() >= deadline:
+                return False
 
     def close(self) -> None:
         self._take_watched()
@@ -272,8 +297,10 @@ class FileSender(ResumingSender):
             if listed is None:
                 continue
             try:
-                file = file or LogFile(key, listed, keeps_open=self._room() > 0)
+                file = file or LogFile(key, listed)
                 file.listed, file.is_listed = listed, key in listing
+                if file.descriptor is None and self._room() > 0:
+                    file.keep_open()
                 file.refresh()
                 file.heads()
                 self._files[key] = file

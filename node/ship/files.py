@@ -165,7 +165,9 @@ class LogFile:
         self.damage: NotPlainText | None = None
         """The reason why the gzip data ended early."""
         self.version = (-1, 0, 0)
-        self.descriptor = os.open(listed.path, os.O_RDONLY | os.O_NONBLOCK) if keeps_open else None
+        self.descriptor: int | None = None
+        if keeps_open:
+            self.keep_open()
         self._changed_at = self._writer_seen_at = float("-inf")
         self._is_settled = False
         self._checksums: dict[int, int | None] = {}
@@ -173,6 +175,9 @@ class LogFile:
         self._length: int | None = None
         self._pieces: Iterator[bytes] | None = None
         self._buffer, self._buffer_end = b"", 0
+
+    def keep_open(self) -> None:
+        self.descriptor = os.open(self.listed.path, os.O_RDONLY | os.O_NONBLOCK)
 
     def close(self) -> None:
         if self.descriptor is not None:

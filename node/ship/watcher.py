@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Final
@@ -43,8 +44,11 @@ class Watcher:
         return [*files.values()]
 
     def _watch(self, done: threading.Event) -> None:
-        while not done.wait(WATCH_S):
+        cost_s = 0.0
+        while not done.wait(max(WATCH_S, 20 * cost_s)):  # at most 5% of a core
+            used_s = time.thread_time()
             for key, listed in self._unopened():
                 with self._lock, suppress(OSError):
                     if key not in self._files and len(self._files) < self._room():
                         self._files[key] = LogFile(key, listed, keeps_open=True)
+            cost_s = time.thread_time() - used_s

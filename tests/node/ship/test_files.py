@@ -243,6 +243,18 @@ def test_a_file_that_comes_and_goes_during_a_slow_commit_is_sent(
     assert messages(log) == ["one", "two"]
 
 
+def test_a_file_is_kept_open_once_descriptors_are_free(log, follower, monkeypatch) -> None:
+    write(APP, ["one"])
+    with monkeypatch.context() as patch:
+        patch.setattr(file_sender.resource, "getrlimit", lambda _: (0, 0))
+        follower.send_round()
+    follower.send_round()
+    write(APP, ["two"])
+    APP.unlink()
+    follower.send_round()
+    assert messages(log) == ["one", "two"]
+
+
 def test_earlier_files_cost_no_listing_each(log, monkeypatch) -> None:
     for number in range(60):
         write(Path(f"job-{number}x"), numbered(number, 1))
