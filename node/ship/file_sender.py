@@ -184,11 +184,12 @@ class FileSender(ResumingSender):
             for warning in hidden_by_errors(self._patterns):
                 self._warn_once(warning)
         self._writers = Writers()
-        self._take_watched()
-        listing, errors = self._list()
-        if is_fresh:
-            self._resume(listing)
-        files = self._open_files(listing, errors)
+        with self._watcher.lock:  # or both would open the new files
+            self._take_watched()
+            listing, errors = self._list()
+            if is_fresh:
+                self._resume(listing)
+            files = self._open_files(listing, errors)
         self._names = frozenset(
             each.name for each in [*listing.values(), *(each.listed for each in files)]
         )
@@ -354,7 +355,7 @@ class FileSender(ResumingSender):
         self._commit()
 
     def _send_file(self, file: LogFile, known: Position | None, is_rotated: bool) -> None:
-        if not known and is_being_rewritten(file, self._positions.by_id.values()):
+        if not known and is_being_rewritten(file, self._positions):
             self.unfinished.append(file.listed.path)
             return
         name, path = os.fsencode(file.listed.name), os.fsencode(file.listed.path)

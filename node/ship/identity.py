@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import os
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Sequence
 from typing import Final
 
 from msgspec.structs import replace
@@ -18,7 +18,6 @@ from .copies import Copies
 from .files import (
     CHECKED_BYTES,
     DISTINCT_BYTES,
-    DISTINCT_HEADS,
     FileChanged,
     LogFile,
     are_related,
@@ -55,22 +54,14 @@ def assign(
     others = [each for each in files if each not in found and not _is_copy(each, by_name)]
     for inherit, heirs in ((_inherit, others), (_inherit_part, others[::-1])):
         for file in (each for each in heirs if each not in found):
-            free = (each for each in _candidates(file, positions) if each.id not in taken)
-            if first := next(filter(None, (inherit(file, each) for each in free)), None):
+            alike = positions.resembling(file, taken)
+            if first := next(filter(None, (inherit(file, each) for each in alike)), None):
                 found[file] = first
                 taken.add(first.id)
     new = copies.without_copies([each for each in others if each not in found], found.keys())
     if others:
         _check_unchanged(found)
     return dict.fromkeys(new) | found
-
-
-def _candidates(file: LogFile, positions: Positions) -> Iterable[Position]:
-    """Yield the positions that a file may inherit, whole or in part."""
-    yield from positions.beginning_like(file.heads())
-    may_be_rotated = origins(file.basename) or not file.is_listed
-    if may_be_rotated and 0 < len(file.heads()) < DISTINCT_HEADS:
-        yield from (each for each in positions.active.values() if _is_part_of(file, each))
 
 
 def _check_unchanged(found: dict[LogFile, Position | None]) -> None:
@@ -152,11 +143,13 @@ def _is_part_of(file: LogFile, position: Position) -> bool:
     return bool(heads) and heads == position.heads[: len(heads)] and file.length() < position.offset
 
 
-def is_being_rewritten(file: LogFile, positions: Collection[Position]) -> bool:
+def is_being_rewritten(file: LogFile, positions: Positions) -> bool:
     """Return whether a new file has only just got the first part of its former content."""
     path = os.fsencode(file.listed.path)
     is_recent = file.idle_s < REWRITING_S
-    return is_recent and any(each.path == path and _is_part_of(file, each) for each in positions)
+    return is_recent and any(
+        each.path == path and _is_part_of(file, each) for each in positions.resembling(file)
+    )
 
 
 def _is_copy(file: LogFile, by_name: dict[str, list[LogFile]]) -> bool:

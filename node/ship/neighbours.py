@@ -72,7 +72,7 @@ class Neighbours:
             is_other = rotated.listed.path not in (path, path.removesuffix(".gz"))
             is_alike = is_other and _VARYING.sub("", path) == shape
             if is_alike and (file := self._read(path, rotated.written_at)) and file.heads():
-                candidates = self._positions.beginning_like(file.heads())
+                candidates = self._positions.resembling(file)
                 if not any(_holds(file, each) for each in candidates):
                     yield path
 

@@ -7,7 +7,9 @@ The journal's positions have `HOST:journal` in place of `HOST`.
 
 from __future__ import annotations
 
+import os
 import secrets
+from collections.abc import Container
 from contextlib import suppress
 from typing import Final
 from urllib.parse import quote
@@ -22,7 +24,7 @@ from cute_logger.client.models.streams import StreamInfo
 from cute_logger.client.record import Record
 from cute_logger.client.sync_client import Client
 
-from .files import DISTINCT_HEADS
+from .files import DISTINCT_HEADS, LogFile, family
 
 CHANGES_MAX: Final = 99
 """Positions in one transaction. An append takes 100 conditions."""
@@ -72,7 +74,7 @@ class Positions:
         self.by_id: dict[str, Position] = {}
         self.active: dict[str, Position] = {}
         """Positions that are not retired, by id."""
-        self._index: dict[str | int | None, dict[str, Position]] = {}
+        self._index: dict[str | int, dict[str, Position]] = {}
         """Positions by each of their `_index_keys`, and by id."""
         self.changes: dict[bytes, bytes | None] = {}
         self._written: dict[bytes, int] = {}
@@ -122,13 +124,15 @@ class Positions:
         """Return the positions that were last seen in an inode, the furthest first."""
         return self._find([inode])
 
-    def beginning_like(self, heads: list[int]) -> list[Position]:
-        """Return the positions that a file with these checksums may hold, the furthest first."""
-        return self._find([None, *heads[:DISTINCT_HEADS]])
+    def resembling(self, file: LogFile, taken: Container[str] = ()) -> list[Position]:
+        """Return the positions that share a file's first KiB or its family, the furthest first."""
+        return self._find(_likeness(file.basename, file.heads()), taken) if file.version[0] else []
 
-    def _find(self, keys: list[str | int | None]) -> list[Position]:
-        found = (each for key in keys for each in self._index.get(key, {}).values())
-        return sorted(found, key=lambda each: -each.offset)
+    def _find(self, keys: list[str | int], taken: Container[str] = ()) -> list[Position]:
+        found = {
+            k: v for key in keys for k, v in self._index.get(key, {}).items() if k not in taken
+        }
+        return sorted(found.values(), key=lambda each: -each.offset)
 
     def _add(self, position: Position) -> None:
         self._remove(position.id)
@@ -166,17 +170,28 @@ class Positions:
         """Store the changes with these lines. Raises ConditionFailed if the snapshot is stale."""
         if not self.changes:
             return
-        unchanged = [Unchanged(k, self._written.get(k, self._last_offset)) for k in self.changes]
+        unchanged = [
+            Unchanged(k, max(self._written.get(k, -1), self._last_offset)) for k in self.changes
+        ]
         values = [Record(value, key) for key, value in self.changes.items()]
         appends = [TxAppend(self._name, values, only_if=unchanged, stream_id=self._ids[1])]
         if records:
             appends.append(TxAppend(self._stream.name, records, stream_id=self._stream.id))
         receipt = self._log.transact(appends).appends[0]
+        if receipt.first_offset == self._last_offset + 1:  # nodes scan from there for each key
+            self._last_offset = receipt.last_offset
         self._written |= dict.fromkeys(self.changes, receipt.last_offset)
         self.changes = {}
 
 
-def _index_keys(position: Position) -> list[str | int | None]:
-    """Return a position's inode and the checksum of its beginning; nothing for the offset 0."""
-    heads = position.heads[:DISTINCT_HEADS]
-    return [position.inode, heads[-1] if heads else None] if position.offset else []
+def _index_keys(position: Position) -> list[str | int]:
+    name = os.fsdecode(position.path).rpartition("/")[2]
+    return [position.inode, *_likeness(name, position.heads)] if position.offset else []
+
+
+def _likeness(name: str, heads: list[int]) -> list[str | int]:
+    """Return the index keys of a file's names, which a slash tells from inodes, and first KiB."""
+    return [
+        *(f"/{each}" for each in sorted(family(name))),
+        *heads[DISTINCT_HEADS - 1 : DISTINCT_HEADS],
+    ]

@@ -24,7 +24,8 @@ class Watcher:
         """`unopened` lists the files that the sender lacks; `room` is how many more may be open."""
         self._unopened, self._room = unopened, room
         self._files: dict[tuple[int, int], LogFile] = {}
-        self._lock = threading.Lock()
+        self.lock = threading.RLock()
+        """Held while files are listed and opened."""
 
     @contextmanager
     def watching(self) -> Iterator[None]:
@@ -39,7 +40,7 @@ class Watcher:
 
     def take(self) -> list[LogFile]:
         """Return the files that were opened. The caller must close them."""
-        with self._lock:
+        with self.lock:
             files, self._files = self._files, {}
         return [*files.values()]
 
@@ -47,8 +48,12 @@ class Watcher:
         cost_s = 0.0
         while not done.wait(max(WATCH_S, 20 * cost_s)):  # at most 5% of a core
             used_s = time.thread_time()
-            for key, listed in self._unopened():
-                with self._lock, suppress(OSError):
-                    if key not in self._files and len(self._files) < self._room():
-                        self._files[key] = LogFile(key, listed, keeps_open=True)
+            self._open_new()
             cost_s = time.thread_time() - used_s
+
+    def _open_new(self) -> None:
+        with self.lock:
+            for key, listed in self._unopened():
+                if key not in self._files and len(self._files) < self._room():
+                    with suppress(OSError):
+                        self._files[key] = LogFile(key, listed, keeps_open=True)

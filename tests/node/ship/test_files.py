@@ -268,6 +268,16 @@ def test_earlier_files_cost_no_listing_each(log, monkeypatch) -> None:
     assert len(listed) < 10
 
 
+def test_short_files_are_not_compared_with_unrelated_positions(log, monkeypatch) -> None:
+    compared, holds = [], identity.holds
+    monkeypatch.setattr(identity, "holds", lambda *both: compared.append(both) or holds(*both))
+    for name in "ab":
+        for number in range(20):
+            write(Path(f"{name}{number}"), ["started"])
+        assert ship(log, f"{name}*") == 20
+    assert len(compared) < 100
+
+
 def test_a_position_of_0_6_0_resumes_after_a_trim(log) -> None:
     write(APP, numbered(0, 20))
     ship(log)
