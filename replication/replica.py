@@ -145,6 +145,7 @@ class Replica:
             self._config,
             Host(
                 emit=self._peers.emit,
+                reconnect=self._peers.reconnect,
                 on_failure=self._fail,
                 on_applied=self.reads.on_applied,
                 on_members=partial(self._peers.set_members, recovered.members),
