@@ -110,7 +110,7 @@ async def test_many_streams_are_measured_in_steps_despite_a_deletion(
     assert len(usage.without_retention) == 7
 
 
-@pytest.mark.parametrize("slots", ["polls"])
+@pytest.mark.parametrize("slots", ["polls", "connections"])
 async def test_readers_near_a_limit_are_noted_until_they_leave(node, log, slots: str) -> None:
     node.context.config = replace(node.context.config, **{f"{slots}_max": 50})
     assert not await found(log, f"{slots}_used")

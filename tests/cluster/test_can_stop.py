@@ -1,0 +1,115 @@
+"""After `cute cluster can-stop` says yes, that node can be stopped, and an append succeeds."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from cute_logger import AsyncClient, ClusterInfo, NodeInfo
+from cute_logger.common.health.verdict import assess
+from cute_logger.node.health.quorum import stop_verdict
+from cute_logger.testing.cluster import CuteCluster
+from support.command import cute_here
+from support.extent import sampled
+from support.waiting import DEADLINE_S, until
+
+
+def reserve(cluster: CuteCluster, node: str, times_free: int) -> None:
+    """Restart the node with a `disk_reserve` that is a multiple of its free space."""
+    size = times_free * shutil.disk_usage(cluster._folder).free
+    process = cluster._nodes[node]
+    process._command = ["env", f"CUTE_DISK_RESERVE={size}", *process._command]
+    cluster.restart(node)
+
+
+HARMLESS: dict[str, Callable[[CuteCluster, str], None]] = {
+    "slow_disk": lambda cluster, node: cluster.slow_disk(node, 0.2),
+    "slow_network": lambda cluster, node: cluster.slow_network(node, 0.1),
+    "shift_clock": lambda cluster, node: cluster.shift_clock(node, 3600),
+    "low_disk": lambda cluster, node: reserve(cluster, node, 2),
+}
+"""Faults with which a node still counts."""
+FAULTS = HARMLESS | {
+    "kill": CuteCluster.kill,
+    "pause": CuteCluster.pause,
+    "partition": lambda cluster, node: cluster.partition([node]),
+    "hang_disk": CuteCluster.hang_disk,
+    "very_slow_disk": lambda cluster, node: cluster.slow_disk(node, 2),
+    "very_slow_network": lambda cluster, node: cluster.slow_network(node, 1),
+    "full_disk": lambda cluster, node: reserve(cluster, node, 20),
+}
+PLACES = ("follower-follower", "follower-leader", "leader-follower")
+"""The role of the faulty node, and that of the healthy one which the operator wants to stop."""
+CASES = [f"{fault}-{place}" for fault in FAULTS for place in PLACES]
+SAMPLE = ("full_disk-follower-follower", "hang_disk-follower-leader", "low_disk-follower-follower")
+
+
+@pytest.mark.parametrize("case", sampled(CASES, SAMPLE))
+async def test_append_succeeds_after_an_approved_stop(case: str, tmp_path: Path) -> None:
+    """The cluster is idle, so no append has revealed the fault."""
+    fault, faulty_role, stopped_role = case.split("-")
+    with await asyncio.to_thread(CuteCluster, tmp_path) as cluster:
+        leader = cluster.leader
+        followers = [node for node in cluster.nodes if node != leader]
+        faulty = leader if faulty_role == "leader" else followers[0]
+        stopped = leader if stopped_role == "leader" else followers[1]
+        await asyncio.to_thread(FAULTS[fault], cluster, faulty)
+
+        async def is_approved() -> bool:
+            servers = ",".join(cluster.urls)
+            return (await cute_here("cluster", "can-stop", stopped, "--server", servers)).code == 0
+
+        async def is_measured() -> bool:
+            async with AsyncClient(cluster.urls, timeout=DEADLINE_S) as log:
+                links = {node.id: node.links_ms or {} for node in (await log.cluster()).nodes}
+            return min((ms or 0 for ms in links[faulty].values()), default=0) > 1_200
+
+        if fault == "very_slow_network":
+            await until(is_measured, "the long round trips")
+        if fault in HARMLESS:
+            await until(is_approved, "a yes for the healthy node")
+        elif not await is_approved():
+            stopped = faulty
+            await until(is_approved, "a yes for the faulty node")
+        await asyncio.to_thread(cluster._nodes[stopped].stop)
+        async with AsyncClient(cluster.urls, timeout=DEADLINE_S) as log:
+            await log.create_stream("orders")
+            assert (await log.produce("orders", [b"one"])).last_offset == 0
+
+
+LOW = {"disk_is_short": True, "disk_is_full": False}
+FULL = {"disk_is_short": True, "disk_is_full": True}
+OLDER_FULL = {"disk_is_short": True, "disk_free_bytes": 9, "settings": {"disk_reserve": 80}}
+
+
+@pytest.mark.parametrize(
+    ("others", "may_fail", "reason"),
+    [
+        ([LOW], 1, "2 others have everything"),
+        ([FULL], 0, "n3 has a full disk"),
+        ([OLDER_FULL], 0, "n3 has a full disk"),
+        ([{"wal_wait_ms": 6_000}], 0, "n3 has a disk that does not respond"),
+        ([{"connected": False}], 0, "n3 cannot be reached"),
+        ([{"links_ms": {"n1": 2_000, "n2": 2_000}}], 0, "n3 has round trips that are too long"),
+        ([{"links_ms": {"n1": 2_000, "n2": 1}}], 1, "2 others have everything"),
+        ([{}, {}, FULL], 1, "3 others have everything"),
+        ([{}, LOW, FULL], 0, "n4 is low on disk space and n5 has a full disk"),
+    ],
+)
+def test_may_fail_and_can_stop_agree(
+    others: list[dict[str, Any]], may_fail: int, reason: str
+) -> None:
+    nodes = [
+        replace(NodeInfo(f"n{number}", None, None, "voter", "", 9, True, 0), **changes)
+        for number, changes in enumerate([{}, {}, *others], 1)
+    ]
+    status = ClusterInfo("c", "n1", "n1", 1, 9, 9, 7, nodes)
+    verdict = stop_verdict(status, "n2", 9)
+    assert (assess(status, 0).may_fail, verdict.can_stop) == (may_fail, may_fail > 0)
+    assert reason in verdict.reason
