@@ -15,6 +15,8 @@ from cute_logger.common.health.status import ClusterInfo, NodeInfo, quorum_size
 
 CATCH_UP_S: Final = 3.0
 """Longest wait for nodes that are catching up."""
+_CHECK_S_MAX: Final = 10.0
+"""Longest wait in all, if the leader changes meanwhile."""
 _POLL_S: Final = 0.05
 
 
@@ -30,16 +32,26 @@ async def check_can_stop(client: ProbeCalls, node: str) -> Verdict:
     """Check whether `node` can stop, giving the others time to catch up. Raises NoLeader.
 
     The others must store a new entry, because an idle node does not know that its disk hangs.
+    That write can make the leader hand over, so the check waits for an election that it sees begin.
     """
-    until = monotonic() + CATCH_UP_S
     info, is_probed = await _probe(client)
-    commit_index = info.commit_index
-    while info.leader is not None:
-        verdict = stop_verdict(info, node, commit_index + 1 if is_probed else commit_index)
-        if verdict.can_stop or monotonic() > until:
-            return verdict
+    now = monotonic()
+    until, deadline = now + CATCH_UP_S, now + (_CHECK_S_MAX if info.leader else 0)
+    baseline = info
+    while info.leader is not None or now < deadline:
+        # A follower's commit index may be old, and so is that of an earlier term.
+        is_outdated = baseline.node != baseline.leader or baseline.term < info.term
+        if info.node == info.leader and is_outdated:
+            baseline, until = info, min(now + CATCH_UP_S, deadline)
+        if info.leader is not None:
+            verdict = stop_verdict(info, node, baseline.commit_index + (1 if is_probed else 0))
+            if verdict.can_stop or now > until:
+                return verdict
+        else:
+            until = min(now + CATCH_UP_S, deadline)
         await asyncio.sleep(_POLL_S)
         info, is_probed = await _probe(client)
+        now = monotonic()
     raise NoLeader("nobody leads, so nothing is appended anyway")
 
 

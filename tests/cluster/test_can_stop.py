@@ -6,14 +6,16 @@ import asyncio
 import shutil
 from collections.abc import Callable
 from dataclasses import replace
+from itertools import count
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from cute_logger import AsyncClient, ClusterInfo, NodeInfo
+from cute_logger import AsyncClient, ClusterInfo, NodeInfo, NoLeader
 from cute_logger.common.health.verdict import assess
-from cute_logger.node.health.quorum import stop_verdict
+from cute_logger.node.health import quorum
+from cute_logger.node.health.quorum import check_can_stop, stop_verdict
 from cute_logger.testing.cluster import CuteCluster
 from support.command import cute_here
 from support.extent import sampled
@@ -113,3 +115,52 @@ def test_may_fail_and_can_stop_agree(
     verdict = stop_verdict(status, "n2", 9)
     assert (assess(status, 0).may_fail, verdict.can_stop) == (may_fail, may_fail > 0)
     assert reason in verdict.reason
+
+
+class Scripted:
+    """A client that gets these statuses in turn, and then the last one again."""
+
+    def __init__(self, *statuses: ClusterInfo) -> None:
+        self.statuses = [*statuses]
+
+    async def probe_cluster(self) -> ClusterInfo:
+        return self.statuses.pop(0) if len(self.statuses) > 1 else self.statuses[0]
+
+
+def seen_by(node: str, leader: str | None, term: int, commit: int, *matches: int) -> ClusterInfo:
+    nodes = [
+        NodeInfo(f"n{number}", None, None, "voter", "", match, True, 0)
+        for number, match in enumerate(matches, 1)
+    ]
+    return ClusterInfo("c", node, leader, term, commit, commit, 7, nodes)
+
+
+@pytest.fixture
+def counted_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Advance the check's clock by a quarter of a second at each reading."""
+    monkeypatch.setattr(quorum, "monotonic", count(step=0.25).__next__)
+    monkeypatch.setattr(quorum, "_POLL_S", 0)
+
+
+async def test_entries_that_a_lagging_follower_lacks_are_no_test_write(counted_time) -> None:
+    client = Scripted(seen_by("n2", "n1", 1, 5, 0, 5, 0), seen_by("n1", "n1", 1, 9, 9, 5, 9))
+    assert not (await check_can_stop(client, "n2")).can_stop
+
+
+@pytest.mark.parametrize(("match", "can_stop"), [(11, False), (12, True)])
+async def test_check_starts_over_after_an_election(
+    counted_time, match: int, can_stop: bool
+) -> None:
+    client = Scripted(
+        seen_by("n1", "n1", 1, 9, 9, 9, 9),
+        seen_by("n1", None, 2, 9, 9, 0, 0),
+        seen_by("n2", "n2", 2, 11, 9, 11, 11),
+        seen_by("n2", "n2", 2, match, 9, 12, match),
+    )
+    assert (await check_can_stop(client, "n1")).can_stop == can_stop
+
+
+async def test_check_ends_if_no_leader_is_elected(counted_time) -> None:
+    client = Scripted(seen_by("n1", "n1", 1, 9, 9, 9, 9), seen_by("n1", None, 2, 9, 9, 0, 0))
+    with pytest.raises(NoLeader):
+        await check_can_stop(client, "n2")
