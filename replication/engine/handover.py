@@ -88,6 +88,7 @@ class Handover:
             return
         self._check_at = now + CHECK_S
         core, reports = self._core, self._reports
+        self._own.load.count(core.gate.sent_bytes, now)
         fault = stall = None
         reports.wants_probes = False
         if self._own.may_exceed(self._floor_s, now):
@@ -168,11 +169,11 @@ class Handover:
         own_s = self._at_majority(self._own.round_trip_s(peer)[1] for peer in peers)
         if self._core.is_leader and self._floor_s < own_s < math.inf:
             idle_s = min(self._cost_with(peer, peers).network_s for peer in peers)
-            loaded_s = idle_s + min(self._queue_s(peer, peers) for peer in peers)
+            queue_s = min(self._queue_s(peer, peers) for peer in peers)
             reports.wants_probes = RATIO * idle_s < own_s
             is_probed = any(latency.link_probes for latency in peers.values())
             if reports.wants_probes and is_probed:
-                self._links_full_at = now if own_s <= RATIO * loaded_s else -math.inf
+                self._links_full_at = now if own_s - queue_s <= RATIO * idle_s else -math.inf
 
     # ---- comparisons
 
@@ -205,16 +206,17 @@ class Handover:
             if not self._floor_s < max(own) < math.inf:
                 continue
             costs = {peer: self._cost_with(peer, peers, horizon) for peer in peers}
-            loaded = {
-                peer: cost._replace(network_s=cost.network_s + self._queue_s(peer, peers))
+            # The part of this node's round trips that its own traffic cannot explain.
+            unexplained = {
+                peer: own._replace(network_s=own.network_s - self._queue_s(peer, peers))
                 for peer, cost in costs.items()
                 if GAIN * (cost.disk_s + cost.network_s) < sum(own)
             }
             for part, reason in enumerate(REASONS):
                 better = {
-                    peer: cost[part]
-                    for peer, cost in loaded.items()
-                    if max(RATIO * cost[part], self._floor_s) < own[part]
+                    peer: costs[peer][part]
+                    for peer, rest in unexplained.items()
+                    if RATIO * costs[peer][part] < rest[part] and self._floor_s < own[part]
                 }
                 if better:
                     return Fault(reason, own[part], better)

@@ -10,6 +10,8 @@ from collections import deque
 from typing import NamedTuple
 
 HISTORY_S = 60
+BURST_S = 0.1
+"""The shortest interval between two calls of `LinkLoad.count`."""
 RECENT_S = 10
 """Time for which a queue affects the measured round trips, and for which a probe is valid."""
 ASSUMED_BYTES_PER_S = 128 << 10
@@ -31,6 +33,8 @@ class LinkLoad:
         self._total_bytes = 0
         self._second_ends_at = 0.0
         self._sent = deque([0] * HISTORY_S, maxlen=HISTORY_S)
+        self._bursts = self._sent.copy()
+        """For each second, the most bytes that were sent between two counts."""
         self._probes: dict[str, Probe] = {}
 
     # ---- on the leader
@@ -39,8 +43,10 @@ class LinkLoad:
         if now >= self._second_ends_at:
             self._second_ends_at = now + 1
             self._sent.append(0)
-        self._sent[-1] += total_bytes - self._total_bytes
-        self._total_bytes = total_bytes
+            self._bursts.append(0)
+        new_bytes, self._total_bytes = total_bytes - self._total_bytes, total_bytes
+        self._sent[-1] += new_bytes
+        self._bursts[-1] = max(self._bursts[-1], new_bytes)
 
     def probe_bytes(self) -> int:
         """Return half a second of traffic: a traffic shaper lets a small probe pass as a burst."""
@@ -55,11 +61,14 @@ class LinkLoad:
         bytes_per_s: float = ASSUMED_BYTES_PER_S
         if probe is not None and _is_large_enough(probe[0], self.probe_bytes()):
             bytes_per_s = 1e6 * probe[0] / max(probe[1], 1)
-        queued = [0.0]
-        for sent_bytes in self._sent:
-            # At half the rate, so that the queue of a full link stays despite an inexact probe.
-            queued.append(max(0.0, queued[-1] - bytes_per_s / 2) + sent_bytes)
-        return max(queued[-RECENT_S:]) / bytes_per_s
+        # Half the rate, because probes are inexact, and clients use the leader's link too.
+        drained, backlog, peaks = bytes_per_s / 2, 0.0, []
+        for sent, burst in zip(self._sent, self._bursts, strict=True):
+            # At worst, a second's bytes were sent in consecutive bursts.
+            sending_s = BURST_S * (sent / burst - 1) if burst else 0.0
+            peaks.append(backlog + max(burst, sent - drained * sending_s))
+            backlog = max(0.0, backlog + sent - drained)
+        return max(peaks[-RECENT_S:]) / drained
 
     # ---- on a follower
 

@@ -307,7 +307,6 @@ class Reports:
             before = now - (CAUGHT_UP_S if self.is_lagging else LAG_S)
             voters = self._heard.keys() & self._core.members.newest.voters()
             self.is_lagging = any(self._is_behind(peer, before) for peer in voters)
-            self.latencies.load.count(self._core.gate.sent_bytes, now)
             for peer in sorted(self._heard):
                 self.send_report(peer)
 

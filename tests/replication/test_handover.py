@@ -245,6 +245,13 @@ def test_slow_link_is_found_during_an_import(cluster, part, value) -> None:
     assert cluster.run(10) == "n2"
 
 
+def test_light_traffic_does_not_excuse_a_distant_leader(cluster) -> None:
+    for node in cluster.nodes.values():
+        node.bytes_per_s = 12e6
+    cluster.leader.link_s, cluster.queued_bytes = 0.15, 500_000
+    assert cluster.run(10) == "n2"
+
+
 def test_tenure_after_slow_links_does_not_protect_a_slow_disk(cluster) -> None:
     (first := cluster.leader).link_s = 0.1
     assert cluster.run(6) == "n2"
