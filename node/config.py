@@ -210,13 +210,19 @@ class NodeConfig:
         " log routes take 64 MiB.",
     )
     bodies_bytes_max: int = _setting(
-        32 * MiB, size(MiB, 1024 * MiB), "Memory for request bodies; 429 when exceeded."
+        32 * MiB,
+        size(MiB, 1024 * MiB),
+        "Memory for request bodies as they are sent; 429 when exceeded. While some streams fill it,"
+        " the others may use an eighth more.",
     )
     answers_bytes_max: int = _setting(
         32 * MiB, size(16 * MiB, 1024 * MiB), "Memory for read responses; 429 when exceeded."
     )
     polls_max: int = _setting(
-        1024, Number(1, 100_000), "Concurrent reads waiting for records; 429 when exceeded."
+        1024,
+        Number(1, 100_000),
+        "Concurrent reads waiting for records; 429 when exceeded. Kafka's fetches have as many of"
+        " their own, and so have workers and group members.",
     )
     connections_max: int = _setting(
         2048, Number(1, 100_000), "Open HTTP connections; 429 when exceeded."
