@@ -63,6 +63,11 @@ class FairQueue(Generic[T]):
     def __contains__(self, flow: Hashable) -> bool:
         return flow in self._backlogs
 
+    @property
+    def next_flow(self) -> Hashable:
+        """The flow that `pop` would serve."""
+        return self._heap[0][-1]
+
     def add(self, waiter: T) -> None:
         if waiter.flow not in self._backlogs:
             self._backlogs[waiter.flow] = _Backlog()

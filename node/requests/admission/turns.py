@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from enum import Enum, auto
 from typing import Final, Literal, NamedTuple, TypeAlias, TypeVar
 
@@ -41,6 +41,8 @@ EXPANDED_BYTES_MAX: Final = 8 * MiB
 STALL_S: Final = 0.25
 """Time without progress after which a lane widens its limits."""
 _WIDENING: Final = 4
+_LIGHT_COST: Final = 128 * KiB
+"""Cost in flight below which a flow has wider limits in the lane of small requests."""
 _SCALE_MAX: Final = 16
 _SMALL_PACKED_BYTES: Final = 64 * KiB
 _LARGE_COST: Final = 9 * MiB
@@ -80,8 +82,8 @@ class Lane:
         self.runner = DecodeRunner()
         self._now = now
         self._is_small = is_small
-        self._active: Counter[Flow] = Counter()
-        """Numbers of working and submitted requests."""
+        self._active: Counter[Hashable] = Counter()
+        """Cost of the working and submitted requests, by flow."""
         self._work = 0
         self._submitted = 0
         self._submitted_bytes = 0
@@ -92,12 +94,15 @@ class Lane:
         self._is_watching = False
 
     def may_start(self, flow: Flow) -> bool:
-        """Return whether a new request can start at once. An idle flow's small one may overtake."""
-        if self._is_small and flow not in self._active and flow not in self.queue:
-            return self._has_room(max(self._scale, _WIDENING))
-        return not self.queue and self._has_room(self._scale)
+        """Return whether a new request can start at once. A light flow's may overtake others."""
+        is_next = not self.queue or (self._is_light(flow) and flow not in self.queue)
+        return is_next and self._has_room(flow)
 
-    def _has_room(self, scale: int) -> bool:
+    def _is_light(self, flow: Hashable) -> bool:
+        return self._is_small and self._active[flow] < _LIGHT_COST
+
+    def _has_room(self, flow: Hashable) -> bool:
+        scale = max(self._scale, _WIDENING) if self._is_light(flow) else self._scale
         # However large one request is, the next is decoded while it commits.
         fits_window = self._submitted <= 1 or self._submitted_bytes < WINDOW_BYTES * scale
         fits_memory = self._expanded_bytes < EXPANDED_BYTES_MAX
@@ -110,7 +115,7 @@ class Lane:
 
     def start(self, turn: Turn) -> None:
         turn.state = _State.WORKING
-        self._active[turn.flow] += 1
+        self._active[turn.flow] += turn.cost
         self._work += turn.cost
 
     def submit(self, turn: Turn) -> None:
@@ -126,12 +131,13 @@ class Lane:
             return
         if state is _State.QUEUED:
             self.queue.remove(turn)
+            self._start_waiting()
             return
         if state is _State.WORKING:
             self._work -= turn.cost
         else:
             self._count_submitted(turn, -1)
-        _subtract(self._active, turn.flow, 1)
+        _subtract(self._active, turn.flow, turn.cost)
         self._scale, self._has_progressed = 1, True
         self._start_waiting()
 
@@ -141,7 +147,7 @@ class Lane:
         self._expanded_bytes += sign * max(0, turn.size - turn.held_bytes)
 
     def _start_waiting(self) -> None:
-        while self.queue and self._has_room(self._scale):
+        while self.queue and self._has_room(self.queue.next_flow):
             turn = self.queue.pop(self._now())
             self.start(turn)
             turn.wake()

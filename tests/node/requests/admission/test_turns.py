@@ -74,6 +74,23 @@ async def test_small_request_starts_at_once_beside_any_bulk(writes, kind, size) 
     assert await writes.started() == [small]
 
 
+async def test_streams_that_overtake_do_not_starve_the_queue(writes) -> None:
+    streams = [str(number) for number in range(8)]
+    for stream in streams:
+        writes.enter(55 * KiB, stream, "logs")
+    for _ in range(10):
+        writes.enter(5 * KiB, "orders", "records")
+    working, served = [], []
+    for _ in range(20):
+        working += await writes.started()
+        (turn := working.pop(0)).finish()
+        served.append(turn.flow.stream)
+        if turn.flow.kind == "logs":
+            writes.enter(55 * KiB, turn.flow.stream, "logs")
+    assert set(served) >= set(streams)
+    assert served.count("orders") == 10
+
+
 @pytest.mark.parametrize(("expanded", "count"), [(MiB, 30), (5 * MiB, 2)])
 async def test_stalled_lane_widens_within_its_memory(writes, expanded, count) -> None:
     for _ in range(30):
