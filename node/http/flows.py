@@ -1,6 +1,6 @@
 """The stream, kind and producer of an HTTP write, as far as they show before it is decoded.
 
-They decide only when the request gets its turn, so a wrong guess changes no result.
+They decide when the request gets its turn, and with which others it is dropped.
 """
 
 from __future__ import annotations
@@ -17,9 +17,10 @@ _STREAM: Final = re.compile(
     rb'stream(?:"\s{0,9}:\s{0,9}"|[\xa1-\xbf]|\xd9.)([\w.@-]{1,255})', re.DOTALL
 )
 """The field `stream`, in JSON or msgpack."""
-_PRODUCER: Final = re.compile(
-    rb'producer(?:"\s*:\s*\{[^}]*?"id"\s*:\s*(\d+)'
-    rb"|\x83.{0,32}?\xa2id([\0-\x7f]|\xcc.|\xcd..|\xce.{4}|\xcf.{8}))",
+_JSON_PRODUCER: Final = re.compile(rb'"producer"\s*:\s*\{[^}]*?"id"\s*:\s*(\d+)')
+_MSGPACK_PRODUCER: Final = re.compile(
+    rb"\xa8producer\x83(?=.{0,40}\xa5epoch)(?=.{0,40}\xa8sequence)"
+    rb".{0,40}?\xa2id([\0-\x7f]|\xcc.|\xcd..|\xce.{4}|\xcf.{8})",
     re.DOTALL,
 )
 _EDGE_BYTES: Final = 1024
@@ -40,15 +41,23 @@ def enter_admission(request: Request, kind: Kind, size: int, body: bytes = b"") 
     request.slot.stream = request.stream
     flow = Flow(request.stream, kind, FORWARDED in request.headers)
     turn = request.turn = request.context.admission.enter(flow, size, request.body_bytes_taken)
-    if (producer := _producer_of(edges, kind)) is not None:
-        turn.keep_order((request.stream, producer))
+    if (producer := _producer_of(request, edges)) is not None:
+        turn.keep_order((request.names.get("stream"), producer))
     return turn
 
 
-def _producer_of(edges: bytes, kind: Kind) -> int | None:
-    if kind == "packed":
+def follows_waiting_request(request: Request, body: bytes) -> bool:
+    """Return whether a tiny write's producer has an earlier one that is not submitted yet."""
+    key = request.names.get("stream"), _producer_of(request, body)
+    return key in request.context.admission.producers
+
+
+def _producer_of(request: Request, edges: bytes) -> int | None:
+    if request.content_type.endswith("batch"):
         producer = int.from_bytes(edges[_PRODUCER_FIELD], "little")
         return producer if edges and producer != NO_PRODUCER else None
-    if (found := _PRODUCER.search(edges)) is None:
-        return None
-    return int(found[1]) if found[1] else int.from_bytes(found[2][1:] or found[2])
+    if request.content_type.endswith("msgpack"):
+        found = _MSGPACK_PRODUCER.search(edges)
+        return int.from_bytes(found[1][1:] or found[1]) if found else None
+    found = _JSON_PRODUCER.search(edges)
+    return int(found[1]) if found else None

@@ -137,7 +137,7 @@ async def pack(request: Request, stream: str, convert: Callable[[bytes, Packer],
         convert(raw, packer)
         packer.flush()
 
-    turn = request.turn or enter_admission(request, "records", len(raw))
+    turn = request.turn or enter_admission(request, "plain", len(raw))
     if raw.startswith(GZIP):  # a file, sent without a Content-Encoding
         await turn.grow(min(len(raw) * _GZIP_RATIO_MAX, context.body_bytes_max))
     await turn.run(run)

@@ -42,14 +42,14 @@ STALL_S: Final = 0.25
 """Time without progress after which a lane widens its limits."""
 _WIDENING: Final = 4
 _LIGHT_COST: Final = 128 * KiB
-"""Cost in flight below which a flow has wider limits in the lane of small requests."""
+"""Cost in flight below which a flow has wider limits in a lane of small requests."""
 _SCALE_MAX: Final = 16
-_SMALL_PACKED_BYTES: Final = 64 * KiB
+_SMALL_BYTES: Final = 64 * KiB
 _LARGE_COST: Final = 9 * MiB
 
 T = TypeVar("T")
-Kind: TypeAlias = Literal["packed", "records", "logs"]
-"""The work that a body needs: validation of batches, decoding of records, or parsing of logs."""
+Kind: TypeAlias = Literal["packed", "records", "plain", "logs"]
+"""The content of a body: batches, records in JSON or msgpack, plain lines, or logs to parse."""
 
 
 class Flow(NamedTuple):
@@ -297,6 +297,8 @@ class Admission:
         self.producers: dict[object, Turn] = {}
         """Each producer's latest request that is not submitted yet."""
         self.small = Lane(now, is_small=True)
+        self.small_conversions = Lane(now, is_small=True)
+        """The lane of small plain bodies and logs, which unlike other small ones need a thread."""
         self.packed = Lane(now)
         self.medium = Lane(now)
         self.large = Lane(now)
@@ -308,10 +310,12 @@ class Admission:
 
     def lane_for(self, kind: Kind, size: int) -> Lane:
         if kind == "packed":
-            return self.small if size <= _SMALL_PACKED_BYTES else self.packed
-        if (cost := _cost_of(kind, size)) <= WORK_MAX:
+            return self.small if size <= _SMALL_BYTES else self.packed
+        if kind == "records" and size <= WORK_MAX:
             return self.small
-        return self.medium if cost < _LARGE_COST else self.large
+        if size <= _SMALL_BYTES:
+            return self.small_conversions
+        return self.medium if _cost_of(kind, size) < _LARGE_COST else self.large
 
     def overdraft(self, stream: str | None, budget_bytes: int) -> int:
         """Return the bytes by which a request may exceed a body budget that other streams fill.

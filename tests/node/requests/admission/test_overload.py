@@ -167,3 +167,18 @@ async def test_body_that_expands_beyond_its_estimate_leaves_the_small_lane(node,
         await node.until(lambda: node.context.admission.medium.queue)
     await call
     assert await stored(node) == len(BULK)
+
+
+async def test_producer_in_a_records_value_ties_no_requests_together(node) -> None:
+    await node.create("bulk")
+    film = json.dumps({"producer": {"id": 7}})
+    large, small = (
+        post(RECORDS, msgpack.packb({"records": [{"value": value}]}), "application/msgpack")
+        for value in (film + "".join(BULK), film)
+    )
+    first, second = Sender(node.config.http), Sender(node.config.http)
+    with closing(first), closing(second):
+        with busy(node):
+            await enqueue(node, first, large)
+            assert await second.ask(small)
+        assert await first.is_acknowledged(large)

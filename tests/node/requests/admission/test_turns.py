@@ -63,7 +63,7 @@ async def test_one_large_request_is_decoded_at_a_time_and_few_are_uncommitted(wr
     assert await writes.submit_all() == [third]
 
 
-@pytest.mark.parametrize("kind", ["packed", "records", "logs"])
+@pytest.mark.parametrize("kind", ["packed", "records", "plain", "logs"])
 @pytest.mark.parametrize("size", [20 * KiB, 500 * KiB, 4 * MiB])
 async def test_small_request_starts_at_once_beside_any_bulk(writes, kind, size) -> None:
     for _ in range(300):
@@ -74,12 +74,21 @@ async def test_small_request_starts_at_once_beside_any_bulk(writes, kind, size) 
     assert await writes.started() == [small]
 
 
+@pytest.mark.parametrize("size", [60 * KiB, 480 * KiB])
+async def test_small_appends_never_wait_for_conversions(writes, size) -> None:
+    for number in range(50):
+        writes.enter(size, str(number), "plain")
+    await writes.started()
+    appends = [writes.enter(5 * KiB, "orders", "records") for _ in range(50)]
+    assert await writes.started() == appends
+
+
 async def test_streams_that_overtake_do_not_starve_the_queue(writes) -> None:
     streams = [str(number) for number in range(8)]
     for stream in streams:
         writes.enter(55 * KiB, stream, "logs")
     for _ in range(10):
-        writes.enter(5 * KiB, "orders", "records")
+        writes.enter(5 * KiB, "orders", "plain")
     working, served = [], []
     for _ in range(20):
         working += await writes.started()
