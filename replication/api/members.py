@@ -53,7 +53,8 @@ class Members:
         self._status = status
         self._engine: Engine
         self._core: RaftCore
-        self._is_changing = False
+        self._running: list[tuple[object, ...]] = []
+        """The arguments of the running change, once for each request that waits for it."""
 
     def attach(self, engine: Engine) -> None:
         self._engine = engine
@@ -94,7 +95,10 @@ class Members:
 
         try:
             await self._run(
-                lambda old: with_member(old, node, address, as_voter=as_voter), is_done, timeout_s
+                ("add", node, address, as_voter),
+                lambda old: with_member(old, node, address, as_voter=as_voter),
+                is_done,
+                timeout_s,
             )
         except OutcomeUnknown:
             member = self._core.members.newest.get(node)
@@ -148,6 +152,7 @@ class Members:
         if node == self._core.node_id:
             await self._yield_leadership(timeout_s)
         await self._run(
+            ("remove", node),
             lambda old: without_member(old, node),
             lambda config: config.get(node) is None,
             timeout_s,
@@ -187,7 +192,10 @@ class Members:
             return member is None or member.is_drained == is_drained
 
         await self._run(
-            lambda old: with_drained(old, node, is_drained=is_drained), is_done, timeout_s
+            ("drain", node, is_drained),
+            lambda old: with_drained(old, node, is_drained=is_drained),
+            is_done,
+            timeout_s,
         )
         while is_drained and self._status.leader_id in (None, node):
             if loop.time() > began + timeout_s:
@@ -250,11 +258,15 @@ class Members:
 
     async def _run(
         self,
+        change: tuple[object, ...],
         plan: Callable[[Config], Config],
         is_done: Callable[[Config], bool],
         timeout_s: float,
     ) -> None:
-        with self._exclusive_change():
+        if self._running:
+            # An abandoned attempt of the previous change may not have noticed its end yet.
+            await asyncio.sleep(2 * POLL_S)
+        with self._exclusive_change(change):
             begun = False
             try:
                 async with asyncio.timeout(timeout_s):
@@ -304,11 +316,12 @@ class Members:
         raise NoLeader("leadership was lost before the change began")
 
     @contextlib.contextmanager
-    def _exclusive_change(self) -> Iterator[None]:
-        if self._is_changing:
+    def _exclusive_change(self, change: tuple[object, ...]) -> Iterator[None]:
+        """Admit only repetitions of the running change: clients resend it to a new leader."""
+        if self._running and change not in self._running:
             raise MembershipConflict("another membership change is in progress")
-        self._is_changing = True
+        self._running.append(change)
         try:
             yield
         finally:
-            self._is_changing = False
+            self._running.pop()

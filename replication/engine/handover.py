@@ -101,9 +101,12 @@ class Handover:
         reports.service.handover_reason = fault.reason if fault else None
         # The smoothed round trips of the status take about a tenure to forget a queue.
         reports.service.links_are_full = core.is_leader and now < self._links_full_at + TENURE_S
+        if fault is not None and self._confirm_at <= now < self._confirm_at + RETRY_S:
+            self._confirm_at = math.inf
+            reports.set_tenure(Tenure(now))  # the fault did not follow the leadership
         if not core.is_leader:
             self._waiting = None
-            self._follow_up(now, fault)
+            self._start_tenure(now)
             return
         core.slow_peers = self._slow_peers(self._peers())
         is_attempting = now < self._retry_at or core.is_transferring
@@ -145,8 +148,8 @@ class Handover:
         self._leaving_for, self._retry_at = fault, now + RETRY_S + 2 * round_trip_s
         self._core.hand_off_leadership(successor, extra_s=2 * round_trip_s)
 
-    def _follow_up(self, now: float, fault: Fault | None) -> None:
-        """Start the successor's minimum tenure; end it if this node is slow as a follower, too."""
+    def _start_tenure(self, now: float) -> None:
+        """Start the successor's minimum tenure, if this node has just left for a fault."""
         reports = self._reports
         left_for, self._leaving_for = self._leaving_for, None
         if left_for is not None:
@@ -157,11 +160,6 @@ class Handover:
                 length_s = min(max(doubled_s, TENURE_S), TENURE_S_MAX)
                 reports.set_tenure(Tenure(now, length_s, left_for.reason == SLOW_DISK))
                 self._confirm_at = now + CONFIRM_S
-        elif now >= self._confirm_at + RETRY_S:
-            self._confirm_at = math.inf
-        elif now >= self._confirm_at and fault is not None:
-            self._confirm_at = math.inf
-            reports.set_tenure(Tenure(now))
 
     def _watch_links(self, now: float, peers: dict[str, Latency]) -> None:
         """Ask for probes while this leader's links look slow; tell if its traffic is the cause."""

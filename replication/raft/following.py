@@ -87,6 +87,8 @@ class FollowerRole(Elections):
         """
         self._alive_at = float("-inf")
         """The earliest time at which the next `Alive` keepalive may be sent."""
+        self._has_leader_reconnected = False
+        """True until the leader proves, on its new connection, that it has not resigned."""
         self.offered: tuple[str, SnapshotOffer] | None = None
         """The leader's id and its snapshot offer, until the engine takes them."""
         super().__init__(
@@ -163,7 +165,7 @@ class FollowerRole(Elections):
             raise Fatal(f"two leaders in term {self._term}: {self.node_id} and {node.id}")
         self._SyncObj__setState(FOLLOWER)
         self._heard = self._led_at = clock.now()
-        self._pre_vote = None
+        self._pre_vote, self._has_leader_reconnected = None, False
         if self._leader != node:
             self._leader = node
             self.bootstrap.on_leader_heard()
@@ -228,13 +230,17 @@ class FollowerRole(Elections):
         if not self.gate.post(node.id, reply) and clock.now() >= self._alive_at:
             self._send_alive(node)
 
+    def on_introduced(self, peer: str, disk_id: str) -> None:
+        super().on_introduced(peer, disk_id)
+        self._has_leader_reconnected |= peer == self.leader_id()
+
     def on_still_receiving(self, peer: str) -> bool:
         """Treat a partly received message from the leader as a heartbeat.
 
         Always returns False, meaning that no tick is needed.
         """
         node, now = self._node(peer), clock.now()
-        if self._state == FOLLOWER and self._leader == node:
+        if self._state == FOLLOWER and self._leader == node and not self._has_leader_reconnected:
             self._deadline = max(self._deadline, now + self.timing.election_timeout_s_min)
             if now >= self._heard + self.timing.append_period_s:
                 self._heard = now

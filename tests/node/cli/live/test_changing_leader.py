@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import json
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -12,7 +13,8 @@ import pytest
 from cute_logger.node.cli.failback import _fetch_leader_status
 from cute_logger.replication.api.members import Members
 from cute_logger.replication.engine.handover import SLOW_DISK, Fault, Handover
-from cute_logger.replication.errors import OutcomeUnknown
+from cute_logger.replication.engine.latencies import Latencies
+from cute_logger.replication.errors import MembershipConflict, OutcomeUnknown
 from support.command import cute_here
 from support.waiting import until
 
@@ -73,6 +75,22 @@ async def test_repeated_removal_does_not_report_an_uncommitted_one_as_done(
         await members.remove(removed.config.id, timeout_s=0.1)
 
 
+async def test_resent_change_joins_its_first_attempt(cluster) -> None:
+    """A former leader forwards a request while its client sends it to the new leader, too."""
+    members, other = cluster[0].replica.members, cluster[2].config
+    for change in (
+        partial(members.drain, other.id, is_drained=True),
+        partial(members.add, other.id, other.raft, "learner"),
+        partial(members.add, other.id, other.raft, "voter"),
+        partial(members.remove, other.id),
+    ):
+        outcomes = await asyncio.gather(
+            change(timeout_s=60), change(timeout_s=60), return_exceptions=True
+        )
+        assert not any(isinstance(each, MembershipConflict) for each in outcomes)
+    assert other.id not in roles_in(cluster[0])
+
+
 async def test_failback_waits_out_an_election_between_two_status_requests() -> None:
     leaders = iter(["n2", None, "n1"])
 
@@ -91,6 +109,7 @@ async def test_transfer_to_a_slow_node_warns_that_it_will_hand_back(cluster, mon
     def is_reported(node):
         return any(each.handover_reason for each in node.replica.status.cluster().nodes)
 
+    monkeypatch.setattr(Latencies, "may_exceed", lambda self, limit_s, now: True)
     monkeypatch.setattr(Handover, "_slowness", slowness)
     await until(lambda: all(map(is_reported, cluster)))
     assert (await run(cluster, "transfer", healthy)).stderr == ""
