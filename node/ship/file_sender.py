@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fnmatch
 import heapq
 import os
 import re
@@ -33,6 +32,7 @@ from .files import (
     head_checksums,
     hidden_by_errors,
     list_files,
+    matches,
     origins,
 )
 from .identity import assign, is_being_rewritten, is_on_disk
@@ -245,7 +245,7 @@ class FileSender(ResumingSender):
     def _is_own(self, position: Position) -> bool:
         """Return False for a position of another command on this host."""
         name = os.fsdecode(position.name)
-        return name in self._names or any(_matches(name, each) for each in self._patterns)
+        return name in self._names or any(matches(name, each) for each in self._patterns)
 
     def _resume(self, listing: dict[tuple[int, int], Listed]) -> None:
         """Take over from earlier runs their start, and files that have since left the listing."""
@@ -492,11 +492,6 @@ def error_text(error: Exception) -> str:
     if isinstance(error, NotPlainText) and error.program:
         return f"{error}: unpack it with {error.program}"
     return getattr(error, "strerror", None) or str(error)
-
-
-def _matches(path: str, pattern: str) -> bool:
-    is_as_deep = "**" in pattern or path.count("/") == pattern.count("/")
-    return path == pattern or (is_as_deep and fnmatch.fnmatch(path, pattern.replace("**/", "*")))
 
 
 def _is_sent(file: LogFile, position: Position) -> bool:

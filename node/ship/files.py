@@ -102,6 +102,24 @@ def list_files(
     return found, errors
 
 
+def matches(path: str, pattern: str) -> bool:
+    """Return whether `list_files` would find a file at this path by the pattern."""
+    return path == pattern or (
+        _has_wildcards(pattern) and _parts_match(path.split("/"), pattern.split("/"))
+    )
+
+
+def _parts_match(names: list[str], parts: list[str]) -> bool:
+    if not (names and parts):
+        return names == parts
+    name, part = names[0], parts[0]
+    if part == "**" and _parts_match(names, parts[1:] or ["*"]):
+        return True
+    if (name.startswith(".") and not part.startswith(".")) or not fnmatch.fnmatch(name, part):
+        return False
+    return _parts_match(names[1:], parts if part == "**" else parts[1:])
+
+
 def _has_wildcards(pattern: str) -> bool:
     return glob.escape(pattern) != pattern and not os.path.lexists(pattern)
 

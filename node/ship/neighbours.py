@@ -16,6 +16,8 @@ from .positions import Position, Positions
 
 _TIME_STEP_S: Final = 2
 """Precision with which a copy keeps a modification time, at worst."""
+_SCANS_MAX: Final = 3
+"""Most listings in one search for copies. In a busy folder, some file vanishes during each."""
 _VARYING: Final = re.compile(r"\d+|\.gz$")
 
 
@@ -39,10 +41,13 @@ class Neighbours:
         """`wanted` are the positions to look for, and `sent` the keys of the files to leave out."""
         self._positions = positions
         self._since = min(each.written_at for each in wanted) - _TIME_STEP_S
-        self._sent = sent
+        self._folder, self._sent = folder, sent
         self._paths: dict[str, str] = {}
         """Paths by the number of their inode."""
-        with suppress(OSError), os.scandir(folder) as entries:
+        self._scan()
+
+    def _scan(self) -> None:
+        with suppress(OSError), os.scandir(self._folder) as entries:
             files = (each for each in entries if each.is_file(follow_symlinks=False))
             self._paths = {str(each.inode()): each.path for each in files}
 
@@ -79,10 +84,22 @@ class Neighbours:
     @cached_property
     def _by_head(self) -> dict[int, list[LogFile]]:
         found = defaultdict(list)
-        for path in self._paths.values():
-            if (file := self._read(path, self._since)) and len(file.heads()) >= DISTINCT_HEADS:
+        for file in self._recent_files():
+            if len(file.heads()) >= DISTINCT_HEADS:
                 found[file.heads()[DISTINCT_HEADS - 1]].append(file)
         return found
+
+    def _recent_files(self) -> list[LogFile]:
+        """Return the files that may be copies. One that vanishes may have got another name."""
+        for _ in range(_SCANS_MAX):
+            files = []
+            for path in self._paths.values():
+                with suppress(FileChanged):
+                    files.append(self._read(path, self._since))
+            if len(files) == len(self._paths):
+                break
+            self._scan()
+        return [*filter(None, files)]
 
     def _read(self, path: str, since: float) -> LogFile | None:
         """Return a file with its beginning read; None if it was last written before `since`."""

@@ -10,15 +10,16 @@ import random
 import shutil
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, contextmanager
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from types import SimpleNamespace
 from zoneinfo import ZoneInfo
 
 import pytest
 
 from cute_logger import Client, Record
-from cute_logger.node.ship import file_sender, identity, watcher
+from cute_logger.node.ship import file_sender, identity, neighbours, watcher
 from cute_logger.node.ship.entries import Source
 from cute_logger.node.ship.file_sender import FileSender
 from cute_logger.node.ship.positions import Positions
@@ -170,6 +171,49 @@ def test_a_neighbour_with_the_same_lines_is_not_taken_for_a_rotation(log) -> Non
         path.unlink()
     with open("open.txt", "a"):
         assert ship(log, "*.log") == 0
+
+
+@pytest.mark.parametrize(
+    ("pattern", "other"), [("**/app.log", "webapp.log"), ("*.log", ".private.log")]
+)
+def test_the_file_of_another_command_is_not_sent(log, pattern, other) -> None:
+    write(Path(other), ["one"])
+    ship(log, other)
+    write(Path(other), ["private"])
+    write(APP, ["two"])
+    ship(log, pattern)
+    assert messages(log) == ["one", "two"]
+
+
+@pytest.mark.parametrize("pattern", ["**/app.log", "*/*/a?p.log", "a/**/*.log"])
+def test_a_file_that_was_renamed_out_of_its_pattern_is_continued(log, pattern) -> None:
+    (path := Path("a/b/app.log")).parent.mkdir(parents=True)
+    write(path, ["one"])
+    ship(log, pattern)
+    write(path.rename("a/b/done"), ["two"])
+    ship(log, pattern)
+    assert messages(log) == ["one", "two"]
+
+
+def test_short_lived_neighbours_do_not_hold_up_the_search_for_a_copy(log, monkeypatch) -> None:
+    scandir, scans = os.scandir, itertools.count()
+
+    @contextmanager
+    def scan_busy_folder(folder: str) -> Iterator[object]:
+        assert next(scans) < 50, "the search starts over without end"
+        Path("temporary").touch()
+        with scandir(folder) as entries:
+            yield entries
+        os.unlink("temporary")
+
+    write(APP, numbered(0, 20))
+    ship(log)
+    write(APP, numbered(20, 5))
+    rotate_to(APP, "app__1.log", "copytruncate")
+    with monkeypatch.context() as patch:
+        patch.setattr(neighbours, "os", SimpleNamespace(**vars(os) | {"scandir": scan_busy_folder}))
+        ship(log)
+    assert messages(log) == numbered(0, 25)
 
 
 def test_an_unknown_copy_without_the_last_sent_lines_is_not_sent_again(log) -> None:
