@@ -216,21 +216,24 @@ def expire(location: str, pattern: str, age_ms: int, is_dry_run: bool, as_json: 
 
     before, results = _cut_off(age_ms), []
     with report_errors():
-        for catalog in _matching_catalogs(location, pattern):
+        catalogs = _matching_catalogs(location, pattern)
+        if not as_json:
+            _warn(f"the cut-off date is {moment_text(before)}")
+        for catalog in catalogs:
             results.append(done := expiring.ExpiryResult(catalog.name))
             try:
                 expiring.expire(catalog, before, done, is_dry_run=is_dry_run, warn=_warn)
             except HistoryError as error:
                 done.errors.append(f"not expired: {error}")
             if not as_json:
-                print(_format_expiry_result(done, before, is_dry_run), flush=True)
+                print(_format_expiry_result(done, is_dry_run), flush=True)
     if as_json:
         print_json({"before": before, "dry_run": is_dry_run, "streams": [*map(asdict, results)]})
     if errors := [f"{each.stream}: {error}" for each in results for error in each.errors]:
         raise click.ClickException("\n".join(errors))
 
 
-def _format_expiry_result(done: ExpiryResult, before: int, is_dry_run: bool) -> str:
+def _format_expiry_result(done: ExpiryResult, is_dry_run: bool) -> str:
     text = f"{'would remove' if is_dry_run else 'removed'} {count_text(done.records, 'record')}"
     if done.files:
         text += f" in {count_text(done.files, 'file')} of {approx_size(done.bytes)}"
@@ -238,7 +241,7 @@ def _format_expiry_result(done: ExpiryResult, before: int, is_dry_run: bool) -> 
         text += f"; {count_text(done.missing, 'old file')} already gone"
     if done.kept:
         text += f"; kept {count_text(done.kept, 'file')} with both old and younger records"
-    return f"{done.stream}: {text}; cut-off {moment_text(before)}"
+    return f"{done.stream}: {text}"
 
 
 def _matching_catalogs(url: str, pattern: str) -> list[Catalog]:

@@ -10,6 +10,7 @@ from typing import Any, TypeVar
 
 from cute_logger.client import InvalidRequest, OffsetTrimmed, Page, StreamInfo
 from cute_logger.client.api.read_options import ReadOptions
+from cute_logger.client.global_order.options import LogOptions
 from cute_logger.client.global_order.source import NodePages
 from cute_logger.client.models.indexes import indexes_from
 from cute_logger.client.models.streams import stream_info_from, streams_from
@@ -49,6 +50,12 @@ class Cluster(NodePages):
             except OffsetTrimmed as trimmed:
                 return trimmed.log_start_offset
         return 0
+
+    async def is_recreated(self, page: Page) -> bool:
+        """Return whether the nodes remember a deleted stream with the name of a page's stream."""
+        pattern = page.stream if "@" in page.stream else f"{page.stream}@0"
+        gaps = (await self.log_page(LogOptions(pattern, 1, limit=1, max_bytes=1))).gaps
+        return any(each.stream_id not in (None, page.stream_id) for each in gaps)
 
     async def stream(self, name: str) -> StreamInfo:
         return await self._get(stream_info_from, "streams", name, after=None)

@@ -17,7 +17,7 @@ from cute_logger.client.errors import OffsetTrimmed, Refused, Unavailable, Unkno
 from cute_logger.replication.model.partitions import split_partition
 from cute_logger.storage.errors import StorageError
 
-from ...backup.location import BackupLocation, UnreachableLocation, UnreadableFile
+from ...backup.location import BackupLocation, Folder, UnreachableLocation, UnreadableFile
 from ..catalog import Catalog, Commit
 from ..cluster import Cluster
 from .partition import ALL_TIMES, Partition, Step
@@ -35,6 +35,8 @@ _IDLE_S = 600
 """Time after which the temporary files of a partition that is no longer read are removed."""
 _OPTIONAL_S = 3.0
 """Time limit of a look at the location that only serves a warning."""
+_UNLIKELY_S = 0.25
+"""The same if nothing on the nodes suggests that a warning is due."""
 
 
 @dataclass
@@ -61,7 +63,7 @@ class Copies:
         self._by_id: dict[str | None, Copy] = {}
         """The copies by stream id, the least recently used first."""
         self._has_cleaned_up = False
-        self._unreachable_until = 0.0
+        self._unreachable_until = self._slow_until = 0.0
 
     def close(self) -> None:
         self._by_id.clear()
@@ -129,14 +131,14 @@ class Copies:
         known = self.known(stream_id)
         if known and known.partition.checked_at > since:
             return self._use(known)
-        if monotonic() < self._unreachable_until and not known:
-            return None
         bounds = await self._cluster.bounds(name, stream_id)
         if not bounds.log_start_offset:
             return None
+        if monotonic() < self._unreachable_until:
+            self.warn_of_tombstones(name, "the location has just failed")
+            return known
         try:
-            if known is None:
-                await run_briefly(self._catalog(name).marker)
+            await run_briefly(self._catalog(name).marker, _OPTIONAL_S)
             copy = await self.join(bounds, refreshes=True)
             if await self._is_late(copy, bounds):
                 self.warn_of_tombstones(name, "it was not copied within its delete.retention.ms")
@@ -186,14 +188,31 @@ class Copies:
 
         if known := self.known(page.stream_id):
             return known.partition.predecessor
-        if monotonic() >= self._unreachable_until:
+        if monotonic() >= self._unreachable_until and await self._may_have_predecessor(page):
             try:
-                return await run_briefly(find, await self._oldest_record(page))
+                oldest = await self._oldest_record(page)
+                return await run_briefly(lambda: find(oldest), _OPTIONAL_S)
             except CuteError as error:  # a stream without trims is read without the location
                 self._unreachable_until = monotonic() + FRESH_S
                 text = f"cannot tell if history has earlier generations of {page.stream}"
                 self.warn("the location", f"{text}: {error.detail}")
         return None
+
+    async def _may_have_predecessor(self, page: Page) -> bool:
+        """Return whether a stream without trims is worth a wait for the location.
+
+        Only the location knows the streams of other clusters, and only a folder responds at once.
+        """
+        with suppress(CuteError):
+            if await self._cluster.is_recreated(page):
+                return True
+        if isinstance(self._location, Folder) and monotonic() >= self._slow_until:
+            try:
+                head = await run_briefly(self._catalog(page.stream).head, _UNLIKELY_S)
+                return bool(head and (head.stream_id != page.stream_id or head.generation > 1))
+            except CuteError:
+                self._slow_until = monotonic() + FRESH_S
+        return False
 
     async def _oldest_record(self, page: Page) -> Record | None:
         options = ReadOptions(limit=1, stream_id=page.stream_id)
@@ -255,22 +274,22 @@ async def run(work: Callable[P, T], /, *args: P.args, **options: P.kwargs) -> T:
     return await _translate_errors(asyncio.to_thread(work, *args, **options))
 
 
-async def run_briefly(work: Callable[P, T], /, *args: P.args, **options: P.kwargs) -> T:
+async def run_briefly(work: Callable[[], T], limit_s: float) -> T:
     """Do what `run` does, but give up soon. The thread does not delay the end of the process."""
     result = Future[T]()
     result.set_running_or_notify_cancel()
 
     def resolve() -> None:
         try:
-            result.set_result(work(*args, **options))
+            result.set_result(work())
         except Exception as error:
             result.set_exception(error)
 
     threading.Thread(target=resolve, name="cute-replay", daemon=True).start()
     try:
-        return await asyncio.wait_for(_translate_errors(asyncio.wrap_future(result)), _OPTIONAL_S)
+        return await asyncio.wait_for(_translate_errors(asyncio.wrap_future(result)), limit_s)
     except TimeoutError:
-        raise Unavailable(f"the location did not respond within {_OPTIONAL_S:g} s") from None
+        raise Unavailable(f"the location did not respond within {limit_s:g} s") from None
 
 
 async def _translate_errors(work: Awaitable[T]) -> T:

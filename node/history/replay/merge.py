@@ -22,6 +22,7 @@ from typing import NamedTuple
 from cute_logger.client import LogGap, LogPage, Record
 from cute_logger.client.global_order.options import LogOptions
 from cute_logger.client.models.log import TRIMMED_ENTRY, TRIMMED_PART, position_after, stream_number
+from cute_logger.storage.errors import StorageError
 
 from .copies import Copy
 from .filters import Predicate
@@ -207,17 +208,9 @@ class Merge:
         """
         partition, resumed = copy.partition, self._resumed
         name, stream_id = partition.catalog.name, partition.stream_id or ""
-        start = self._ends.get(stream_id, copy.log_start)
-        if (first := partition.first_own_offset()) > start:
-            self._warn_of_tombstones(name, "its copy has the order from before its restore")
         # Of an entry that spans several pages, the others may have any record.
         split = _Within.parse(self._page.within).entry, resumed.entry if self._is_down else 0
-        steps = self._steps(
-            partition,
-            range(max(start, first), partition.proven_end),
-            lambda hole: self._warn_of_tombstones(name, hole.reason),
-        )
-        for record in (each for step in steps for each in step if each.value is None):
+        for record in self._copied_tombstones(copy):
             at = bisect_left(kept, record.offset, key=lambda pair: pair[0].offset)
             if record.index in split or (at < len(kept) and kept[at][0].offset == record.offset):
                 continue
@@ -230,6 +223,23 @@ class Merge:
                     continue
             if not self._filters or self._filters[name](record):
                 yield record, (number, stream_id)
+
+    def _copied_tombstones(self, copy: Copy) -> Iterator[Record]:
+        """Yield the location's tombstones in the page's range, beyond the trimmed records."""
+        partition = copy.partition
+        start = self._ends.get(partition.stream_id, copy.log_start)
+        warn = partial(self._warn_of_tombstones, partition.catalog.name)
+        try:
+            if (first := partition.first_own_offset()) > start:
+                warn("its copy has the order from before its restore")
+            offsets = range(max(start, first), partition.proven_end)
+            for records in self._steps(partition, offsets, lambda hole: warn(hole.reason)):
+                yield from (each for each in records if each.value is None)
+        except (StorageError, OSError) as error:
+            if partition.stream_id in self._ends:  # the page needs its trimmed records too
+                raise
+            warn(str(error))
+            partition.suspend_tombstones()
 
     def _is_large(self, count: int) -> bool:
         """Tell a large entry from one during which many partitions happen to read ahead."""

@@ -143,6 +143,10 @@ class Partition:
         last = self._chain.newest(lambda each: stream_number(each.stream_id) <= number)
         self._chain.end_at(last if last and self._has_same_indexes(last) else None)
 
+    def suspend_tombstones(self) -> None:
+        """Supply no tombstones until the next join, so that not each page waits for a failure."""
+        self.proven_end = 0
+
     def _has_same_indexes(self, commit: Commit) -> bool:
         return stream_number(commit.stream_id) == stream_number(self.stream_id)
 

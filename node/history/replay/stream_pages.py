@@ -13,7 +13,7 @@ from time import monotonic
 
 from cute_logger.client import Page, Record
 from cute_logger.client.api.read_options import ReadOptions, to_epoch_ms
-from cute_logger.client.errors import Gap, OffsetTrimmed
+from cute_logger.client.errors import Gap, OffsetTrimmed, Refused
 from cute_logger.client.models.streams import READ_BYTES
 
 from ..catalog import Commit
@@ -144,7 +144,13 @@ class StreamPages:
         accepts = await self._predicate(page.stream, options) if offsets else None
         times = time_range(options.from_time, options.to_time)
         while offsets and len(found) < options.limit:
-            records, _, offsets, hole = await read(copy.partition, offsets, times, is_down=is_down)
+            try:
+                step = await read(copy.partition, offsets, times, is_down=is_down)
+            except Refused as error:  # a read of retained records works without the location
+                self._copies.warn_of_tombstones(page.stream, error.detail)
+                copy.partition.suspend_tombstones()
+                break
+            records, _, offsets, hole = step
             dropped = (r for r in records if r.value is None and r.offset not in retained)
             found += filter(accepts, dropped)
             if hole is not None:

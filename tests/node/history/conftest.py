@@ -63,6 +63,7 @@ def patient_warnings(monkeypatch: pytest.MonkeyPatch) -> None:
     """Raise the time limits of the requests for warnings, which a busy machine would exceed."""
     monkeypatch.setattr(partial_results, "_CHECK_S", DEADLINE_S)
     monkeypatch.setattr(copies, "_OPTIONAL_S", DEADLINE_S)
+    monkeypatch.setattr(copies, "_UNLIKELY_S", DEADLINE_S)
 
 
 @pytest.fixture

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import shutil
 import sys
 import time
@@ -16,7 +17,7 @@ from data_folders.backups import BUILDS
 
 from cute_logger.client import AsyncClient, Gap, Record, TxAppend
 from cute_logger.history import AsyncHistoryClient
-from cute_logger.node.backup.location import Folder, UnreachableLocation
+from cute_logger.node.backup.location import Folder, ObjectStorage, UnreachableLocation
 from support.builds import command_of
 from support.extent import beyond_sample
 from support.waiting import until
@@ -222,14 +223,63 @@ async def test_token_sees_only_its_own_emptied_streams(
     assert (await printed(site, "*"), await printed(site, "logs2")) == ("ab", "b")
 
 
+@pytest.mark.parametrize("kind", [Folder, ObjectStorage])
 async def test_untrimmed_stream_is_read_without_its_location(
+    site: Site, monkeypatch: pytest.MonkeyPatch, caplog: Any, kind: type
+) -> None:
+    monkeypatch.setattr(kind, "read", read := Mock(side_effect=UnreachableLocation("down")))
+    location = site.path if kind is Folder else "memory://bucket/history"
+    for is_recreated in (False, True):
+        await site.append("a")
+        async with AsyncHistoryClient(location, site.server, strict=True) as log:
+            assert text_of(await log.read("logs")) == "a"
+            assert is_recreated or text_of(await log.read_log("logs")) == "a"
+        assert read.called == (is_recreated or kind is Folder)
+        assert ("cannot tell" in caplog.text) == is_recreated
+        await site.log.delete_stream("logs")
+
+
+async def test_history_from_another_cluster_is_reported(
+    site: Site, tmp_path: Path, caplog: Any
+) -> None:
+    config = node_config(tmp_path / "other")
+    async with leading(config), AsyncClient(config.http_url) as log:
+        await (other := Site(log, config.http_url, site.path)).append("X")
+        await other.copy()
+    await site.append("a")
+    async with AsyncHistoryClient(site.path, site.server) as log:
+        assert text_of(await log.read("logs")) == "a"
+    assert "omits the history" in caplog.text
+
+
+@pytest.mark.parametrize("is_global", [False, True])
+async def test_retained_records_of_a_compacted_stream_need_no_readable_files(
+    site: Site, monkeypatch: pytest.MonkeyPatch, caplog: Any, is_global: bool
+) -> None:
+    await site.log.create_stream("logs", {"cleanup.policy": "compact,delete"})
+    await site.append("old")
+    await trim_all(site)
+    after = site.log.session_token
+    await site.log.produce("logs", [Record("X", "other"), Record("a", "k")])
+    await site.copy()
+    monkeypatch.setattr(Folder, "parts", Mock(side_effect=UnreachableLocation("cold storage")))
+    async with AsyncHistoryClient(site.path, site.server, strict=True) as log:
+        read = log.read_log("logs", after, key="k") if is_global else log.read("logs", 1, key="k")
+        assert text_of(await read) == "a"
+    assert "deleted keys of logs may reappear" in caplog.text
+
+
+async def test_each_compacted_stream_is_reported_while_the_location_is_down(
     site: Site, monkeypatch: pytest.MonkeyPatch, caplog: Any
 ) -> None:
     monkeypatch.setattr(Folder, "read", Mock(side_effect=UnreachableLocation("down")))
-    await site.append("a")
-    async with AsyncHistoryClient(site.path, site.server, strict=True) as log:
-        assert text_of(await log.read("logs") + await log.read_log("logs")) == "aa"
-    assert "cannot tell" in caplog.text
+    async with AsyncHistoryClient(site.path, site.server) as log:
+        for name in "xy":
+            await log.create_stream(name, {"cleanup.policy": "compact,delete"})
+            await log.produce(name, [Record(each, each) for each in "abc"])
+            await log.trim(name, 1)
+            assert text_of(await log.read(name, 1, key="c")) == "c"
+            assert f"deleted keys of {name} may reappear" in caplog.text
 
 
 async def test_filter_names_the_index_of_a_deleted_stream(site: Site, caplog: Any) -> None:
@@ -303,8 +353,10 @@ async def test_expiry_shows_its_cut_off_and_warns_of_misleading_units(site: Site
     for options in (["--dry-run"], []):
         for age, warning in ("12m", "not months"), ("31536000", "not seconds"), ("12min", ""):
             done = await site.cute(*expire, "logs", "--older-than", age, *options)
-            assert b"; cut-off 20" in done.stdout
-            assert warning in done.stderr if warning else not done.stderr
+            *warnings, cut_off = done.stderr.splitlines()
+            assert cut_off.startswith("cute: the cut-off date is 20")
+            assert warning in warnings[0] if warning else not warnings
+            assert re.fullmatch(rb"logs: [a-z ]+ \d records?( in 1 file of [^;]+)?\n", done.stdout)
         done = await site.cute(*expire, "seconds", "--older-than=365d", *options)
         assert "look like seconds" in done.stderr
     done = await site.cute("history", "copy", "logs", site.path, "--trim-older-than=7d")
