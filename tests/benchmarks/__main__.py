@@ -61,7 +61,9 @@ LOADS = {
     "aggregates": Load("benchmarks.loads.events", "--records 20000 --loads 50 --rounds 1"),
     "jobs": Load("benchmarks.loads.jobs", "--jobs 20000 --rounds 1"),
     "logs": Load("benchmarks.loads.logs", "--lines 10000 --rounds 1 --mib 12"),
-    "ship": Load("benchmarks.loads.ship", "--lines 20000 --rounds 1 --mib 4 --seconds 5"),
+    "ship": Load(
+        "benchmarks.loads.ship", "--lines 20000 --rounds 1 --mib 4 --seconds 5 --deleted 200"
+    ),
     "otlp": Load("benchmarks.loads.otlp", "--lines 20000 --kills 1 --rounds 1"),
     "history-age": Load("benchmarks.loads.history_age", "--hours 48 --rounds 3"),
     "replay": Load("benchmarks.loads.replay", "--records 4000 --streams 10 --rounds 1"),
