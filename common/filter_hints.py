@@ -63,12 +63,13 @@ def filter_hints(
         if (text := _syntax_hint(term, is_shell)) is not None:
             hints.append(Hint(text, always=True))
             continue
-        if term.name not in members and (text := _name_hint(term, members, headers, known)):
+        text = None if term.name in members else _name_hint(term, members, headers, known)
+        if text:
             hints.append(Hint(text))
         if term.name in arrays:
             path = source_named(term.name, {}).removeprefix("value:")
             hints.append(Hint(f"{term.name} is an array: write {term._replace(name=f'{path}/*')}"))
-        hints += map(Hint, _value_hints(term, is_shell, of_types, of_levels))
+        hints += map(Hint, _value_hints(term, is_shell, of_types and not text, of_levels))
     if "level" in headers and (least := normalized_level(level or "")):
         cure = f"header:level={','.join(LEVELS[LEVELS.index(least) :])}"
         text = f"these records have their level in a header: write {cure}"
@@ -126,14 +127,24 @@ def _name_hint(
 def _spelling_hint(term: FieldTerm, known: Collection[str]) -> str | None:
     """Return a hint with the most similar name, if the records lack the term's own."""
     name = term.name.removeprefix("value:")
+    if (meant := _similar_name(name, known)) is None:
+        return None
+    return f"the newest records have no {name}, but {meant}: write {term._replace(name=meant)}"
+
+
+def similar_field(name: str, sample: Sequence[tuple[Any, Mapping[str, str]]]) -> str | None:
+    """Return the field of a sample's values that a misspelled name probably means."""
+    fields = [field for value, _ in sample for field in _document(value).items()]
+    return _similar_name(name, dict.fromkeys([*dict(fields), *_paths(fields)]))
+
+
+def _similar_name(name: str, known: Collection[str]) -> str | None:
     if name in known or name.count("/") > _DEPTH_MAX or _ELEMENT.search(name):
         return None
     parts = parts_of(_words(name))
     scores = {each: similarity(parts, parts_of(_words(each))) for each in islice(known, _NAMES_MAX)}
     meant = max(scores, key=scores.__getitem__, default=None)
-    if meant is None or scores[meant] < ALIKE:
-        return None
-    return f"the newest records have no {name}, but {meant}: write {term._replace(name=meant)}"
+    return None if meant is None or scores[meant] < ALIKE else meant
 
 
 def _words(name: str) -> str:

@@ -14,7 +14,8 @@ from typing import Any, Final, NamedTuple
 
 import click
 
-from ...client import Count
+from ...client import AsyncClient, Count
+from ...common.filter_hints import similar_field
 from ...common.log_levels import LEVELS, normalized_level
 from ...common.moments import moment_text
 from ...common.units import parse_span_ms
@@ -35,6 +36,7 @@ from .filters import (
     last_value,
     option_time_ms,
     parse_terms,
+    read_sample,
     terms_argument,
     warn_of_scanned,
 )
@@ -131,6 +133,7 @@ async def count(
         **build_filters(groups, level, contains, ignore_case=ignore_case),
     }
     by = None if by is None else parse_literal(by).text
+    hint = None
     async with connected_client(server) as client:
         warn_of_scanned(groups)
         if is_pattern(stream):
@@ -138,6 +141,8 @@ async def count(
         counts = await client.count(stream, step=step_ms, by=by, consistency=consistency, **options)
         if not counts.entries:
             await explain_no_match(client, stream, groups, options)
+        elif by is not None and all(each.is_missing for each in counts.entries):
+            hint = await _missing_field_hint(client, stream, by)
     if as_json:
         print_json([_entry_json(each, has_value=by is not None) for each in counts.entries])
     elif step_ms is None and by is None:
@@ -157,10 +162,15 @@ async def count(
         for each in counts.entries:
             time = [] if each.time is None else [_time_argument(each.time)]
             print(*time, *([] if by is None else [_entry_label(each)]), each.records, sep="\t")
-    if counts.entries and by is not None and all(each.is_missing for each in counts.entries):
-        note = f"cute: none of these records has the field {by} with a single value"
-        cure = "a nested member is written /request/status, the elements of an array /tags/*"
-        click.echo(escape_controls(f"{note}; {cure}"), err=True)
+    if hint:
+        click.echo(escape_controls(f"cute: {hint}"), err=True)
+
+
+async def _missing_field_hint(client: AsyncClient, stream: str, by: str) -> str:
+    note = f"none of these records has the field {by} with a single value"
+    if meant := similar_field(by, await read_sample(client, stream)):
+        return f"{note}; for a similar field, write --by {meant}"
+    return f"{note}; a nested member is written /request/status, the elements of an array /tags/*"
 
 
 def _entry_json(entry: Count, *, has_value: bool) -> dict[str, object]:

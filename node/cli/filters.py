@@ -118,17 +118,22 @@ def warn_of_scanned(groups: Groups | None, indexed: Iterable[str] = ()) -> None:
         )
 
 
+async def read_sample(client: AsyncClient, streams: str) -> list[tuple[Any, Mapping[str, str]]]:
+    """Return the values and headers of the newest records, for hints."""
+    with suppress(CuteError, TimeoutError):  # a hint must not fail or hold up the command
+        page = await client.read_log_page(
+            streams, order="desc", limit=SAMPLE_RECORDS, max_bytes=SAMPLE_BYTES, timeout=2
+        )
+        return [(each.value, each.headers) for each in page.records[:SAMPLE_RECORDS]]
+    return []
+
+
 async def explain_no_match(
     client: AsyncClient, streams: str, groups: Groups | None, filters: Filters, **options: Any
 ) -> None:
     """After no record matched, name on stderr what may not mean what it seems to."""
-    level, sample = filters.get("level"), []
-    if groups or level:
-        with suppress(CuteError, TimeoutError):  # a hint must not fail or hold up the command
-            page = await client.read_log_page(
-                streams, order="desc", limit=SAMPLE_RECORDS, max_bytes=SAMPLE_BYTES, timeout=2
-            )
-            sample = [(each.value, each.headers) for each in page.records[:SAMPLE_RECORDS]]
+    level = filters.get("level")
+    sample = await read_sample(client, streams) if groups or level else []
     if 0 < (filters.get("to_time") or 0) <= (filters.get("from_time") or 0):
         click.echo("cute: the range is empty: --from is not before --to", err=True)
     text = filters.get("contains")

@@ -8,9 +8,11 @@ import signal
 import socket
 import sys
 import time
-from collections.abc import Callable, Sequence
-from contextlib import closing, suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing, contextmanager, suppress
+from dataclasses import replace
 from datetime import tzinfo
+from functools import partial
 from typing import Any
 
 import click
@@ -147,10 +149,11 @@ def ship(
         checked_stream(stream)
         if "-" not in files:
             checked_stream(positions_stream(stream))
-        if dry_run and journal:
-            return _print_journal_preview(Journal(directory, _warn), units, source)
         if dry_run:
-            return _print_preview(files, source)
+            with _report_unmatched_patterns(source) as watched:
+                if journal:
+                    return _print_journal_preview(Journal(directory, _warn), units, watched)
+                return _print_preview(files, watched)
         log = Client(server_urls(server), ca=os.environ.get("CUTE_CA"))
     except ValueError as error:
         raise click.UsageError(str(error)) from error
@@ -249,6 +252,23 @@ def _send_pipe(sender: PipeSender, bar: ByteBar) -> int:
         _warn(f"the input: {error_text(error)}")
         return 1
     return INTERRUPTED if sender.stop_at < math.inf else 0
+
+
+@contextmanager
+def _report_unmatched_patterns(source: Source) -> Iterator[Source]:
+    """Yield an equivalent source, and then warn of its patterns that have found no field."""
+    numbered = dict(enumerate(source.patterns, 1))
+    unmatched = set(numbered)
+
+    def search(number: int, text: str) -> dict[str, Any]:
+        if fields := numbered[number](text):
+            unmatched.discard(number)
+        return fields
+
+    yield replace(source, patterns=[partial(search, number) for number in numbered])
+    for number in sorted(unmatched):
+        which = f" {number} of {len(numbered)}" if len(numbered) > 1 else ""
+        _warn(f"--pattern{which} matches none of these lines")
 
 
 def _print_preview(files: Sequence[str], source: Source) -> int:

@@ -208,6 +208,13 @@ async def test_a_streams_name_must_leave_room_for_that_of_its_positions() -> Non
     assert (done.code, ".positions' is not a valid name" in done.stderr) == (2, True)
 
 
+async def test_a_preview_names_the_pattern_that_matches_nothing(tmp_path: Path) -> None:
+    (path := tmp_path / "app.log").write_text("order 7\nother\n")
+    patterns = "--pattern=order (?P<order>.)", "--pattern=user (?P<user>.)"
+    done = await cute_here("ship", "logs", str(path), "--dry-run", *patterns)
+    assert (done.code, done.stderr) == (0, "cute: --pattern 2 of 2 matches none of these lines\n")
+
+
 async def test_a_preview_is_utf_8_in_any_locale() -> None:
     done = await cute(
         "ship", "logs", "-", "--dry-run", stdin="Köln".encode(), PYTHONIOENCODING="ascii"

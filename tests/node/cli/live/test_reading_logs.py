@@ -134,6 +134,7 @@ async def test_search_tells_a_misspelt_name_from_a_missing_value(shell: Shell) -
     assert (
         "none of these records has the field lvl" in (await shell.run("count logs --by lvl")).stderr
     )
+    assert "write --by service" in (await shell.run("count logs --by servce")).stderr
     for command in ("read", "count"):
         assert "4711 is not text" in (await shell.run(f"{command} logs trace_id=4711")).stderr
         assert (

@@ -34,6 +34,7 @@ LINE = b'{"level": "ERROR", "service": "shop", "host.name": "a", "req": {"method
         (".service=shop", "write service=shop", False),
         ("Service=shop", "write service=shop", False),
         ("servcie=shop", "write service=shop", False),
+        ("servcie=502", "write service=502", False),
         ("levl!=a", "write level!=a", False),
         ("host.nmae=a", "write host.name=a", False),
         ("/req/metod=POST", "write /req/method=POST", False),
