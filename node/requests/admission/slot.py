@@ -3,18 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Any, Final, cast
+from typing import Final
 
-from ....common.units import KiB
 from ....replication.runtime import gc_tuning
 from .context import Context
 from .time_slices import CpuShare
 
 FIRST_REQUEST_TIMEOUT_S: Final = 30.0
 """Time after which a connection without a first request is closed."""
-READ_BYTES: Final = 64 * KiB
-"""Usual size of one read from a socket."""
-READ_BYTES_MAX: Final = 256 * KiB
 
 
 class ConnectionSlot:
@@ -71,10 +67,6 @@ class ConnectionSlot:
     def stream(self, name: str | None) -> None:
         if not self.is_released:
             self._context.load.connections[self] = name
-
-    def set_read_size(self, size: int) -> None:
-        """Set the most bytes that one read from the socket returns; no effect with TLS."""
-        cast("Any", self._transport).max_size = min(size, READ_BYTES_MAX)
 
     def mark_idle(self) -> None:
         """Mark the connection as idle: the node waits for the client."""
