@@ -10,7 +10,7 @@ from collections import deque
 from statistics import median_high
 from typing import NamedTuple
 
-HORIZONS_S = (4.5, 15.0)
+HORIZONS_S = (4.5, 13.0)
 """The periods over which disks are compared. The long one finds repeated stalls; the short one
 lets a peer take over soon after it has recovered.
 """
