@@ -69,6 +69,10 @@ class _RecordFields(msgspec.Struct, frozen=True, gc=False):
     """Raft index of the entry that appended it, if it was read from the global order. An entry may
     have many records.
     """
+    append_time: int | MaybeNone = None
+    """Time of the append by the leader's clock, in ms since the epoch, if the record was read with
+    `append_time=True`. A writer cannot set it.
+    """
 
 
 class Record(_RecordFields, frozen=True, gc=False):
@@ -91,6 +95,7 @@ class Record(_RecordFields, frozen=True, gc=False):
             header_list: HeaderList | None = None,
             stream: str | None = None,
             index: int | None = None,
+            append_time: int | None = None,
         ) -> None: ...
 
     @property  # type: ignore[misc]  # mypy wants a field in the place of a field
@@ -148,6 +153,8 @@ class Record(_RecordFields, frozen=True, gc=False):
             names.append("header_list")
         if self.stream is not None:
             names += "stream", "index"
+        if self.append_time is not None:
+            names.append("append_time")
         return f"Record({', '.join(f'{name}={getattr(self, name)!r}' for name in names)})"
 
 

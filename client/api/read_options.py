@@ -50,6 +50,7 @@ class ReadOptions:
     order: str = "asc"
     stream_id: str | None = None
     wanted: RecordFilter | None = None
+    append_time: bool = False
 
     def __post_init__(self) -> None:
         if self.offset is not None:
@@ -129,6 +130,8 @@ class ReadOptions:
             "max_lag_ms": self.max_lag_ms,
             "after": self.after,
             "order": None if self.order == "asc" else self.order,
+            # Stored batches have the time anyway, also from nodes that lack this parameter.
+            "append_time": 1 if self.append_time and not self.takes_batches else None,
             **({} if self.wanted is None else self.wanted.query()),
         }
 

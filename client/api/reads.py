@@ -101,6 +101,7 @@ class ReadCalls(Calls):
         after: int | None = None,
         order: str = "asc",
         stream_id: str | None = None,
+        append_time: bool = False,
         timeout: float | None = None,
     ) -> Page:
         """Return one page of records, with the offset of the next page and the stream's bounds.
@@ -122,7 +123,7 @@ class ReadCalls(Calls):
         `consistency` is "local", "bounded" (with `max_lag_ms`) or "linearizable". `after` is a Raft
         index that the node must have applied, by default this client's `session_token`.
         `stream_id`, from an earlier page or receipt, guards against a later stream of the same
-        name.
+        name. With `append_time`, each record has the leader's time of its append.
 
         Raises OffsetTrimmed, BeyondHighWatermark, UnknownStream, Unavailable; SessionLost if the
         log never reached `after`.
@@ -144,6 +145,7 @@ class ReadCalls(Calls):
             max_lag_ms=max_lag_ms,
             after=after,
             order=order,
+            append_time=append_time,
             stream_id=stream_id,
         )
         since = to_epoch_ms("timestamp", timestamp)
@@ -255,6 +257,7 @@ class ReadCalls(Calls):
         level: str | None = None,
         consistency: str = "local",
         order: str = "asc",
+        append_time: bool = False,
         timeout: float | None = None,
     ) -> AsyncGenerator[Page, None]:
         """Yield the pages of `[start, stop)`, of about `page_records` each.
@@ -278,6 +281,7 @@ class ReadCalls(Calls):
             key=key,
             consistency=consistency,
             order=order,
+            append_time=append_time,
         )
         pages = self._pages_ascending if order == "asc" else self._pages_descending
         rest = _Range(start, stop, options, to_epoch_ms("timestamp", timestamp))
@@ -523,7 +527,7 @@ async def request_page(
 ) -> Page:
     """Request one page of a stream from a node."""
     headers = {}
-    if options.takes_batches and options.limit >= BATCHES_FROM_RECORDS:
+    if options.takes_batches and (options.limit >= BATCHES_FROM_RECORDS or options.append_time):
         headers["Accept"] = f"{wire.BATCHES}, {wire.MSGPACK};q=0.9"
     if options.stream_id is not None:
         headers[wire.STREAM_ID_HEADER] = options.stream_id
@@ -535,10 +539,18 @@ async def request_page(
         wait_s=options.wait_ms / 1000,
     )
     limit = options.limit if is_exact else None
-    decode = partial(parse_page, stream=stream, limit=limit, bytes_max=options.max_bytes)
+    decode = partial(
+        parse_page,
+        stream=stream,
+        limit=limit,
+        bytes_max=options.max_bytes,
+        append_time=options.append_time,
+    )
     try:
         page = await caller.call(call, attempts, decode)
     except Refused as refusal:
+        if refusal.facts.get("field") == "append_time":
+            refusal.add_note("Append times in a filtered or descending read need nodes of 0.7.0.")
         if (wider := _for_older_node(options, refusal)) is None:
             raise
         page = await request_page(caller, stream, wider, Attempts(attempts.deadline), is_exact=True)

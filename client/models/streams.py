@@ -126,25 +126,31 @@ class StoredBatches:
 
 
 def parse_page(
-    shape: Any, *, stream: str, limit: int | None = None, bytes_max: int | None = None
+    shape: Any,
+    *,
+    stream: str,
+    limit: int | None = None,
+    bytes_max: int | None = None,
+    append_time: bool = False,
 ) -> Page:
     """Return a page, cutting stored batches at `limit` records or `bytes_max` unpacked bytes.
 
     Raises MalformedResponse.
     """
     if isinstance(shape, StoredBatches):
-        return _page_from_batches(shape, stream, limit, bytes_max)
+        return _page_from_batches(shape, stream, limit, bytes_max, append_time)
     return _page_from(shape)
 
 
 def _page_from_batches(
-    answer: StoredBatches, stream: str, limit: int | None, bytes_max: int | None
+    answer: StoredBatches, stream: str, limit: int | None, bytes_max: int | None, append_time: bool
 ) -> Page:
     cut = Cut(
         answer.number("Cute-Offset"),
         answer.number("Cute-Next-Offset"),
         limit,
         bytes_max or READ_BYTES,
+        append_time,
     )
     records, next_offset = decode_batches(answer.body, cut)
     return Page(

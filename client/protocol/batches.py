@@ -198,6 +198,8 @@ class Cut:
     """Maximum number of records; None for all."""
     bytes_max: int
     """Limit of unpacked bytes; the first batch is always read."""
+    append_time: bool = False
+    """True if the records get their `append_time`."""
 
 
 def decode_batches(batches: bytes, cut: Cut) -> tuple[list[Record], int]:
@@ -267,6 +269,7 @@ def _select_records(
     if base < cut.start or base + span > cut.end:
         kept = [at for at, offset in enumerate(offsets) if cut.start <= offset < cut.end]
         offsets, rows = [offsets[at] for at in kept], [rows[at] for at in kept]
+    append_time = timestamp if cut.append_time else None
     return [
         Record(
             value,
@@ -274,6 +277,10 @@ def _select_records(
             from_stored(headers) if headers else NO_HEADERS,
             timestamp if own is None else own,
             offset,
+            None,  # positional arguments are faster
+            None,
+            None,
+            append_time,
         )
         for (key, value, headers, own), offset in zip(rows, offsets, strict=True)
     ]

@@ -56,6 +56,8 @@ def filter_literal(text: str) -> TermLiteral:
 
 def _format_line(record: Record, paint: Paint, stream: str | None) -> str:
     head = [paint(_time_text(record.timestamp or 0), DIM)]
+    if record.append_time is not None:
+        head.append(paint(f"(appended {_time_text(record.append_time)})", DIM))
     if stream is not None:
         head.append(paint(f"[{stream}]", DIM))
     fields = _parse_fields(record.value)

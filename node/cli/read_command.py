@@ -110,6 +110,18 @@ consistency_option = click.option(
 _key_option = click.option(
     "--key", help="Only records with this key; a negative offset counts only these."
 )
+_append_time_option = click.option(
+    "--append-time",
+    is_flag=True,
+    help="Also the leader's time of each append. Implies --json, except with --format line.",
+)
+
+
+def _choose_format(stream: str, form: Format, *, as_json: bool, append_time: bool) -> Format:
+    """Return the format that the options select. Raises UsageError."""
+    if append_time and is_pattern(stream):
+        raise click.UsageError("--append-time requires one stream, not a pattern")
+    return "json" if as_json or (append_time and form == "value") else form
 
 
 @click.command(
@@ -138,6 +150,7 @@ _key_option = click.option(
 @strict_option
 @skip_gaps_option
 @consistency_option
+@_append_time_option
 @format_option
 @json_option
 @server_option
@@ -158,6 +171,7 @@ async def read(
     history: str | None,
     skip_gaps: bool,
     consistency: str,
+    append_time: bool,
     form: Format,
     as_json: bool,
     server: str | None,
@@ -179,9 +193,8 @@ async def read(
         count_max, last = last if count_max is None else min(last, count_max), None
     groups = parse_terms(terms, is_text=is_text)
     filters = build_filters(groups, level, contains, ignore_case=ignore_case, key=key)
-    output = Output(
-        "json" if as_json else form, count_max, context_counts(**surrounding), is_reverse
-    )
+    form = _choose_format(stream, form, as_json=as_json, append_time=append_time)
+    output = Output(form, count_max, context_counts(**surrounding), is_reverse)
     async with connected_client(server, history) as client:
         warn_of_scanned(groups)
         if is_pattern(stream):
@@ -206,7 +219,9 @@ async def read(
             for name, told_as in await partitions_of(client, stream)
         }
         warn_per_partition(len(ranges), start, stop)
-        read: ReadPages = partial(client.read_pages, consistency=consistency, **filters)
+        read: ReadPages = partial(
+            client.read_pages, consistency=consistency, append_time=append_time, **filters
+        )
         is_to_the_end = {end.timestamp, count_max, last} == {None} and not (is_reverse or filters)
         if start.timestamp is not None and is_to_the_end and history is None:
             read = partial(_read_pages_since, read, start.timestamp)
@@ -393,6 +408,7 @@ async def print_all(render: RecordFormatter, found: Found, left: int | None = No
 @history_option
 @strict_option
 @skip_gaps_option
+@_append_time_option
 @format_option
 @json_option
 @server_option
@@ -410,6 +426,7 @@ async def tail(
     ignore_case: bool,
     history: str | None,
     skip_gaps: bool,
+    append_time: bool,
     form: Format,
     as_json: bool,
     server: str | None,
@@ -421,7 +438,7 @@ async def tail(
     A pattern such as 'orders-*' follows several streams in commit order, including streams created
     later. A number in --from is then a Raft index.
     """
-    render = FORMATS["json" if as_json else form]
+    render = FORMATS[_choose_format(stream, form, as_json=as_json, append_time=append_time)]
     groups = parse_terms(terms, is_text=is_text)
     filters = build_filters(groups, level, contains, ignore_case=ignore_case, key=key)
     on_gap: OnGap = "skip" if skip_gaps else "raise"
@@ -430,7 +447,9 @@ async def tail(
     pages_max = TAIL_PAGES_MAX if source is ParameterSource.DEFAULT else inf
 
     async def follow(client: AsyncClient, told_as: str | None, part: Range) -> None:
-        async with aclosing(_tail_pages(client, part, since, filters, on_gap)) as pages:
+        async with aclosing(
+            _tail_pages(client, part, since, filters, on_gap, append_time=append_time)
+        ) as pages:
             async for page in pages:
                 sys.stdout.buffer.write(render(page.records, told_as))
                 sys.stdout.buffer.flush()
@@ -460,7 +479,7 @@ async def tail(
             }
             if last is not None:
                 whole = {told_as: Range(name, None, None) for name, told_as in names}
-                read = partial(client.read_pages, **filters)
+                read = partial(client.read_pages, append_time=append_time, **filters)
                 newest = await _newest_ranges(read, whole, None, last)
                 if not follows:
                     if not await print_all(render, _find_records(read, newest, None, None)):
@@ -481,7 +500,13 @@ async def tail(
 
 
 async def _tail_pages(
-    client: AsyncClient, part: Range, since: int | None, filters: Filters, on_gap: OnGap
+    client: AsyncClient,
+    part: Range,
+    since: int | None,
+    filters: Filters,
+    on_gap: OnGap,
+    *,
+    append_time: bool,
 ) -> AsyncGenerator[Page, None]:
     """Yield the pages from the start of `part` on; `since` leaves out its older records.
 
@@ -491,7 +516,9 @@ async def _tail_pages(
     if since is not None:
         # A read lets the node skip by time. The tail retries or reports whatever ends it early.
         try:
-            pages = client.read_pages(part.stream, None, part.stop, from_time=since, **filters)
+            pages = client.read_pages(
+                part.stream, None, part.stop, from_time=since, append_time=append_time, **filters
+            )
             async with aclosing(pages):
                 async for page in pages:
                     if stream_id is None and start is not None and start < page.log_start_offset:
@@ -501,7 +528,9 @@ async def _tail_pages(
         except Refused as refusal:
             if isinstance(refusal, Gap) and on_gap == "raise":
                 raise
-    pages = client.tail_pages(part.stream, start, on_gap=on_gap, stream_id=stream_id, **filters)
+    pages = client.tail_pages(
+        part.stream, start, on_gap=on_gap, stream_id=stream_id, append_time=append_time, **filters
+    )
     async with aclosing(pages):
         async for page in pages:
             records = [

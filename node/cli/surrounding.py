@@ -131,7 +131,13 @@ class ContextReader:
             until = offset + SAME_DISTANCE if order == "asc" else max(0, offset - SAME_DISTANCE)
         try:
             records = await self._client.read(
-                stream, offset, until=until, limit=limit, order=order, where=where
+                stream,
+                offset,
+                until=until,
+                limit=limit,
+                order=order,
+                where=where,
+                append_time=match.append_time is not None,
             )
         except OffsetTrimmed:
             click.echo(f"cute: the records around offset {match.offset} were removed", err=True)

@@ -166,6 +166,8 @@ class ReadQuery(StreamQuery, frozen=True, kw_only=True, dict=True):
     """Return only records whose fields match this filter: `level=ERROR,FATAL service!=mail`."""
     level: str | UnsetType = UNSET
     """Return only records whose field `level` is this level, such as `warning`, or a higher one."""
+    append_time: Literal[0, 1] = 0
+    """If 1, each record has `append_time`. Unlike `timestamp`, a writer cannot set it."""
 
     def __post_init__(self) -> None:
         parse_filter(self)
