@@ -180,7 +180,8 @@ async def test_files_that_are_lost_with_their_commits(site: Site, lost: list[int
     assert not await site.log.read("other")
     await site.log.delete_group((await site.log.groups())[0].name)
     await site.append("y", stream="new")
-    await site.copy(pattern="*", code=1)  # no record is left to recognize the old streams by
+    # Without notes, an emptied stream is recognized only if it starts where its copy ends.
+    await site.copy(pattern="*", code=int(lost == [1]))
     await site.copy("--new-generation", pattern="*")
 
 
