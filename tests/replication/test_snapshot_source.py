@@ -1,16 +1,20 @@
-"""Serving a segment that compaction has replaced, but that the leader's checkpoint still lists."""
+"""Serving a snapshot from a slow disk, and with a segment that compaction has replaced."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 from cute_logger.replication.raft.messages import SnapshotRead
+from cute_logger.replication.runtime import clock
 from cute_logger.replication.runtime.runtime import Jobs
+from cute_logger.replication.streams.disk.holds import Holds
 from cute_logger.replication.streams.disk.stream_files import StreamFiles
 from cute_logger.replication.streams.snapshots.source import (
+    IDLE_S,
     PinnedCheckpoint,
     SegmentSource,
     SnapshotSource,
@@ -45,7 +49,7 @@ class Source:
         self.renewed += 1
 
     def read(self) -> bytes | None:
-        self.source.serve(READ, self.answers.append)
+        self.source.serve("n2", READ, self.answers.append)
         return self.answers.pop()
 
 
@@ -82,3 +86,40 @@ def test_damaged_replaced_segment_triggers_a_newer_snapshot(source: Source, repl
     assert source.read() is None
     assert source.renewed == 1
     assert source.source.pinned is None
+
+
+@pytest.fixture
+def queued(monkeypatch: pytest.MonkeyPatch) -> list:
+    """The disk jobs, which run only when the test calls them."""
+    jobs, run = [], Jobs.run
+    monkeypatch.setattr(Jobs, "run", lambda *arguments: jobs.append(partial(run, *arguments)))
+    return jobs
+
+
+def test_resent_request_is_read_once_for_each_peer(source, replaced, queued) -> None:
+    for peer in ("n2", "n2", "n3", "n2"):
+        source.source.serve(peer, READ, source.answers.append)
+    while queued:
+        queued.pop()()
+    assert source.answers == [replaced.read_bytes()[:100]] * 2
+    source.source.serve("n2", READ, source.answers.append)  # the response was lost
+    assert queued
+
+
+def test_waiting_for_the_disk_is_not_idleness(source, replaced, queued, monkeypatch) -> None:
+    snapshots, pinned, now = source.source, source.source.pinned, [0.0]
+    monkeypatch.setattr(clock, "now", lambda: now[0])
+    monkeypatch.setattr(Holds, "begin", lambda self, hold_id: pinned)
+    monkeypatch.setattr(Holds, "__contains__", lambda self, hold_id: True)
+    snapshots.pinned = None
+    for step in (snapshots.pin, partial(snapshots.serve, "n2", READ, source.answers.append)):
+        step()
+        now[0] += IDLE_S + 1
+        snapshots.poll()
+        queued.pop()()
+        snapshots.poll()
+        assert snapshots.pinned is pinned
+    now[0] += IDLE_S + 1
+    snapshots.poll()
+    assert snapshots.pinned is None
+    queued.pop()()

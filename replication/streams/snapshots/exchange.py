@@ -99,7 +99,7 @@ class SnapshotExchange:
                 self._core.snapshot = None  # or it would be offered until the next poll
             self._post(peer, SnapshotData(request.request, data))
 
-        self._source.serve(request, callback)
+        self._source.serve(peer, request, callback)
 
     def on_data(self, peer: str, message: SnapshotData) -> None:
         if message.data is None and self._core.offered and self._core.offered[0] == peer:

@@ -123,18 +123,19 @@ class SnapshotSource:
         self._on_damaged_read = on_damaged_read
         self._opening = False
         self._read_at = 0.0
+        self._reading: set[tuple[str, SnapshotRead]] = set()
+        """The requests that wait for the disk, each with its sender."""
 
     def pin(self) -> None:
         """Pin the newest checkpoint for a follower, unless one is pinned."""
         if self.pinned is None and not self._opening:
             self._opening = True
-            self._read_at = clock.now()
             self._jobs.run(
                 WorkerThread.STREAMS, partial(self._holds.begin, SNAPSHOT), self._on_opened
             )
 
     def _on_opened(self, done: Future[PinnedCheckpoint | None]) -> None:
-        self._opening = False
+        self._opening, self._read_at = False, clock.now()
         try:
             self.pinned = done.result()
         except Damaged as damage:
@@ -143,6 +144,8 @@ class SnapshotSource:
 
     def poll(self) -> None:
         """Release the snapshot if it has not been read for `IDLE_S`, or its hold has ended."""
+        if any(request.index != NO_SNAPSHOT for _, request in self._reading):
+            self._read_at = clock.now()
         if self.pinned and (clock.now() - self._read_at > IDLE_S or SNAPSHOT not in self._holds):
             self.release()
 
@@ -152,23 +155,27 @@ class SnapshotSource:
             self._holds.release(SNAPSHOT)
             self._jobs.run(WorkerThread.STREAMS, file.close)
 
-    def serve(self, request: SnapshotRead, callback: Callable[[bytes | None], None]) -> None:
+    def serve(
+        self, peer: str, request: SnapshotRead, callback: Callable[[bytes | None], None]
+    ) -> None:
         """Call `callback` with the requested bytes, or with None if the snapshot is gone.
 
-        If the bytes are damaged, a repair is requested and `callback` is not called.
+        If the bytes are damaged, a repair is requested and `callback` is not called. Nor is it for
+        a duplicate of a waiting request: a peer resends faster than a slow disk reads.
         """
+        if (peer, request) in self._reading:
+            return
         if request.index == NO_SNAPSHOT and request.stream_id is not None:
             job = partial(self._read_segment, request.stream_id, request)
-            self._jobs.run(WorkerThread.STREAMS, job, partial(self._on_served, callback, False))
-            return
-        pinned = self.pinned
-        if pinned is None or request.index != pinned.index:
+        elif self.pinned is not None and request.index == self.pinned.index:
+            self._read_at = clock.now()
+            self._holds.renew(SNAPSHOT)
+            job = partial(self._read, self.pinned.file, request)
+        else:
             callback(None)
             return
-        self._read_at = clock.now()
-        self._holds.renew(SNAPSHOT)
-        job = partial(self._read, pinned.file, request)
-        self._jobs.run(WorkerThread.STREAMS, job, partial(self._on_served, callback, True))
+        self._reading.add((peer, request))
+        self._jobs.run(WorkerThread.STREAMS, job, partial(self._on_served, peer, request, callback))
 
     def _read(self, file: File, request: SnapshotRead) -> SegmentBytes:
         if request.stream_id is None:
@@ -181,8 +188,13 @@ class SnapshotSource:
         return self._segments.read(stream_id, name, request.position, length)
 
     def _on_served(
-        self, callback: Callable[[bytes | None], None], is_pinned: bool, done: Future[SegmentBytes]
+        self,
+        peer: str,
+        request: SnapshotRead,
+        callback: Callable[[bytes | None], None],
+        done: Future[SegmentBytes],
     ) -> None:
+        self._reading.remove((peer, request))
         data = done.result()
         if isinstance(data, OutdatedRead):
             self._on_damaged()
@@ -190,6 +202,6 @@ class SnapshotSource:
         if isinstance(data, DamagedRead):
             self._on_damaged_read(data.stream_id, data.damage)
             return
-        if data is None and is_pinned:
+        if data is None and request.index != NO_SNAPSHOT:
             self.release()
         callback(data)
