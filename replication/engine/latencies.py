@@ -22,6 +22,8 @@ SAMPLES = 5
 STREAMS_SAMPLES = 8
 STREAMS_COUNT = 6
 """Number of seconds, of the last STREAMS_SAMPLES, in which the stream files must be slow."""
+SLOW_RELOAD_S = 0.25
+"""Duration from which a reload counts even if only a follower waits: it may never catch up."""
 BUSY_SHARE = 0.25
 """Share of a core above which the process's own work may explain its slow responses."""
 
@@ -37,7 +39,7 @@ class Latencies:
         self.reloads: dict[int, float] = {}
         """Start of each running reload of WAL entries, by its first Raft index."""
         self._reloaded_s = 0.0
-        """Duration of a reload that has just held up apply."""
+        """Duration of a reload that has just held up apply, or a follower."""
         self._round_trips: dict[str, deque[float]] = defaultdict(lambda: deque(maxlen=SAMPLES))
         self._cpu: deque[tuple[float, float]] = deque(maxlen=SAMPLES + 1)
         self._probe_at = clock.now() + PROBE_S
@@ -52,7 +54,7 @@ class Latencies:
 
     def end_reload(self, start: int, *, holds_up_apply: bool) -> None:
         now, began_at = clock.now(), self.reloads.pop(start)
-        if holds_up_apply:
+        if holds_up_apply or now - began_at > SLOW_RELOAD_S:
             self.streams_needed_at, self._reloaded_s = now, now - began_at
 
     def add_round_trip(self, peer: str, taken_s: float) -> None:
@@ -71,7 +73,8 @@ class Latencies:
         self._cpu.append((now, clock.cpu_s()))
         self.flushes.end_second(now)
         delays, self._timer_delays = self._timer_delays, []
-        self._late_seconds.append((_reached(delays, SUSTAINED_COUNT), _reached(delays, 1)))
+        if delays:  # a follower's timer fires only once in an election timeout
+            self._late_seconds.append((_reached(delays, SUSTAINED_COUNT), _reached(delays, 1)))
         since = self._probing_since
         wait_s = self._probed_s if since is None else now - since
         self._streams_waits.append(max(wait_s, self._reloaded_s))

@@ -16,7 +16,7 @@ from support.mutations import liveness as bugs
 from support.mutations.registry import Break
 
 
-@pytest.mark.parametrize("seed", [223, 291, 340, 622, *range(1000, 1014)])
+@pytest.mark.parametrize("seed", [200, 223, 291, 340, 622, *range(1000, 1013)])
 def test_seed_serves_under_lasting_faults(seed: int) -> None:
     assert not simulate("liveness", seed).violations
 
