@@ -26,14 +26,14 @@ from cute_logger.replication.state.settings import APPEND_BYTES, has_compact_pol
 from cute_logger.storage.batches.batch import BATCH_HEADER_SIZE, build_batch
 from cute_logger.storage.batches.record import Row, encode_rows, row_size
 
-from ...requests.admission.turns import is_budget_refusal
+from ...requests.admission.turns import TINY_BYTES, is_budget_refusal
 from ...requests.problems import TABLE, Facts, Problem, to_problem
 from ...requests.queries import AppendQuery, WriteQuery
 from ...requests.reads.freshness import stream_or_catch_up, wait_started
 from ...requests.writes.appends import SentAppend, checked_append
 from ...requests.writes.conditions import parse_conditions
 from ...stream_settings import RECORDS_MAX, whole_stream_config
-from ..bodies import BATCHES, JSON, read_body
+from ..bodies import ARRAY, BATCHES, JSON, read_body
 from ..first_append import append_or_create, create_missing
 from ..flows import enter_admission
 from ..forward import LeaderHandler, serve_on_leader
@@ -51,6 +51,9 @@ _PASSING: Final = ("throttled", "no_leader", "not_ready")
 """Refusals that are waited out once a part of the body is stored."""
 _GZIP_RATIO_MAX: Final = 1032
 _PAUSE_S: Final = 0.1
+_INLINE_VALUES_MAX: Final = 200
+_VALUE_US: Final = 5
+"""Estimated CPU time in µs to convert one line or element."""
 
 
 class Packer:
@@ -120,15 +123,16 @@ async def create_packer(request: Request, stream: str, bytes_max: int) -> Packer
     context = request.context
     if not context.has_caught_up:
         await wait_started(context)
-    with suppress(UnknownStream):  # a follower may not know a new stream's settings yet
-        await stream_or_catch_up(context, stream)
+    if not context.stream_config(stream):  # a follower may not know a new stream's settings yet
+        with suppress(UnknownStream):
+            await stream_or_catch_up(context, stream)
     config = whole_stream_config(context.stream_config(stream))
     record_bytes_max = min(int(config["max.message.bytes"]), context.append_bytes_max - _ROW_BYTES)
     return Packer(record_bytes_max, context.body_bytes_max, bytes_max, has_compact_policy(config))
 
 
 async def pack(request: Request, stream: str, convert: Callable[[bytes, Packer], None]) -> Packer:
-    """Convert the request's body on a thread, in its turn."""
+    """Convert the request's body on a thread, in its turn; a tiny one at once."""
     context, raw = request.context, await read_body(request)
     bytes_max = max(context.body_bytes_max, context.bodies.bytes_max * 3 // 4)
     packer = await create_packer(request, stream, bytes_max)
@@ -137,14 +141,27 @@ async def pack(request: Request, stream: str, convert: Callable[[bytes, Packer],
         convert(raw, packer)
         packer.flush()
 
-    turn = request.turn or enter_admission(request, "plain", len(raw))
-    if raw.startswith(GZIP):  # a file, sent without a Content-Encoding
-        await turn.grow(min(len(raw) * _GZIP_RATIO_MAX, context.body_bytes_max))
-    await turn.run(run)
+    if request.turn is None and (values := _values_if_tiny(raw)):
+        context.time_slices.spend(_VALUE_US * values)
+        run()
+    else:
+        turn = request.turn or enter_admission(request, "plain", len(raw))
+        if raw.startswith(GZIP):  # a file, sent without a Content-Encoding
+            await turn.grow(min(len(raw) * _GZIP_RATIO_MAX, context.body_bytes_max))
+        await turn.run(run)
     request.body, size = b"", sum(map(len, packer.batches))
     request.expanded_bytes = max(request.expanded_bytes, size)
-    turn.submit(size)
+    if request.turn is not None:
+        request.turn.submit(size)
     return packer
+
+
+def _values_if_tiny(raw: bytes) -> int:
+    """Return a bound on the lines or elements of a body; 0 if its conversion needs a thread."""
+    if len(raw) > TINY_BYTES or raw.startswith(GZIP):
+        return 0
+    values = 1 + raw.count(b"\n") + (raw.count(b",") if ARRAY.match(raw) else 0)
+    return values if values <= _INLINE_VALUES_MAX else 0
 
 
 async def append_all(

@@ -15,6 +15,7 @@ from msgspec import UNSET, Raw
 
 from cute_logger.common.moments import LocalTimeMode
 from cute_logger.common.plain_text import NotPlainText, to_plain_text
+from cute_logger.replication.errors import NoLeader, NotLeader
 from cute_logger.storage.batches.record import Row
 
 from ...json_fields import field_ms, field_text, raw_fields
@@ -31,6 +32,7 @@ from ..bodies import (
     refuse_json_lines,
 )
 from ..encodings import PIECES_MAX
+from ..handlers.records import append_records
 from ..request import Request
 from ..responses import respond
 from ..validation import json_error
@@ -55,6 +57,10 @@ async def append_plain(request: Request, query: AppendQuery, kind: str) -> web.S
     """Append a record for each line or element of a body whose media type is `kind`."""
     stream = request.names["stream"]
     batches = (await pack(request, stream, partial(convert, kind, query))).batches
+    if len(batches) == 1 and request.context.live_replica().status.is_leader:
+        packed = msgspec.structs.replace(query, key_field=UNSET, time_field=UNSET)
+        with suppress(NotLeader, NoLeader):  # nothing was written; `append_all` finds the leader
+            return await append_records(request, packed, batches[0])
     if batches:
         return await append_all(request, query, stream, batches, partial(respond, request))
     if not query.create:
