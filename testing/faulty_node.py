@@ -22,11 +22,11 @@ import sys
 import threading
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from math import inf
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from ..node.cli.main import main
 from ..node.cli.node_command import quick_imports
@@ -36,6 +36,8 @@ with quick_imports():
     from aiohttp import web
 
     from ..node.http import app, forward
+    from ..node.http.leader_watch import NotConnected, ResponseLost
+    from ..node.http.relay.messages import RelayedAppend
     from ..node.http.request import Request
     from ..replication import replica
     from ..replication.raft.messages import Hello, Message, encode_frame
@@ -46,6 +48,7 @@ with quick_imports():
     from ..replication.transport.links import SEND_BUFFER_BYTES_MAX, Outbound
     from ..storage import filesystem
 
+T = TypeVar("T")
 CONNECT_S: Final = 1.0
 """The time for which a node tries to connect to the leader before it gives up."""
 RECHECK_S: Final = 0.1
@@ -161,14 +164,29 @@ class FaultyForwarder(forward.Forwarder):
     async def _send(
         self, request: Request, body: bytes, base_url: str, timeout_s: float
     ) -> web.Response:
-        leader = request.context.live_replica().status.leader_id or ""
-        if leader in _faults.cut_off_from:
-            await asyncio.sleep(CONNECT_S)
-            raise forward.NotConnected("this node is cut off")
-        await _wait_for_link(leader)
-        response = await super()._send(request, body, base_url, timeout_s)
-        await _wait_for_link(leader)
-        return response
+        return await _cross_link(
+            request, partial(super()._send, request, body, base_url, timeout_s)
+        )
+
+    async def _relay(self, request: Request, append: RelayedAppend) -> web.Response | None:
+        term = request.context.live_replica().status.term
+        try:  # the relay does not watch an append while it is held up here
+            async with self._leader_watch.timeout_when_deposed(request.context, term):
+                return await _cross_link(request, partial(super()._relay, request, append))
+        except TimeoutError as error:
+            raise ResponseLost("the leader changed") from error
+
+
+async def _cross_link(request: Request, send: Callable[[], Awaitable[T]]) -> T:
+    """Call `send` under the faults of the link to the leader."""
+    leader = request.context.live_replica().status.leader_id or ""
+    if leader in _faults.cut_off_from:
+        await asyncio.sleep(CONNECT_S)
+        raise NotConnected("this node is cut off")
+    await _wait_for_link(leader)
+    response = await send()
+    await _wait_for_link(leader)
+    return response
 
 
 async def _wait_for_link(peer: str) -> None:

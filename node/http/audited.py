@@ -13,7 +13,8 @@ from ...replication.errors import NoLeader, NotLeader
 from ..requests.admission.audit import BEGUN, DONE, AuditEvent, bounded_body, log
 from ..requests.problems import Problem, to_problem
 from ..requests.queries import WriteQuery
-from .forward import NotConnected, ResponseLost, serve_on_leader
+from .forward import serve_on_leader
+from .leader_watch import NotConnected, ResponseLost
 from .origin import FORWARDED, origin_of
 from .request import Request
 

@@ -52,10 +52,15 @@ def follows_waiting_request(request: Request, body: bytes) -> bool:
     return key in request.context.admission.producers
 
 
+def producer_of_batch(raw: bytes) -> int | None:
+    """Return the producer's id in an unchecked batch, if it has one."""
+    producer = int.from_bytes(raw[_PRODUCER_FIELD], "little")
+    return producer if raw and producer != NO_PRODUCER else None
+
+
 def _producer_of(request: Request, edges: bytes) -> int | None:
     if request.content_type.endswith("batch"):
-        producer = int.from_bytes(edges[_PRODUCER_FIELD], "little")
-        return producer if edges and producer != NO_PRODUCER else None
+        return producer_of_batch(edges)
     if request.content_type.endswith("msgpack"):
         found = _MSGPACK_PRODUCER.search(edges)
         return int.from_bytes(found[1][1:] or found[1]) if found else None

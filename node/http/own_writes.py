@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+from collections.abc import Iterable
 from typing import Final
 
 from ...replication.errors import NotCaughtUp
@@ -36,16 +37,16 @@ class OwnWrites:
         self._deferred: dict[str | None, tuple[int, float]] = {}
         """The Raft index and the deadline of the wait that is left to reads, by client address."""
 
-    async def after_write(
-        self, replica: Replica, address: str | None, index: int, leader_s: float
+    async def after_writes(
+        self, replica: Replica, addresses: Iterable[str | None], index: int, leader_s: float
     ) -> None:
-        """Wait for the Raft index of a write that took `leader_s`, unless this node is slow."""
+        """Wait for the Raft index of writes that took `leader_s`, unless this node is slow."""
         clock = asyncio.get_running_loop().time
         began = clock()
         self._is_wait_enough |= replica.status.applied_index >= self._last_index
         self._last_index = index
         if began < self._recheck_at and len(self._deferred) < _ADDRESSES_MAX:
-            if self._is_wait_enough:
+            for address in addresses if self._is_wait_enough else ():
                 earlier, _ = self._deferred.get(address, (0, 0))
                 self._deferred[address] = max(index, earlier), began + APPLIED_S
             return

@@ -26,6 +26,7 @@ import pytest
 from cute_logger.client import AsyncClient
 from cute_logger.common import frames
 from cute_logger.node.http import forward
+from cute_logger.node.http.relay import link
 from cute_logger.node.http.routes import ROUTES
 from cute_logger.node.kafka.handlers import membership
 from cute_logger.node.kafka.protocol.messages import MESSAGES
@@ -251,6 +252,7 @@ class Site:
 async def site(request: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
     # Pooled connections from the follower to the leader would look like leaks.
     monkeypatch.setattr(forward, "LeaderPool", partial(forward.LeaderPool, force_close=True))
+    monkeypatch.setattr(link, "IDLE_S", 0.0)
     monkeypatch.setattr(membership, "SESSION_S_MIN", 0.0)
     certs, tls = tmp_path / "certs", None
     if request.param == "TLS":

@@ -13,8 +13,8 @@ from ...logs import LAST_LINES, Line
 from ...requests.problems import Problem, invalid
 from ...requests.queries import Count, Query
 from ...suggestions import unknown_name_message
-from ..forward import NotConnected, ResponseLost
 from ..history import Sample
+from ..leader_watch import NotConnected, ResponseLost
 from ..origin import FORWARDED
 from ..request import Request
 from ..responses import respond

@@ -10,6 +10,9 @@ from typing import Final
 
 from aiohttp import ClientError, ClientSession, ClientTimeout
 
+from cute_logger.node.http.bodies import JSON, TEXT
+from cute_logger.node.http.relay.messages import APPEND_BYTES_MAX
+
 from .ledger import EVENTS, Ledger, Reader
 
 TIMEOUT: Final = ClientTimeout(sock_connect=1, sock_read=5)
@@ -25,16 +28,24 @@ def _records_url(ledger: Ledger) -> str:
     return f"{random.choice(ledger.urls)}/v1/streams/{EVENTS}/records"
 
 
+def _random_body(value: bytes) -> tuple[str, bytes]:
+    """Return a media type and a body. A follower forwards a padded one, and relays the others."""
+    records = json.dumps({"records": [{"value": value.decode()}]}).encode()
+    padded = records + b" " * APPEND_BYTES_MAX
+    return random.choice(((TEXT, value), (JSON, records), (JSON, padded)))
+
+
 async def post(ledger: Ledger) -> None:
     """Append with and without an Idempotency-Key; check that reads on any node see the writes."""
     async with _session(ledger) as http:
         async for _ in ledger.append_slots():
             value, end = ledger.new_value(), ledger.end
-            headers = random.choice(({}, {"Idempotency-Key": value.decode()}))
-            body, is_refused = {"records": [{"value": value.decode()}]}, True
-            for _ in range(10 if headers else 1):
+            key = random.choice(({}, {"Idempotency-Key": value.decode()}))
+            kind, body = _random_body(value)
+            headers, is_refused = {"Content-Type": kind, **key}, True
+            for _ in range(10 if key else 1):
                 try:
-                    async with http.post(_records_url(ledger), json=body, headers=headers) as got:
+                    async with http.post(_records_url(ledger), data=body, headers=headers) as got:
                         response = await got.json()
                 except (ClientError, TimeoutError):
                     is_refused = False

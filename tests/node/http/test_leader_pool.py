@@ -12,7 +12,7 @@ from support.ports import free_ports
 from support.waiting import DEADLINE_S
 
 RECORDS = "/v1/streams/orders/records"
-ONE = {"records": [{"value": "a"}]}
+TOO_LARGE_TO_RELAY = {"records": [{"value": "a" * 100_000}]}
 
 
 @pytest.mark.parametrize("is_reached", [True, False])
@@ -32,7 +32,7 @@ async def test_connection_timeout_is_retried_if_the_leader_was_reached_meanwhile
 
     async def append() -> int:
         url = follower.url(f"{RECORDS}?timeout_ms=60000")
-        async with follower.http.post(url, json=ONE) as response:
+        async with follower.http.post(url, json=TOO_LARGE_TO_RELAY) as response:
             return response.status
 
     monkeypatch.setattr(aiohttp.TCPConnector, "connect", time_out_once)

@@ -58,6 +58,16 @@ BUGS = {
         "http",
         "kill-leader",
     ),
+    "a relayed append without a reply counts as not sent": Bug(
+        "node.http.relay.link:Link._fail", "if call.is_sent", "if False", "http", "kill-leader"
+    ),
+    "a relayed append's idempotency key is dropped": Bug(
+        "node.http.relay.leader_end:RelayConnection._submit",
+        "append.key is None",
+        "True",
+        "http",
+        "kill-leader",
+    ),
     "a frame's idempotency key is dropped": Bug(
         "node.frames.append_call:_decode_append",
         "head.idempotency_key is UNSET",

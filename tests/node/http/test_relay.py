@@ -1,0 +1,229 @@
+"""The relay between a follower and the leader: callers, admission, and broken links."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+
+import pytest
+
+from cute_logger.node.http import own_writes
+from cute_logger.node.http.relay import leader_end, link, links, messages
+from cute_logger.node.requests.admission import turns
+from cute_logger.node.requests.admission.turns import Flow
+from support.waiting import DEADLINE_S, until
+from support.write_routes import Sender, encode
+
+RECORDS = "/v1/streams/orders/records"
+ONE = {"records": [{"value": "a"}]}
+LARGER = "x" * 10_000
+ROOT = "root-token-" + "x" * 32
+with_tokens = pytest.mark.parametrize("cluster", [{"root_token": ROOT}], indirect=True)
+
+
+@pytest.fixture
+async def leader(cluster, monkeypatch):
+    """The leader; all nodes know the stream `orders`."""
+    for module, name in [(link, "OPEN_S"), (link, "IDLE_S"), (own_writes, "APPLIED_S")]:
+        monkeypatch.setattr(module, name, DEADLINE_S)
+    monkeypatch.setattr(turns, "STALL_S", 3600)
+    for node in cluster:
+        node.http.headers["Authorization"] = f"Bearer {ROOT}"
+    await cluster[0].create("orders")
+    await until(lambda: all(node.context.stream_config("orders") for node in cluster))
+    return cluster[0]
+
+
+@pytest.fixture
+def follower(cluster, leader):
+    return cluster[1]
+
+
+def stored(leader) -> int:
+    return leader.replica.reads.stream("orders").high_watermark
+
+
+async def new_token(leader, name: str, **fields) -> dict[str, str]:
+    body = {"name": name, "role": "write", **fields}
+    created = await leader.call("POST", "/v1/tokens", status=200, json=body)
+    return {"Authorization": f"Bearer {created['token']}"}
+
+
+@contextmanager
+def busy(node) -> Iterator[None]:
+    """Occupy the lane of small requests."""
+    admission = node.context.admission
+    held = [admission.enter(Flow(str(n), "records"), turns.WORK_MAX, 1) for n in range(4)]
+    assert all(turn.try_start() for turn in held)
+    try:
+        yield
+    finally:
+        for turn in held:
+            turn.finish()
+
+
+@with_tokens
+async def test_all_tokens_share_two_links_and_read_their_writes(leader, follower) -> None:
+    tokens = [await new_token(leader, f"t{number}") for number in range(10)]
+    before = leader.context.connections
+
+    async def append(value: str, token: dict[str, str]) -> None:
+        receipt = await follower.append("orders", value, headers=token)
+        assert (await follower.read("orders", limit=1))["high_watermark"] > receipt["last_offset"]
+
+    await asyncio.gather(*(append(value, each) for each in tokens for value in ("a", LARGER)))
+    assert leader.context.connections - before <= len(leader.server.relays) == 2
+    assert leader.context.traffic.requests["/v1/streams/{stream}/records", "POST", "2xx"] == 20
+
+
+@with_tokens
+async def test_leader_applies_the_callers_own_quota_and_token(
+    cluster, leader, follower, monkeypatch
+) -> None:
+    limited = await new_token(leader, "limited", quota={"bytes_per_s": 1})
+    other = await new_token(leader, "other")
+    await cluster[2].append("orders", LARGER, headers=limited)
+    async with follower.http.post(follower.url(RECORDS), json=ONE, headers=limited) as response:
+        assert (response.status, response.headers["Cute-Node"]) == (429, leader.config.id)
+        assert int(response.headers["Retry-After"]) > len(LARGER) - DEADLINE_S
+    await follower.append("orders", "a", headers=other)
+
+    # A follower that lags still accepts a revoked token.
+    caller = follower.context.access.caller(other["Authorization"].split()[1])
+    monkeypatch.setattr(follower.context.access, "caller", lambda _: caller)
+    await leader.call("DELETE", "/v1/tokens/other", status=204)
+    await follower.refused("POST", RECORDS, "unauthenticated", json=ONE, headers=other)
+    assert stored(leader) == 2
+
+
+@with_tokens
+async def test_creation_of_a_just_deleted_stream_is_audited(leader, follower, monkeypatch) -> None:
+    headers = await new_token(leader, "shop") | {"Cute-Request-Id": "mine"}
+    config = follower.context.stream_config("orders")
+    monkeypatch.setattr(follower.context, "stream_config", lambda _: config)
+    await leader.call("DELETE", "/v1/streams/orders", status=204)
+    await follower.call("POST", f"{RECORDS}?create=1", status=200, json=ONE, headers=headers)
+    event = json.loads((await leader.read("_audit", offset=-1))["records"][0]["value"])
+    assert all(each in event.values() for each in ("shop", "mine", f"POST {RECORDS}"))
+    assert stored(leader) == len(leader.server.relays) == 1
+
+
+async def test_waiting_append_delays_only_its_producers_later_ones(leader, follower) -> None:
+    producer = await leader.call("POST", "/v1/producers", status=200, json={})
+    held, sending = leader.context.admission.held_bytes, []
+    with busy(leader):
+        for sequence, value in enumerate([LARGER, "tiny"]):
+            stamp = {"id": producer["id"], "epoch": producer["epoch"], "sequence": sequence}
+            body, before = {"records": [{"value": value}], "producer": stamp}, held["orders"]
+            call = follower.call("POST", f"{RECORDS}?timeout_ms=60000", status=200, json=body)
+            sending.append(asyncio.create_task(call))
+            await until(lambda before=before: held["orders"] > before)
+        assert len(leader.server.relays) == 1
+        assert (await follower.append("orders", "another client's"))["first_offset"] == 0
+    assert [each["first_offset"] for each in await asyncio.gather(*sending)] == [1, 2]
+
+
+async def test_leader_drops_only_the_append_whose_client_gave_up(
+    leader, follower, monkeypatch
+) -> None:
+    monkeypatch.setattr(link, "MARGIN_S", DEADLINE_S)
+    monkeypatch.setattr(link, "GIVE_UP_S", DEADLINE_S)
+    monkeypatch.setattr(turns, "GIVE_UP_S", 0)
+    senders = {name: Sender(follower.config.http) for name in ("hasty", "gone", "patient")}
+    with busy(leader):
+        for name, sender in senders.items():
+            await sender.send(request := encode("json", "orders", [name + LARGER]))
+        await until(lambda: leader.context.in_flight == 3)
+        calls = follower.server._http._forwarder._links._leader.links[False]._calls.values()
+        senders["hasty"].close()
+        await until(lambda: any(call.request.transport is None for call in calls))
+        monkeypatch.setattr(link, "GIVE_UP_S", 0)
+        await until(lambda: any(call.has_waited for call in calls))
+        senders["gone"].close()
+        await until(lambda: leader.context.in_flight == 2)
+    with closing(senders["patient"]) as patient:
+        assert await patient.is_acknowledged(request)
+    await until(lambda: not leader.context.in_flight)
+    values = [each["value"].rstrip("x") for each in (await leader.read("orders"))["records"]]
+    assert sorted(values) == ["hasty", "patient"]
+
+
+@pytest.mark.parametrize("fault", ["reset", "garbage", "silence", "new leader"])
+async def test_append_without_a_reply_has_an_unknown_outcome_and_is_not_resent(
+    cluster, leader, follower, monkeypatch, fault: str
+) -> None:
+    monkeypatch.setattr(link, "MARGIN_S", 10 * DEADLINE_S)
+    await follower.append("orders", "first")
+    (connection,) = leader.server.relays
+    monkeypatch.setattr(connection, "_write", lambda _: None)
+    asking = asyncio.create_task(follower.refused("POST", RECORDS, "outcome_unknown", json=ONE))
+    await until(lambda: stored(leader) == 2)
+    if fault == "reset":
+        connection._transport.abort()
+    elif fault == "garbage":
+        connection._transport.write(b"\1\0\0\0\xc1")
+    elif fault == "silence":
+        monkeypatch.setattr(link, "MARGIN_S", -DEADLINE_S)
+    else:
+        body = {"node": cluster[2].config.id}
+        await leader.call("POST", "/v1/cluster/leader", status=200, json=body)
+    await asyncio.wait_for(asking, DEADLINE_S)
+    monkeypatch.setattr(link, "MARGIN_S", DEADLINE_S)
+    assert (await follower.append("orders", "next"))["first_offset"] == 2
+    await until(lambda: connection not in leader.server.relays)
+
+
+@pytest.mark.parametrize("response", [b"", b"HTTP/1.1 400 Bad Request\r\n\r\n"])
+async def test_appends_go_by_http_until_a_link_is_accepted(
+    leader, follower, monkeypatch, response: bytes
+) -> None:
+    """The responses are those of HTTP proxies."""
+    monkeypatch.setattr(links, "RETRY_S", 0.01)
+    with monkeypatch.context() as patch:
+        patch.setattr(link, "OPEN_S", DEADLINE_S if response else 0)
+        patch.setattr(leader_end.RelayConnection, "_read_hello", lambda end: end._write(response))
+        await follower.append("orders", "a")
+        assert (stored(leader), leader.server.relays) == (1, set())
+
+    async def is_relayed() -> bool:
+        await follower.append("orders", "a")
+        return any(connection._moves for connection in leader.server.relays)
+
+    await until(is_relayed)
+    monkeypatch.setattr(link, "IDLE_S", 0)
+    await until(lambda: not leader.server.relays)
+
+
+@with_tokens
+async def test_leader_closes_a_link_with_a_wrong_hello_or_message(leader) -> None:
+    own = messages.destination_of(leader.replica.status.cluster_id, leader.config.id)
+    other, sign = messages.destination_of("another", leader.config.id), leader.context.access.sign
+    valid = messages.encode(messages.Hello(own, sign(own)))
+    for hello, message in [
+        (messages.encode(messages.Hello(own, "")), None),
+        (messages.encode(messages.Hello(other, sign(other))), None),
+        (b"\xff\xff\0\0", None),
+        (valid, b"\xff\xff\xff\0"),
+        (valid, b"\2\0\0\0\x91\x90"),
+    ]:
+        reader, writer = await asyncio.open_connection(*leader.config.http)
+        with closing(writer):
+            writer.write(messages.PREAMBLE + hello)
+            if message is not None:
+                assert await reader.readexactly(len(messages.PREAMBLE)) == messages.PREAMBLE
+                writer.write(message)
+            assert await reader.read() == b""
+
+
+async def test_tiny_plain_body_needs_no_thread(leader, follower, monkeypatch) -> None:
+    threads, run = [], turns.Turn.run
+    monkeypatch.setattr(turns.Turn, "run", lambda *given: threads.append(1) or run(*given))
+    headers = {"Content-Type": "application/x-ndjson"}
+    for lines, expected in [(1, 0), (1000, 2)]:
+        for node in (leader, follower):
+            got = await node.call("POST", RECORDS, status=200, data=b"1\n" * lines, headers=headers)
+            assert got["count"] == lines
+        assert len(threads) == expected
+        assert leader.server.relays
