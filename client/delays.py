@@ -13,6 +13,10 @@ from .record import Record
 _DELAY_S_MAX = 100 * 366 * 86_400
 
 
+class DelayedRecords(list[Record]):
+    """Records whose due time comes from a `delay`, and so differs in a retry."""
+
+
 def due_after(delay: float | timedelta) -> str:
     """Return the `cute-not-before` value for `delay` from now; a negative delay counts as zero.
 

@@ -46,7 +46,7 @@ of the response).
 
 from __future__ import annotations
 
-from typing import ClassVar
+from typing import Any, ClassVar
 
 from ..storage.errors import StorageError
 
@@ -61,7 +61,7 @@ class ReplicationError(Exception):
     def __init__(self, detail: str, **facts: int | str | None) -> None:
         super().__init__(detail)
         self.detail = detail
-        self.facts = facts
+        self.facts: dict[str, Any] = facts
 
 
 class Refused(ReplicationError):

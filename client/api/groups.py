@@ -17,7 +17,16 @@ from ..arguments import (
     checked_position,
     checked_stream,
 )
-from ..errors import BatchTooLarge, CuteError, InvalidRequest, LeaseLost, Refused, UnknownGroup
+from ..delays import DelayedRecords
+from ..errors import (
+    BatchTooLarge,
+    CuteError,
+    IdempotencyConflict,
+    InvalidRequest,
+    LeaseLost,
+    Refused,
+    UnknownGroup,
+)
 from ..lazy import LazyAttribute
 from ..models.groups import (
     CommitReceipt,
@@ -40,6 +49,7 @@ from ..record import build_records
 from ..transport.call import Call
 from ..transport.retry import refusal_or_unknown
 from .conditions import Conditions, build_conditions
+from .retried_records import TRACE_HEADERS, with_original_headers
 from .terms import TermCalls
 
 LEASE_TTL_MS = 30_000
@@ -56,6 +66,9 @@ class GroupCalls(TermCalls):
     It owns only the client's default member name. Every write is idempotent, so it can be retried,
     and a write that is passed a `Lease` goes only to the cluster that granted it.
     """
+
+    _trace_headers = TRACE_HEADERS
+    """Names of the headers that may differ in a retry with an idempotency key."""
 
     @LazyAttribute
     def member(self) -> str:
@@ -236,7 +249,7 @@ class GroupCalls(TermCalls):
         attempts = self._new_attempts(timeout)
         attempts.cluster = _lease_cluster_id(*(commit.lease for commit in commits))
 
-        async def send(conditions: Iterable[Conditions]) -> TxReceipt:
+        async def send(appends: Sequence[TxAppend], conditions: Iterable[Conditions]) -> TxReceipt:
             call = Call(
                 "POST",
                 wire.build_path("v1", "tx"),
@@ -254,11 +267,14 @@ class GroupCalls(TermCalls):
 
         try:
             try:
-                receipt = await send(conditions)
+                receipt = await send(appends, conditions)
             except InvalidRequest as refusal:
                 ids = [(a.stream, c.stream_id) for a, c in zip(appends, conditions, strict=True)]
                 await self._check_stream_ids(refusal, ids, attempts, is_transaction=True)
-                receipt = await send(each.without_stream_id() for each in conditions)
+                receipt = await send(appends, [each.without_stream_id() for each in conditions])
+            except IdempotencyConflict as conflict:
+                retried = await self._retried_appends(conflict, appends, attempts.deadline)
+                receipt = await send(retried, conditions)
         except BatchTooLarge as refusal:
             largest = [(append.stream, _largest_record_size(append)) for append in appends]
             raise await self._size_refusal(refusal, largest) from None
@@ -267,6 +283,34 @@ class GroupCalls(TermCalls):
             raise _transaction_error(refusal, appends, commits, unanswered=unanswered) from None
         self._caller.session.advance(receipt.index)
         return receipt
+
+    async def _retried_appends(
+        self, conflict: IdempotencyConflict, appends: Sequence[TxAppend], deadline: float
+    ) -> list[TxAppend]:
+        """Return `appends` with the trace headers and due times of the original transaction.
+
+        Raises `conflict` if those cannot be its cause.
+        """
+        first_offsets = conflict.facts.get("first_offsets")
+        if not isinstance(first_offsets, list):
+            raise conflict
+        retried = []
+        for append, first_offset in zip(appends, first_offsets, strict=True):
+            records = build_records(append.records)
+            changed = await with_original_headers(
+                self._caller,
+                conflict,
+                append.stream,
+                first_offset,
+                records,
+                names=self._trace_headers,
+                is_delayed=isinstance(append.records, DelayedRecords),
+                deadline=deadline,
+            )
+            retried.append(append if changed == records else replace(append, records=changed))
+        if retried == appends:
+            raise conflict
+        return retried
 
     async def _send_write(
         self,

@@ -8,7 +8,7 @@ from datetime import timedelta
 
 from msgspec import UNSET, UnsetType
 
-from ..delays import due_after, with_due_time
+from ..delays import DelayedRecords, due_after, with_due_time
 from ..record import Data, Record, build_records, check_one_source
 from .conditions import Condition
 from .decoding import Decoder, field_decoder, list_decoder
@@ -136,7 +136,7 @@ class TxAppend:
     json: InitVar[object] = field(default=UNSET, kw_only=True)
     """A value to encode as JSON, at once. For a key or headers, use `Record.with_json`."""
     delay: InitVar[float | timedelta | None] = field(default=None, kw_only=True)
-    """A delay as in `produce`, counted from now; retry a transaction with the same `TxAppend`."""
+    """A delay as in `produce`, counted from now."""
 
     def __post_init__(self, json: object, delay: float | timedelta | None) -> None:
         check_one_source("records", self.records, json)
@@ -145,7 +145,7 @@ class TxAppend:
         if delay is not None:
             due = due_after(delay)
             records = [with_due_time(record, due) for record in build_records(self.records)]
-            object.__setattr__(self, "records", records)
+            object.__setattr__(self, "records", DelayedRecords(records))
 
 
 @dataclass(frozen=True, slots=True)

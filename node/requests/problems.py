@@ -83,8 +83,9 @@ TABLE: Final[Mapping[str, Row]] = {
     "idempotency_conflict": Row(
         409,
         "The key was used for other records",
-        "A key identifies one append. The original append's records begin at `first_offset`.",
-        ("first_offset",),
+        "A key identifies one append. The original append's records begin at `first_offset`; those"
+        " of a transaction to the same streams at `first_offsets`.",
+        ("first_offset", "first_offsets"),
     ),
     "out_of_order_sequence": Row(
         409,
@@ -251,6 +252,8 @@ class Facts(msgspec.Struct, kw_only=True, omit_defaults=True):
     """The field, parameter or header that is wrong, as the client wrote it."""
     first_offset: int | None = None
     """Offset of the first append with this key."""
+    first_offsets: list[int] | None = None
+    """Offset of each append of the first transaction with this key."""
     free_bytes: int | None = None
     """Free bytes on the disk."""
     group: str | None = None

@@ -49,7 +49,7 @@ def duplicate_of(
             return receipt(stream.name, stream.identity, appended, duplicate=True)
         return appended
     if isinstance(command, Transact):
-        done = transactions.find_duplicate(command, log_time)
+        done = transactions.find_duplicate(command, streams, log_time)
         if isinstance(done, TxRecord):
             return transaction_receipt(command, done, cluster_id, duplicate=True)
         return done

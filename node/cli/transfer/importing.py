@@ -51,6 +51,7 @@ class ImportRun:
         """
         self._is_again = is_again
         self._client = client
+        client._trace_headers = frozenset()  # in a file they are data, and tell records apart
         self._stream = stream
         self._count_more = count_more
         self._targets: dict[str, _Target] = {}
