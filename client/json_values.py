@@ -95,11 +95,29 @@ def json_decoder(kind: Any) -> Callable[[bytes | str], Any]:
     The function raises ValueError or msgspec.DecodeError.
     """
     if any(map(is_pydantic, _types_in(kind, set()))) and not _contains_struct(kind):
-        with _importing:  # pydantic imports more while it builds a validator
-            from pydantic import TypeAdapter
+        return _pydantic_decoder(kind)
+    try:
+        return msgspec.json.Decoder(kind, dec_hook=_convert_json).decode
+    except TypeError:
+        # A `type` statement may hide a union of models, which msgspec cannot decode.
+        if not any(map(is_pydantic, _types_in(kind, set(), follows_aliases=True))):
+            raise
+        if _contains_struct(kind):
+            raise
+    return _pydantic_decoder(kind)
 
-            return TypeAdapter(kind).validate_json
-    return msgspec.json.Decoder(kind, dec_hook=_convert_json).decode
+
+@lru_cache(maxsize=256)
+def _pydantic_decoder(kind: Any) -> Callable[[bytes | str], Any]:
+    with _importing:  # pydantic imports more while it builds a validator
+        from pydantic import TypeAdapter
+
+        from .written_names import accepting_written_names
+
+        adapter = TypeAdapter(kind)
+        if _contains_struct(kind):
+            return accepting_written_names(adapter.core_schema, partial(_with_structs, kind))
+        return accepting_written_names(adapter.core_schema, adapter.validate_json)
 
 
 def _convert_json(kind: Any, value: Any) -> object:
@@ -108,9 +126,12 @@ def _convert_json(kind: Any, value: Any) -> object:
         if isinstance(value, kind):
             return value
         raise TypeError(f"cannot decode a value of type {kind.__name__}")
-    if not _contains_struct(kind):
-        return json_decoder(kind)(_encoder.encode(value))
-    # Pydantic accepts a msgspec struct only as an instance.
+    return _pydantic_decoder(kind)(_encoder.encode(value))
+
+
+def _with_structs(kind: Any, data: bytes | str) -> object:
+    """Validate a model that contains msgspec structs, which pydantic accepts only as instances."""
+    value = msgspec.json.decode(data)
     for name, field in kind.model_fields.items():
         key = field.alias or name
         if isinstance(value, dict) and key in value and _contains_struct(field.annotation):
@@ -123,11 +144,13 @@ def _contains_struct(kind: Any) -> bool:
     return any(hasattr(each, "__struct_fields__") for each in _types_in(kind, set()))
 
 
-def _types_in(kind: Any, seen: set[int]) -> Iterator[object]:
+def _types_in(kind: Any, seen: set[int], *, follows_aliases: bool = False) -> Iterator[object]:
     """Yield `kind`, its type arguments, and the types of a pydantic model's fields, recursively."""
     if id(kind) not in seen:
         seen.add(id(kind))
         yield kind
         fields = getattr(kind, "model_fields", {}) if is_pydantic(kind) else {}
         for each in (*get_args(kind), *(field.annotation for field in fields.values())):
-            yield from _types_in(each, seen)
+            yield from _types_in(each, seen, follows_aliases=follows_aliases)
+        if follows_aliases and hasattr(kind, "__value__"):
+            yield from _types_in(kind.__value__, seen, follows_aliases=True)

@@ -1,0 +1,126 @@
+"""Pydantic models whose fields are written under other names than they are read from."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from decimal import Decimal
+from typing import Annotated, Any, Literal
+
+import msgspec
+import pydantic
+import pytest
+from pydantic import AliasChoices, AliasGenerator, AliasPath, BaseModel, Field
+from typing_extensions import TypeAliasType
+
+from cute_logger import Record
+
+
+class Refund(BaseModel):
+    type: Literal["refund"] = "refund"
+    total_cents: int = Field(0, serialization_alias="totalCents")
+
+
+class Charge(BaseModel):
+    type: Literal["charge"] = "charge"
+    cents: int = Field(0, serialization_alias="totalCents")
+
+
+class Tree(
+    BaseModel, extra="forbid", strict=True, alias_generator=AliasGenerator(None, None, str.upper)
+):
+    price: Decimal
+    children: list[Tree] = []
+    refunds: dict[str, tuple[int, Refund | None]] = {}
+
+
+class Incoming(BaseModel):
+    one: int = Field(0, validation_alias="first")
+    two: int = Field(0, validation_alias=AliasChoices(AliasPath("a", 0), "second"))
+
+
+class ByName(BaseModel, populate_by_name=True):
+    one: int = Field(0, validation_alias="first")
+
+
+class Point(msgspec.Struct):
+    refund: Refund
+
+
+class WithStruct(BaseModel, arbitrary_types_allowed=True):
+    point: Point = Field(serialization_alias="at")
+
+
+@dataclass
+class Plain:
+    refund: Refund
+
+
+@pydantic.dataclasses.dataclass
+class Checked:
+    cents: int = Field(0, serialization_alias="totalCents")
+
+
+REFUND = Refund(total_cents=1250)
+EVENTS = [REFUND, Charge(cents=7)]
+Event = TypeAliasType("Event", Refund | Charge)
+LEAF = Tree(price=Decimal("0.10"), refunds={"totalCents": (1, REFUND), "none": (2, None)})
+
+
+@pytest.mark.parametrize(
+    ("value", "kind"),
+    [
+        (REFUND, Refund),
+        (EVENTS, list[Refund | Charge]),
+        (EVENTS, list[Annotated[Refund | Charge, Field(discriminator="type")]]),
+        (EVENTS, list[Event]),
+        (REFUND, Event),
+        (Tree(price=Decimal(1), children=[LEAF]), Tree),
+        (Incoming(first=1, second=2), Incoming),
+        (ByName(first=1), ByName),
+        (WithStruct(point=Point(REFUND)), WithStruct),
+        (Plain(REFUND), Plain),
+        (Checked(cents=3), Checked),
+    ],
+)
+def test_model_is_read_as_it_was_written(value: Any, kind: Any, caplog) -> None:
+    assert Record.with_json(value).json(kind) == value
+    assert not caplog.records
+
+
+def test_stored_json_and_the_model_stay_as_they_are() -> None:
+    record = Record.with_json(REFUND)
+    assert record.json() == {"type": "refund", "totalCents": 1250}
+    assert Record(b' {"totalCents": 1}').json(Refund).total_cents == 1
+    assert Record(b'{"totalCents": 1, "total_cents": 2}').json(Refund).total_cents == 2
+    assert Refund.model_validate_json(record.value).total_cents == 0
+    with pytest.raises(ValueError, match="invalid JSON for Refund"):
+        Record(b"{").json(Refund)
+
+
+def test_validator_that_reads_the_written_name_keeps_working() -> None:
+    class Repaired(Refund, extra="forbid"):
+        @pydantic.model_validator(mode="before")
+        @classmethod
+        def repair(cls, data: dict) -> dict:
+            return {"total_cents": data.get("totalCents", -1)}
+
+    assert Record.with_json(REFUND).json(Repaired).total_cents == 1250
+
+
+def test_unreadable_name_warns_once_and_raises_nothing(caplog) -> None:
+    class Formatted(BaseModel):
+        cents: int = Field(0, serialization_alias="total")
+
+    class Ambiguous(BaseModel):
+        old: int = Field(0, serialization_alias="previous")
+        new: int = Field(0, alias="old")
+
+    class Nested(BaseModel):
+        cents: int = Field(0, validation_alias=AliasPath("total", "cents"))
+
+    record = Record(b'{"total": "12.50 EUR", "previous": 1, "old": 2}')
+    for kind in Formatted, Ambiguous, Nested:
+        caplog.clear()
+        assert record.json(kind) == record.json(kind) == kind.model_validate_json(record.value)
+        (warning,) = caplog.messages
+        assert warning.startswith(f"{kind.__name__}.")
