@@ -113,7 +113,12 @@ def outcome_unknown(failure: CuteError) -> OutcomeUnknown:
 
 
 def deadline_error(
-    failure: CuteError, attempts: Attempts, told: Mapping[str, str], *, writes: bool
+    failure: CuteError,
+    attempts: Attempts,
+    told: Mapping[str, str],
+    *,
+    writes: bool,
+    is_linearizable: bool = False,
 ) -> CuteError:
     """Return the error to raise when a call reaches its deadline.
 
@@ -123,5 +128,7 @@ def deadline_error(
         return outcome_unknown(failure)
     if told and isinstance(failure, ClusterUnreachable | OutcomeUnknown):
         reasons = "; ".join(told.values())
+        if is_linearizable and attempts.unanswered:
+            reasons += "; a linearizable read waits for a leader, so the cluster may have none"
         return ClusterUnreachable(f"no node responded in time: {reasons}", facts={"tried": [*told]})
     return failure

@@ -67,11 +67,15 @@ def system_tls_context() -> ssl.SSLContext:
 def failure_reason(error: OSError) -> str:
     """Return the reason for a failed connection, in plain words for TLS errors."""
     if isinstance(error, ssl.SSLCertVerificationError):
-        return f"certificate verification failed: {error.verify_message}"
+        hint = _CA_HINT if error.verify_code in _UNKNOWN_ISSUER else ""
+        return f"certificate verification failed: {error.verify_message}{hint}"
     if isinstance(error, ssl.SSLError) and error.reason in _NO_TLS:
         return "the server does not use TLS: use http:// instead of https://"
     return str(error) or type(error).__name__
 
 
+_CA_HINT = " (in Python, pass the nodes' CA as ca=; a client with URLs ignores CUTE_CA)"
+_UNKNOWN_ISSUER = frozenset({18, 19, 20, 21})
+"""OpenSSL's verification codes for a certificate that no trusted CA has signed."""
 _NO_TLS = frozenset({"WRONG_VERSION_NUMBER", "PACKET_LENGTH_TOO_LONG", "RECORD_LAYER_FAILURE"})
 """OpenSSL error reasons that mean that the server responded in plain text instead of TLS."""

@@ -280,6 +280,8 @@ def _error_hint(error: Exception) -> str | None:
     if isinstance(error, Unauthenticated):
         return "pass a token with --token-file FILE or CUTE_TOKEN"
     if isinstance(error, UnknownStream) and error.replaced_by is None and "stream" in error.facts:
+        if str(error.facts["stream"]).startswith("_"):
+            return "a system stream exists once the cluster has written its first record"
         return f"`cute stream create {error.facts['stream']}` creates it; see also `cute stream ls`"
     if not isinstance(error, ClusterUnreachable):
         return None

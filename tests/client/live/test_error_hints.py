@@ -1,0 +1,35 @@
+"""Errors that name their likely cause."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from cute_logger.client import AsyncClient, ClusterUnreachable
+from cute_logger.testing.cluster import ProcessCluster
+from support.command import cute_here
+
+
+async def test_unknown_ca_names_the_argument(tmp_path) -> None:
+    async with (
+        ProcessCluster.running(tmp_path, count=1, tls=True) as cluster,
+        AsyncClient(cluster.urls, timeout=3) as log,
+    ):
+        with pytest.raises(ClusterUnreachable, match="pass the nodes' CA as ca="):
+            await log.streams()
+
+
+async def test_linearizable_read_that_times_out_names_the_leader(cluster) -> None:
+    *others, survivor = cluster
+    async with AsyncClient(survivor.config.http_url) as log:
+        await log.create_stream("orders")
+        await log.read("orders")
+        await asyncio.gather(*(each.stop() for each in others))
+        with pytest.raises(ClusterUnreachable, match="waits for a leader"):
+            await log.read("orders", consistency="linearizable", timeout=2)
+
+
+async def test_missing_system_stream_is_not_offered_for_creation(node) -> None:
+    done = await cute_here("read", "_recoveries", "--server", node.config.http_url)
+    assert (done.code, "stream create" in done.stderr) == (1, False)
