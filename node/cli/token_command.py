@@ -47,7 +47,12 @@ def token() -> None:
     required=True,
     help="read; write: also appends, commits, leases, new streams that match; admin: everything.",
 )
-@click.option("--streams", default="*", show_default=True, help="Comma-separated stream patterns.")
+@click.option(
+    "--streams",
+    default="*",
+    show_default=True,
+    help="Comma-separated stream patterns. A read token may also name _audit.",
+)
 @click.option(
     "--groups",
     default="*",

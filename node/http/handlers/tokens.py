@@ -13,6 +13,7 @@ from msgspec import UNSET, Meta, UnsetType
 from cute_logger.replication.state.tokens import Role, Token
 
 from ...requests.admission.access import OWN_NAMES, token_digest
+from ...requests.admission.audit import AUDIT
 from ...requests.problems import invalid
 from ...requests.queries import Count, LevelQuery, WriteQuery
 from ..request import Request, wait_for_consistency
@@ -22,7 +23,7 @@ PREFIX: Final = "cute_"
 """The prefix of every token, by which people and secret scanners recognise one."""
 _SECRET_BYTES: Final = 32
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}", re.ASCII)
-Pattern: TypeAlias = Annotated[str, Meta(pattern=r"^[A-Za-z0-9.*-][A-Za-z0-9._*-]{0,248}\Z")]
+Pattern: TypeAlias = Annotated[str, Meta(pattern=r"^[A-Za-z0-9._*-]{1,249}\Z")]
 """A pattern of names, in which `*` matches any characters."""
 Patterns: TypeAlias = Annotated[list[Pattern], Meta(max_length=100)]
 PerSecond: TypeAlias = Annotated[int, Meta(ge=1, le=2**53)]
@@ -45,7 +46,7 @@ class TokenBody(msgspec.Struct, forbid_unknown_fields=True):
     streams that match; `admin` does everything."""
     streams: Patterns | UnsetType = UNSET
     """Patterns of the streams that the token may use, in which `*` matches anything; by default
-    all."""
+    all. No pattern matches a system stream, but a `read` token may name `_audit`."""
     groups: Patterns | UnsetType = UNSET
     """Patterns of the groups and producer names that the token may use."""
     expires_in_ms: Annotated[int, Meta(ge=1, le=2**47)] | UnsetType | None = UNSET
@@ -93,6 +94,13 @@ async def create_token(request: Request, query: WriteQuery, body: TokenBody) -> 
             raise invalid(
                 field, "an admin token cannot be restricted: omit it, or use another role"
             )
+        for at, name in enumerate(getattr(body, field) or ()):
+            if name.startswith("_") and (body.role, field, name) != ("read", "streams", AUDIT):
+                raise invalid(
+                    f"{field}[{at}]",
+                    f"names that begin with _ are reserved for admins, got {name!r};"
+                    f" only a read token may name the stream {AUDIT}",
+                )
     tokens = request.context.live_replica().tokens
     secret = PREFIX + secrets.token_urlsafe(_SECRET_BYTES)
     quota = body.quota or QuotaBody()
