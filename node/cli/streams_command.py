@@ -1,4 +1,4 @@
-"""`cute stream`: create, list, show, alter, trim and remove streams."""
+"""`cute stream`: create, list, show, alter, trim, remove and digest streams."""
 
 from __future__ import annotations
 
@@ -22,6 +22,7 @@ from .connect import (
     server_option,
 )
 from .deletions import delete_all
+from .digest_command import digest
 from .output import (
     Size,
     Span,
@@ -39,7 +40,10 @@ if TYPE_CHECKING:
 
 @click.group(epilog="Example: cute stream create orders --config retention.ms=7d")
 def stream() -> None:
-    """Create, list, show, alter, trim and remove streams."""
+    """Create, list, show, alter, trim, remove and digest streams."""
+
+
+stream.add_command(digest)
 
 
 @stream.command(epilog="Example: cute stream create orders --config retention.ms=7d")

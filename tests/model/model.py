@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from cute_logger.client import Record
+from cute_logger.client.digests import StreamDigest
 from cute_logger.replication.engine.engine import TICK_S
 
 Pairs = tuple[tuple[str, str | bytes | None], ...]
@@ -87,6 +88,8 @@ class Entry:
     """Its Raft index. Kafka's responses have none, so the first read supplies it."""
     began_at: float
     may_be_compacted: bool = False
+    append_time: int | None = None
+    """The time in its receipt; without one, the first read supplies it."""
 
 
 @dataclass(eq=False)
@@ -109,6 +112,10 @@ class Partition:
     """Committed offsets by group."""
     done: set[int] = field(default_factory=set)
     """The offsets of finished jobs."""
+    was_compacted: bool = False
+    """True if compaction was ever on, as of `allow_removals`."""
+    digest: StreamDigest | None = None
+    """The topic's latest digest; only in its first partition."""
 
     @property
     def end(self) -> int:
@@ -151,6 +158,7 @@ class Partition:
             bounds.append(self.end - 1)
         self.may_start = max(bounds)
         if self.compacts:
+            self.was_compacted = True
             newest = self.newest_by_key()
             drops_tombstones = "delete.retention.ms" in self.config
             for entry in self.entries:
@@ -230,7 +238,9 @@ class Model:
         for partition, content in parts:
             stamp = timestamp if content.timestamp is None else content.timestamp
             row = Row(partition.end, content.key, content.value, content.pairs, stamp)
-            partition.entries.append(Entry(row, write, index, self.step_began_at))
+            partition.entries.append(
+                Entry(row, write, index, self.step_began_at, append_time=timestamp)
+            )
 
     def acknowledge(self, partition: Partition, contents: Sequence[Content], receipt: Any) -> None:
         """Check the receipt of an append, and append its records."""

@@ -1,0 +1,238 @@
+"""Digests of a stream: SHA-256 over ranges of its records, and their later check.
+
+`docs/reference/digests.md` specifies the bytes. Auditors keep digests for years, so those of format
+1 must never change.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections import deque
+from collections.abc import AsyncGenerator, Callable, Sequence
+from contextlib import aclosing
+from hashlib import sha256
+from itertools import pairwise
+from operator import attrgetter
+from typing import TYPE_CHECKING, Annotated, Final, Literal, TypeAlias
+
+import msgspec
+
+from ..common.headers import HeadersView
+from .errors import InvalidRequest, OffsetTrimmed, UnknownStream
+from .partitions import told
+
+if TYPE_CHECKING:
+    from .async_client import AsyncClient
+    from .models.streams import StreamInfo
+    from .record import Record
+
+RANGES_MAX: Final = 256
+"""Maximum number of ranges in a partition's digest."""
+
+Offset: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
+State: TypeAlias = Literal["unchanged", "changed", "missing", "removed", "unchecked"]
+Progress: TypeAlias = Callable[[int, int], None]
+"""A function that gets the number of records and of bytes that were just hashed."""
+
+_pack = msgspec.msgpack.Encoder().encode
+
+
+class RangeDigest(msgspec.Struct, frozen=True):
+    """The digest of the records at the offsets [start, end)."""
+
+    start: Offset
+    end: Offset
+    sha256: Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{64}\Z")]
+    last_append_time: Annotated[int, msgspec.Meta(ge=0, lt=2**47)] | None
+    """Append time of the last record, by which a reader can judge a later removal."""
+
+
+class StreamDigest(msgspec.Struct, frozen=True):
+    """The content of a digest file."""
+
+    format: Literal[1]
+    stream: str
+    immutable: bool
+    partitions: Annotated[dict[str, list[RangeDigest]], msgspec.Meta(min_length=1)]
+
+    def __post_init__(self) -> None:
+        for name, ranges in self.partitions.items():
+            topic, _, number = name.partition("@")
+            if name != self.stream and not (topic == self.stream and number.isdecimal()):
+                raise ValueError(f"{name!r:.100} is not a partition of {self.stream!r:.100}")
+            if any(each.start >= each.end for each in ranges):
+                raise ValueError(f"a range of {name} is empty")
+            if any(one.end != other.start for one, other in pairwise(ranges)):
+                raise ValueError(f"the ranges of {name} are not consecutive")
+
+
+class Finding(msgspec.Struct):
+    """The result for consecutive ranges of a partition: the offsets [start, end)."""
+
+    partition: str
+    start: int
+    end: int
+    state: State
+    """`missing`: the partition ends too early, or is gone. `removed`: before its log start offset.
+    `unchecked`: retained, but the start of their range was removed."""
+    last_append_time: int | None
+
+
+async def create_digest(
+    log: AsyncClient, stream: str, progress: Progress | None = None
+) -> StreamDigest:
+    """Return the digest of all retained records that were acknowledged before this call.
+
+    Raises InvalidRequest for a compacted stream, and what reads raise.
+    """
+    first = await _describe(log, stream)
+    partitions = {}
+    for name in first.partitions or [stream]:
+        info = await _describe(log, name)
+        start = info.log_start_offset
+        while name not in partitions:
+            hashed = _hash_ranges(log, info, split_offsets(start, info.high_watermark), progress)
+            try:
+                partitions[name] = [each async for each in hashed]
+            except OffsetTrimmed as trimmed:  # all that was hashed so far is gone too
+                start = trimmed.log_start_offset
+    return StreamDigest(1, stream, bool(first.config.get("immutable")), partitions)
+
+
+async def check_digest(
+    log: AsyncClient, digest: StreamDigest, progress: Progress | None = None
+) -> list[Finding]:
+    """Compare a stream with its digest; return findings for all digested offsets, in order.
+
+    Raises InvalidRequest for a compacted stream, and what reads raise.
+    """
+    findings: list[Finding] = []
+    for name, ranges in digest.partitions.items():
+        async for found in _check_partition(log, name, ranges, progress):
+            last = findings[-1] if findings else None
+            if last and (last.partition, last.state) == (name, found.state):
+                last.end, last.last_append_time = found.end, found.last_append_time
+            else:
+                findings.append(found)
+    return findings
+
+
+def failure_of(digest: StreamDigest, findings: Sequence[Finding], *, is_strict: bool) -> str | None:
+    """Return the reason why a check has failed; None if it has passed."""
+    for each in findings:
+        where = f"offsets {each.start} to {each.end - 1} of {each.partition}"
+        if each.state == "changed":
+            return f"{where} differ from the digest"
+        if each.state == "missing":
+            return f"{where} are missing, in whole or in part"
+        if each.state == "removed" and digest.immutable:
+            return f"{where} were removed, although the stream was immutable"
+        if each.state == "removed" and is_strict:
+            return f"{where} were removed"
+    if findings and not any(each.state == "unchanged" for each in findings):
+        return "nothing could be checked: records were removed from every range"
+    return None
+
+
+def split_offsets(start: int, end: int) -> list[range]:
+    """Divide [start, end) into at most `RANGES_MAX` ranges, at the multiples of a power of two."""
+    if start >= end:
+        return []
+    size = 1
+    while (end - 1) // size - start // size >= RANGES_MAX:
+        size *= 2
+    bounds = [start, *range(start - start % size + size, end, size), end]
+    return [range(*pair) for pair in pairwise(bounds)]
+
+
+def encode_records(records: Sequence[Record]) -> memoryview:
+    """Return the bytes that are hashed: one msgpack array for each record."""
+    rows = [
+        (
+            record.offset,
+            record.append_time,
+            record.timestamp,
+            record.key,
+            record.value,
+            # The same as `header_list`, which would take longer than all the rest.
+            (headers.pairs if type(headers) is HeadersView else [*headers.items()])
+            if (headers := record.headers)
+            else (),
+        )
+        for record in records
+    ]
+    list_header_size = 1 if len(rows) < 16 else 3 if len(rows) < 2**16 else 5
+    return memoryview(_pack(rows))[list_header_size:]
+
+
+async def _describe(log: AsyncClient, name: str) -> StreamInfo:
+    """Return a partition's current state; later reads on any node are at least as fresh."""
+    told.add(name)  # all partitions are read
+    await log.read_page(name, limit=1, until=0, consistency="linearizable")
+    info = await log.stream(name)
+    if "compact" in str(info.config.get("cleanup.policy")):
+        raise InvalidRequest(
+            f"stream {name} is compacted, so it cannot have a digest:"
+            " compaction removes records anywhere, and changes append times"
+        )
+    return info
+
+
+async def _check_partition(
+    log: AsyncClient, name: str, ranges: Sequence[RangeDigest], progress: Progress | None
+) -> AsyncGenerator[Finding, None]:
+    left = deque(ranges)
+    try:
+        info = await _describe(log, name)
+    except UnknownStream:
+        if not ranges:
+            raise
+        yield Finding(name, left[0].start, left[-1].end, "missing", left[-1].last_append_time)
+        return
+    log_start = info.log_start_offset
+    while left and left[0].end <= info.high_watermark:
+        if left[0].start < log_start:
+            cut = left.popleft()
+            yield Finding(name, cut.start, min(cut.end, log_start), "removed", cut.last_append_time)
+            if log_start < cut.end:
+                yield Finding(name, log_start, cut.end, "unchecked", cut.last_append_time)
+            continue
+        present = [range(each.start, each.end) for each in left if each.end <= info.high_watermark]
+        try:
+            async for found in _hash_ranges(log, info, present, progress):
+                kept = left.popleft()
+                state: State = "unchanged" if found.sha256 == kept.sha256 else "changed"
+                yield Finding(name, kept.start, kept.end, state, kept.last_append_time)
+        except OffsetTrimmed as trimmed:
+            log_start = trimmed.log_start_offset
+    if left:
+        yield Finding(name, left[0].start, left[-1].end, "missing", left[-1].last_append_time)
+
+
+async def _hash_ranges(
+    log: AsyncClient, info: StreamInfo, ranges: Sequence[range], progress: Progress | None
+) -> AsyncGenerator[RangeDigest, None]:
+    """Yield the digest of each of the consecutive `ranges`. Raises OffsetTrimmed, UnknownStream."""
+    if not ranges:
+        return
+    left, hasher, last_time = deque(ranges), sha256(), None
+    pages = log.read_pages(info.name, ranges[0].start, ranges[-1].stop, append_time=True)
+    async with aclosing(pages):
+        async for page in pages:
+            if page.stream_id != info.id:
+                break
+            first = 0
+            while left:
+                stop = bisect_left(page.records, left[0].stop, key=attrgetter("offset"))
+                if stop > first:
+                    hasher.update(data := encode_records(page.records[first:stop]))
+                    if progress is not None:
+                        progress(stop - first, len(data))
+                    first, last_time = stop, page.records[stop - 1].append_time
+                if page.next_offset < left[0].stop:
+                    break
+                done = left.popleft()
+                yield RangeDigest(done.start, done.stop, hasher.hexdigest(), last_time)
+                hasher, last_time = sha256(), None
+    if left:
+        raise UnknownStream(f"stream {info.name} was replaced while it was read")

@@ -1,0 +1,76 @@
+"""Digests and append times: they hold on every node, through faults, trims and restores."""
+
+from __future__ import annotations
+
+import hashlib
+
+import msgpack
+
+from cute_logger.client import InvalidRequest
+from cute_logger.client.digests import check_digest, create_digest
+
+from ..compare import View, reader
+from ..model import expect, require
+from ..run import Run, listed, operation
+
+
+@operation(weight=2, is_retried=True)
+async def take_digest(run: Run) -> None:
+    """Keep a digest of each topic that is not compacted, as an auditor does."""
+    for first in [each for each in run.model.partitions if not each.number]:
+        try:
+            digest = await create_digest(run.log, first.name)
+        except InvalidRequest:
+            require(first.compacts, f"{first.name} was refused a digest")
+            continue
+        require(not first.compacts, f"the compacted {first.name} got a digest")
+        topic = run.model.topic(first.name)
+        expect("digested partitions", [*digest.partitions], [each.name for each in topic])
+        for each in topic:
+            each.allow_removals()
+            ranges = digest.partitions[each.name]
+            if certain := [entry.row.offset for entry in each.entries if each.is_certain(entry)]:
+                require(ranges and ranges[0].start <= certain[0], f"{each.name}: a short digest")
+                expect(f"end of the digest of {each.name}", ranges[-1].end, each.end)
+        if not any(each.was_compacted for each in topic):  # a last compaction may still finish
+            first.digest = digest
+
+
+@reader
+async def kept_digests(view: View) -> None:
+    starts = {each.name: start for each, start in view.starts.items()}
+    for first in view.kept:
+        if first.digest is None or first.was_compacted:
+            continue
+        for found in await check_digest(view.log, first.digest):
+            start = starts[found.partition]
+            allowed = {
+                "unchanged": True,
+                "removed": found.end <= start,
+                "unchecked": found.start == start,
+            }
+            require(allowed.get(found.state), f"{found}, with the log start offset {start}")
+            view.run.counts[f"digested records {found.state}"] += found.end - found.start
+
+
+@reader
+async def append_times(view: View) -> None:
+    """Compare append times with the receipts, and kept digests with the model's records."""
+    for partition, kept in view.kept.items():
+        if partition.was_compacted:
+            continue
+        order = view.random.choice(["asc", "desc"])
+        found = await listed(view.log.read_iter(partition.name, order=order, append_time=True))
+        times = {each.offset: each.append_time for each in found}
+        expect(f"offsets of {partition.name}", sorted(times), [each.row.offset for each in kept])
+        packed = {}
+        for entry in kept:
+            offset, key, value, pairs, timestamp = entry.row
+            entry.append_time = entry.append_time or times[offset]
+            expect(f"append time at {offset} of {partition.name}", times[offset], entry.append_time)
+            packed[offset] = msgpack.packb([offset, times[offset], timestamp, key, value, pairs])
+        digest = view.run.model.topic(partition.topic)[0].digest
+        for each in digest.partitions.get(partition.name, []) if digest else []:
+            if each.start in packed:
+                data = b"".join(packed[offset] for offset in range(each.start, each.end))
+                expect(f"{each} of {partition.name}", each.sha256, hashlib.sha256(data).hexdigest())
