@@ -59,7 +59,7 @@ WAYS = {
     "GET /v1/streams/{stream}/indexes": Way("read", f"{S}/indexes"),
     "GET /v1/streams/{stream}/indexes/{index}": Way("read", f"{S}/indexes/by-key"),
     "PUT /v1/streams/{stream}/indexes/{index}": Way(
-        "admin", f"{S}/indexes/by-key", {"kind": "btree", "on": "key"}
+        "admin", f"{S}/indexes/by-key", {"kind": "bloom", "on": "key"}
     ),
     "DELETE /v1/streams/{stream}/indexes/{index}": Way("admin", f"{S}/indexes/by-key"),
     "POST /v1/producers": Way("write", "/v1/producers", {"name": "billing"}),
