@@ -33,7 +33,7 @@ class Tree(
     refunds: dict[str, tuple[int, Refund | None]] = {}
 
 
-class Incoming(BaseModel):
+class Incoming(BaseModel, defer_build=True):
     one: int = Field(0, validation_alias="first")
     two: int = Field(0, validation_alias=AliasChoices(AliasPath("a", 0), "second"))
 
