@@ -85,7 +85,7 @@ class CuteCluster:
             self._clients.pop().close()
 
     def clear(self) -> bool:
-        """Close the clients, and remove all streams, groups and tokens.
+        """Close the clients, and remove all streams, groups, tokens and idempotency keys.
 
         Return whether the cluster is then as good as new.
         """
@@ -497,10 +497,8 @@ def _catch_up(log: Client) -> None:
 def _delete_streams(log: Client) -> None:
     streams = [each for each in log.streams() if not each.name.startswith("_")]
     names = [each.name for each in streams if base_stream_name(each.name) == each.name]
-    if any(each.config.get("immutable") for each in streams):
-        log.create_stream(CLEARING)
-        names.append(CLEARING)
-    for name in names:
+    log.create_stream(CLEARING)
+    for name in [*names, CLEARING]:
         log.delete_stream(name)
 
 

@@ -10,7 +10,7 @@ A node that is cut off from another one sends it nothing, and cannot connect to 
 requests. A slow link delays messages at their sender. Both ends get these faults; clients' own
 connections have neither.
 
-Between two tests, the fixture can delete immutable streams: see `_delete_stream`.
+Between two tests, the fixture can remove what a real node keeps: see `_delete_stream`.
 """
 
 from __future__ import annotations
@@ -210,8 +210,11 @@ def _write_at(*args: Any) -> None:
 def _delete_stream(machine: StateMachine, command: DeleteStream, index: int, term: int) -> object:
     """Delete a stream, even an immutable one while the stream `CLEARING` exists.
 
-    That switch is replicated state, so a node that replays its log decides the same again.
+    That switch is replicated state, so a node that replays its log decides the same again. Its own
+    deletion drops the idempotency keys of all transactions.
     """
+    if command.name == CLEARING:
+        machine.transactions.drop_oldest(machine.transactions.count)
     if CLEARING in machine.streams and (stream := machine.streams.get(command.name)):
         stream.config = {**stream.config, IMMUTABLE: False}
     return _true_delete_stream(machine, command, index, term)

@@ -16,6 +16,7 @@ from urllib.request import Request, urlopen
 
 import pytest
 
+from cute_logger import TxAppend
 from cute_logger.testing import CuteCluster
 from support.ports import is_free
 from support.waiting import DEADLINE_S, until_blocking
@@ -193,6 +194,15 @@ def test_nodes_end_with_the_process_that_started_them(tmp_path: Path) -> None:
         tests.kill()
     assert len(ports) == 3
     until_blocking(lambda: all(map(is_free, ports)))
+
+
+def test_clear_forgets_the_keys_of_transactions(shared: CuteCluster) -> None:
+    for _ in range(2):
+        log = shared.client()
+        log.create_stream("orders")
+        assert not log.transact([TxAppend("orders", "a")], idempotency_key="k").duplicate
+        shared.is_harmed = False  # the faults of earlier tests are healed
+        assert shared.clear()
 
 
 def test_clear_removes_a_lease_on_the_global_order(tmp_path: Path) -> None:
