@@ -49,7 +49,9 @@ async def handle_with_audit(
             request, body, to_problem(error, writes=True).code, has_begun=noted_first
         )
         raise
-    if response.status in audit_on:
+    # Only an admin's PUT can change what exists. Other programs declare it at every start.
+    existed = (request.method, response.status) == ("PUT", 200)
+    if response.status in audit_on and (not existed or request.caller.may("admin")):
         await _record_event(request, body, DONE, has_begun=noted_first)
     return response
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from functools import partial
 from typing import Annotated, Literal
 
@@ -9,7 +10,7 @@ import msgspec
 from aiohttp import web
 from msgspec import Meta
 
-from cute_logger.replication.errors import UnknownIndex
+from cute_logger.replication.errors import UnknownIndex, UnknownStream
 from cute_logger.replication.state.index_definitions import IndexInfo
 from cute_logger.storage.indexes.values import parse_source
 
@@ -47,14 +48,22 @@ async def put_index(request: Request, query: IndexQuery, body: IndexBody) -> web
     """Create a secondary index of a stream, or change its kind.
 
     Every node builds its own copy while appends continue. If an index of this name has a different
-    `on`, the request is refused unless `replace` is 1.
+    `on`, the request is refused unless `replace` is 1. Any change requires the role `admin`.
     """
     stream, name = _stream_and_index(request)
+    replica = request.context.live_replica()
+    if not request.caller.may("admin"):
+        # Nothing is proposed: the command would recreate an index that is being dropped.
+        await replica.reads.barrier(timeout_s=query.timeout_ms / 1000)
+        with suppress(UnknownStream, UnknownIndex):
+            info = replica.indexes.info(stream, name)
+            if (info.kind, info.on) == (body.kind, body.on):
+                return respond(request, info)
+        request.caller.check("admin")
     try:
         parse_source(body.on)
     except ValueError as error:
         raise invalid("on", f"{error}, got {body.on[:80]!r}") from None
-    replica = request.context.live_replica()
     info, created = await replica.indexes.create(
         stream,
         name,
