@@ -46,7 +46,10 @@ logger = logging.getLogger(__name__)
 CAUGHT_UP_BYTES = 256 << 10
 """The most log bytes that a node may lag and still be promoted to voter or chosen as successor."""
 COMMIT_NOTICE_S = 0.001
-"""Delay of a `CommitNotice`: an AppendEntries sent meanwhile carries the commit index anyway."""
+"""Delay of a `CommitNotice`: an AppendEntries sent meanwhile carries the commit index anyway.
+
+A follower with waiting subscribers gets its notice at once.
+"""
 NO_MAJORITY = "the new voters would have no reachable majority"
 
 
@@ -403,9 +406,13 @@ class RaftCore(LeaderRole):
                 progress.notified_commit >= self._commit for progress in self._progress.values()
             ):
                 self._notice_at = None
-        if self._notice_at is not None and clock.now() >= self._notice_at:
-            self._notice_at = None
-            self._notify_commit()
+        if self._notice_at is not None:
+            is_due = clock.now() >= self._notice_at
+            for node, progress in self._progress.items():
+                if is_due or progress.has_subscribers:
+                    self._notify_commit(node, progress)
+            if is_due:
+                self._notice_at = None
 
     def _transfer_when_ready(self, hand_off_leadership: LeadershipTransfer) -> None:
         if clock.now() > hand_off_leadership.until:

@@ -98,7 +98,7 @@ class LeaderRole(FollowerRole):
         now = self._responded[node] = clock.now()
         progress.sequence = max(progress.sequence, reply.sequence)
         was_full, progress.is_full = progress.is_full, reply.is_full
-        progress.is_short = reply.is_short
+        progress.is_short, progress.has_subscribers = reply.is_short, reply.has_subscribers
         if reply.success:
             has = reply.next_index - 1
             if has > progress.acked or has == self._wal.last_index:
@@ -282,14 +282,12 @@ class LeaderRole(FollowerRole):
             self._packed = (*key, packed)
         return packed
 
-    def _notify_commit(self) -> None:
+    def _notify_commit(self, node: Node, progress: Progress) -> None:
         commit = min(self._commit, self._wal.durable_index)
-        notice = CommitNotice(self._term, commit, self.journal.term_at(commit))
-        for node, progress in self._progress.items():
-            # A follower that was not sent that entry yet would only drop the notice.
-            if progress.notified_commit < commit < self._next[node] and node in self._connected:
-                progress.notified_commit = commit
-                self.gate.post(node.id, notice)
+        # A follower that was not sent that entry yet would only drop the notice.
+        if progress.notified_commit < commit < self._next[node] and node in self._connected:
+            progress.notified_commit = commit
+            self.gate.post(node.id, CommitNotice(self._term, commit, self.journal.term_at(commit)))
 
     def _count_replied(self, sequence: int) -> int:
         """Count the nodes, this one included, that replied to a message after `sequence`."""

@@ -109,6 +109,8 @@ class AppendReply(msgspec.Struct, frozen=True, array_like=True, tag=2):
     """True if the follower's disk is below its reserve."""
     is_full: bool = False
     """True if the follower's disk is so full that it takes no entries."""
+    has_subscribers: bool = False
+    """True if readers wait for records on the follower. Builds before 0.7.0 ignore it."""
 
 
 class CommitNotice(msgspec.Struct, frozen=True, array_like=True, tag=17):

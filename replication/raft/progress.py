@@ -48,6 +48,8 @@ class Progress:
     """
     notified_commit: int = 0
     """Newest commit index sent to the follower."""
+    has_subscribers: bool = False
+    """True if the follower gets each `CommitNotice` without delay."""
     is_short: bool = False
     """True if the follower's disk is below its reserve."""
     is_full: bool = False

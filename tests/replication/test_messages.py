@@ -10,6 +10,7 @@ import xxhash
 
 from cute_logger.replication.raft.messages import (
     AppendEntries,
+    AppendReply,
     BadFrame,
     Message,
     Refusal,
@@ -60,3 +61,12 @@ def test_a_text_that_is_not_utf_8_is_a_bad_frame() -> None:
 def test_out_of_range_number_is_a_bad_frame(body: bytes) -> None:
     with pytest.raises(BadFrame):
         decoded(body)
+
+
+def test_append_reply_is_compatible_with_0_6_0() -> None:
+    fields = ["term", "sequence", "next_index", "success", "is_short", "is_full"]
+    released = msgspec.defstruct("AppendReply", fields, array_like=True, tag=2)
+    old, new = released(3, 9, 7, True, False, False), AppendReply(3, 9, 7, success=True)
+    assert decoded(msgspec.msgpack.encode(old)) == new
+    _, body = encode_frame(msgspec.structs.replace(new, has_subscribers=True))
+    assert msgspec.msgpack.decode(body, type=released) == old

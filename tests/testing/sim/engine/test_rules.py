@@ -410,6 +410,20 @@ def the_leader_gives_notice_of_what_it_committed(lone: Lone) -> bool:
     return sorted(told, key=itemgetter(0)) == [(peer, notice) for peer in PEERS]
 
 
+def only_followers_with_subscribers_get_the_notice_at_once(lone: Lone) -> bool:
+    term = lone.lead()
+    lone.flush()
+    end = lone.journal.last_index + 1
+    lone.tell("n1", AppendReply(term, 1, end, success=True, has_subscribers=True))
+    assert not lone.take(CommitNotice), "the entry is not committed yet"
+    lone.tell("n2", AppendReply(term, 1, end, success=True))
+    early = [peer for peer, _ in lone.take(CommitNotice)]
+    lone.now += 0.01
+    lone.core.doTick(0.0)
+    late = sorted(peer for peer, _ in lone.take(CommitNotice))
+    return (early, late) == (["n1"], ["n2", "n3", "n4"])
+
+
 def what_was_acknowledged_is_not_called_lost(lone: Lone) -> bool:
     """A message was lost, and the next one conflicts with the tail of another leader's log."""
     lone.follow(2, 1, 1, 2, 2, commit=1)
@@ -712,7 +726,7 @@ def _notices_believed(patch: pytest.MonkeyPatch) -> None:
 
 
 def _no_notice_given(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(RaftCore, "_notify_commit", lambda self: None)
+    patch.setattr(RaftCore, "_notify_commit", lambda self, node, progress: None)
 
 
 def _log_not_compared(patch: pytest.MonkeyPatch) -> None:
@@ -878,6 +892,7 @@ RULES: list[tuple[Rule, Break]] = [
     (a_notice_commits_what_is_the_leaders_own, _notices_believed),
     (a_notice_of_an_earlier_leader_does_not_count, _notices_believed),
     (the_leader_gives_notice_of_what_it_committed, _no_notice_given),
+    (only_followers_with_subscribers_get_the_notice_at_once, _no_notice_given),
     (what_was_acknowledged_is_not_called_lost, _only_commits_are_known),
     (an_old_leader_is_told_of_its_end, _no_answer_to_old_leaders),
     (an_index_for_a_read_waits_for_a_majority, _one_node_is_a_majority),
