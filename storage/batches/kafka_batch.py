@@ -1,7 +1,7 @@
 """Conversion of stored batches to Kafka's wire format.
 
 A batch from a Kafka client is returned as received, except for its offset and leader epoch. Any
-other is built from its records, at 1 to 3 µs each. Compaction leaves holes between offsets and
+other is built from its records, at about 1 µs each. Compaction leaves holes between offsets and
 batches without records: Kafka's clients understand both.
 """
 
@@ -24,6 +24,21 @@ _PREFIX: Final = struct.Struct(">qii")
 """Base offset, length and leader epoch: the fields that Kafka's checksum does not cover."""
 _EPOCH_MASK: Final = 2**31 - 1
 _ONE_BYTE: Final = tuple(bytes((number,)) for number in range(0x80))
+_NULL: Final = b"\x01"
+_TABLE_SIZE: Final = 4096
+
+
+class _Varints(dict[int, bytes]):
+    """Varints by value, of which the small ones are kept: a look-up is far cheaper than a call."""
+
+    def __missing__(self, number: int) -> bytes:
+        encoded = _encode_varint(number)
+        if 0 <= number < _TABLE_SIZE:
+            self[number] = encoded
+        return encoded
+
+
+_VARINTS: Final = _Varints()
 
 
 def kafka_parts(batch: Batch, leader_epoch: int | None = None) -> tuple[Buffer, Buffer]:
@@ -60,24 +75,15 @@ def _build_from_records(
 ) -> tuple[bytes, int]:
     """Return a Kafka batch of the records from `start` on that fit, and the offset of its end."""
     offsets, rows = batch.rows(unpacked)
-    stamps: list[int] = []
-    records, end = bytearray(), batch.next_offset
-    for at in range(bisect_left(offsets, start), len(rows)):
-        row = rows[at]
-        stamp = batch.timestamp if row[3] is None else row[3]
-        record = _encode_record(
-            row, stamp - stamps[0] if stamps else 0, offsets[at] - batch.base_offset
-        )
-        length = _encode_varint(len(record))
-        if stamps and KAFKA_HEADER_SIZE + len(records) + len(length) + len(record) > bytes_max:
-            end = offsets[at - 1] + 1
-            break
-        records += length
-        records += record
-        stamps.append(stamp)
+    first = bisect_left(offsets, start)
+    rows, deltas = rows[first:], [offset - batch.base_offset for offset in offsets[first:]]
+    stamps = [batch.timestamp if row[3] is None else row[3] for row in rows]
+    records, count = _encode_records(rows, stamps, deltas, bytes_max - KAFKA_HEADER_SIZE)
+    end = batch.next_offset if count == len(rows) else offsets[first + count - 1] + 1
+    del stamps[count:]
     made = build_kafka_batch(
-        bytes(records),
-        count=len(stamps),
+        records,
+        count=count,
         last_offset_delta=end - batch.base_offset - 1,
         base_timestamp=stamps[0] if stamps else NO_TIMESTAMP,
         max_timestamp=max(stamps, default=NO_TIMESTAMP),
@@ -85,32 +91,44 @@ def _build_from_records(
     return made, end
 
 
-def _encode_record(row: Row, later: int, delta: int) -> bytes | bytearray:
-    key, value, headers, _ = row
-    pairs = to_pairs(from_stored(headers)) if headers else ()
-    count = _encode_varint(len(pairs))
-    head = b"".join(
-        (
-            b"\0",
-            _encode_varint(later),
-            _encode_varint(delta),
-            *_encode_bytes(key),
-            *_encode_bytes(value),
-            count,
+def _encode_records(
+    rows: list[Row], stamps: list[int], deltas: list[int], bytes_max: float
+) -> tuple[bytes, int]:
+    """Return the records that fit in `bytes_max`, but at least one, and their number."""
+    varints, join, size = _VARINTS, b"".join, 0
+    records: list[bytes] = []
+    for (key, value, headers, _), stamp, delta in zip(rows, stamps, deltas, strict=True):
+        record = join(
+            (
+                b"\0",
+                varints[stamp - stamps[0]],
+                varints[delta],
+                _NULL if key is None else varints[len(key)] + key,
+                _NULL if value is None else varints[len(value)],
+                value or b"",
+                _encode_headers(headers) if headers else b"\0",
+            )
         )
-    )
-    if not pairs:
-        return head
-    record = bytearray(head)  # a join would take 400 bytes of memory for each header
+        record = varints[len(record)] + record
+        size += len(record)
+        if size > bytes_max and records:
+            break
+        records.append(record)
+    return join(records), len(records)
+
+
+def _encode_headers(headers: dict[str, str]) -> bytearray:
+    pairs = to_pairs(from_stored(headers))
+    encoded = bytearray(_VARINTS[len(pairs)])  # a join would take 400 bytes for each header
     for name, header in pairs:
-        record += b"".join((*_encode_bytes(name), *_encode_bytes(header)))
-    return record
+        encoded += b"".join((*_encode_bytes(name), *_encode_bytes(header)))
+    return encoded
 
 
 def _encode_bytes(data: str | bytes | None) -> tuple[bytes, bytes]:
     if isinstance(data, str):
         data = data.encode()
-    return (b"\x01", b"") if data is None else (_encode_varint(len(data)), data)
+    return (_NULL, b"") if data is None else (_VARINTS[len(data)], data)
 
 
 def _encode_varint(number: int) -> bytes:

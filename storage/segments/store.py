@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from ..batches.batch import BATCH_HEADER_SIZE, Batch, batch_size, parse_batch
+from ..batches.batch import BATCH_HEADER_SIZE, Batch, batch_size, parse_batch, parse_small_batches
 from ..errors import CorruptBatch, IncompleteBatch
 from ..filesystem import Buffer, File, FileSystem, read_around_bad_blocks, rewrite_file
 
@@ -124,7 +124,7 @@ def parse_all(chunk: bytes) -> tuple[list[Batch], int, CorruptBatch | None]:
     """Parse batches up to the first invalid one; return them, their end position and any error."""
     batches: list[Batch] = []
     position = 0
-    while position < len(chunk):
+    while (position := parse_small_batches(chunk, position, batches)) < len(chunk):
         try:
             batch = parse_batch(chunk, position)
         except CorruptBatch as error:

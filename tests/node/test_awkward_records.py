@@ -284,7 +284,7 @@ async def test_errors_in_job_dispatch_and_conversion_are_counted_and_logged(
     await node.append("s", "v")
     with monkeypatch.context() as patch:
         patch.setattr(jobs, "key_digest", failing)
-        patch.setattr(conversion, "_encode_record", failing)
+        patch.setattr(conversion, "_encode_records", failing)
         patch.setattr(reads, "as_text", failing)
         await node.refused("POST", JOBS.format("s"), "outcome_unknown", json={"take": 1})
         await node.refused("GET", "/v1/streams/s/records", "not_ready")

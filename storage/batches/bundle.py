@@ -1,0 +1,57 @@
+"""Bundles: consecutive small batches, verified but not parsed, for readers of the stored bytes.
+
+Making an object for each batch of one record costs several times as much as its checksum.
+"""
+
+from __future__ import annotations
+
+import struct
+from typing import Final
+
+import msgspec
+from crc32c import crc32c
+
+from .batch import BATCH_HEADER_SIZE, MAGIC, VERSION, VIEW_BYTES_MIN, Batch, parse_batch
+from .codec import CODECS
+
+_START: Final = struct.Struct("<IIIIIQ")
+"""A header's checksum, kind, size, count, span and base offset."""
+_KINDS: Final = frozenset(MAGIC | VERSION << 16 | codec << 24 for codec in CODECS.values())
+"""Magic, version and codec, as one number, of the batches that clients read as they are stored."""
+
+
+class Bundle(Batch, frozen=True, gc=False):
+    """Several batches: `data`, `size`, `count` and `span` cover all, and the rest is the first's.
+
+    It can only be sent. It has no body, and is never cached.
+    """
+
+
+def parse_bundle(chunk: bytes, base_offset: int, offsets: range, bytes_max: int) -> Bundle | None:
+    """Return the batches that hold `offsets`, from a chunk that begins with `base_offset`.
+
+    The bundle ends at `bytes_max`, and before a batch that is large, sparse, invalid or of another
+    kind. An ordinary read then handles that one.
+    """
+    unpack, start, stop = _START.unpack_from, offsets.start, offsets.stop
+    first = position = 0
+    due, last = base_offset, len(chunk) - BATCH_HEADER_SIZE
+    while due < stop and position <= last:
+        crc, kind, size, count, span, offset = unpack(chunk, position)
+        end = position + size
+        if kind not in _KINDS or offset != due or not 0 < count == span:
+            break
+        if not BATCH_HEADER_SIZE <= size < VIEW_BYTES_MIN or end > len(chunk):
+            break
+        if crc32c(chunk[position + 4 : end]) != crc:
+            break
+        if due + span <= start:
+            first = end
+        elif end - first > bytes_max:
+            break
+        position, due = end, due + span
+    if position == first:
+        return None
+    head = Bundle(*msgspec.structs.astuple(parse_batch(chunk, first)))
+    count, data = due - head.base_offset, chunk[first:position]
+    return msgspec.structs.replace(head, size=len(data), count=count, span=count, data=data)
