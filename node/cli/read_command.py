@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import signal
 import sys
 from collections.abc import AsyncGenerator, Iterable, Mapping
@@ -14,6 +13,7 @@ from math import inf
 from typing import Any, Literal, NamedTuple, Protocol
 
 import click
+import msgspec
 from click.core import ParameterSource
 
 from ...client import AsyncClient, Page, Record
@@ -71,8 +71,9 @@ def _as_values(records: Iterable[Record], stream: str | None = None) -> bytes:
 
 def _as_json(records: Iterable[Record], stream: str | None = None) -> bytes:
     told = {} if stream is None else {"stream": stream}
-    lines = [json.dumps(told | json_shape(record), ensure_ascii=False) for record in records]
-    return "".join([line + "\n" for line in lines]).encode()
+    encode, add_spaces = msgspec.json.encode, msgspec.json.format  # the bytes of `json.dumps`
+    lines = [add_spaces(encode(told | json_shape(record)), indent=0) for record in records]
+    return b"\n".join([*lines, b""])
 
 
 async def partitions_of(client: AsyncClient, stream: str) -> list[tuple[str, str | None]]:

@@ -24,6 +24,7 @@ from ..requests.admission.context import Context
 from ..requests.admission.time_slices import PAGE_US, CpuShare, bytes_cost_us
 from ..requests.problems import Problem
 from ..requests.queries import INTEGER_MAX
+from .shared_pages import SharedPages
 
 _UNCOUNTED_BYTES: Final = 64 * KiB
 """Bytes that a connection's write buffer may hold without a charge to the response budget."""
@@ -70,6 +71,8 @@ class Feeds:
     def __init__(self, context: Context) -> None:
         self._context = context
         self._feeds: dict[Hashable, _Feed] = {}
+        self.pages = SharedPages(context)
+        """The counterpart of the feeds for long polls and other paged reads."""
 
     async def follow(
         self, key: Hashable, source: Source, seat: FeedReader, heartbeat_s: float

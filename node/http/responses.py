@@ -48,7 +48,7 @@ _REQUEST_ID, _CLUSTER, _NODE, _LEADER, _TERM, _INDEX = (
     istr(f"Cute-{name}") for name in ("Request-Id", "Cluster", "Node", "Leader", "Term", "Index")
 )
 _SENT: Final = web.Response()
-"""The stand-in for a receipt that `send_receipts` has written."""
+"""The stand-in for a response that a `HeadCache` has written."""
 
 _to_json = msgspec.json.Encoder().encode
 _to_msgpack = msgspec.msgpack.Encoder().encode
@@ -155,12 +155,37 @@ def send(request: Request, response: web.Response) -> None:
     request.response = response
 
 
-def send_receipts(calls: list[AppendCall], outcomes: Sequence[Outcome]) -> None:
-    """Send the receipts of a vector, or pass errors to the handlers; then let those return.
+class HeadCache:
+    """Sends responses of status 200, reusing the previous head if only the request id differs.
 
-    Consecutive receipts whose heads differ only in the request id share one serialized head.
+    A head shows the node's progress, so a cache must not outlive the applied Raft index, nor the
+    iteration of the event loop.
     """
-    previous, before, after = None, b"", b""
+
+    def __init__(self) -> None:
+        self._like: object = None
+        self._before = self._after = b""
+
+    def send(self, request: Request, kind: str, body: bytes) -> web.Response:
+        """Like `send`, for a body of the media type `kind`; return a stand-in for the response."""
+        id_line = f"Cute-Request-Id: {request.id}".encode()
+        framing = kind, len(body), request.version, request.keeps_alive
+        like = framing, request.names, request.parameters, request.allowed_origin
+        if like != self._like:
+            headers = CIMultiDict({hdrs.CONTENT_TYPE: kind})
+            _add_headers(request, headers)
+            head = _encode_head(request, 200, headers, len(body))
+            self._before, _, self._after = head.partition(id_line)
+            # An unfit node has to mark each connection for closing.
+            self._like = None if request.context.fitness.unfit else like
+        _write(request, self._before + id_line + self._after, body)
+        request.response = _SENT
+        return _SENT
+
+
+def send_receipts(calls: list[AppendCall], outcomes: Sequence[Outcome]) -> None:
+    """Send the receipts of a vector, or pass errors to the handlers; then let those return."""
+    heads = HeadCache()
     for (request, sent), outcome in zip(calls, outcomes, strict=True):
         if sent.done():
             continue
@@ -169,20 +194,9 @@ def send_receipts(calls: list[AppendCall], outcomes: Sequence[Outcome]) -> None:
             continue
         try:
             kind, encode = (MSGPACK, _to_msgpack) if prefers_msgpack(request) else (JSON, _to_json)
-            body, id_line = encode(outcome), f"Cute-Request-Id: {request.id}".encode()
-            framing = kind, len(body), request.version, request.keeps_alive
-            like = framing, request.names, request.parameters, request.allowed_origin
-            if like != previous:
-                headers = CIMultiDict({hdrs.CONTENT_TYPE: kind})
-                _add_headers(request, headers)
-                before, _, after = _encode_head(request, 200, headers, len(body)).partition(id_line)
-                previous = like
-            _write(request, before + id_line + after, body)
+            sent.set_result(heads.send(request, kind, encode(outcome)))
         except Exception as error:
             sent.set_exception(error.with_traceback(None))
-        else:
-            request.response = _SENT
-            sent.set_result(_SENT)
 
 
 def _encode_head(
@@ -248,6 +262,11 @@ async def deliver(request: Request, response: web.Response) -> None:
         return
     send(request, response)
     response.body = None
+    await drain(request)
+
+
+async def drain(request: Request) -> None:
+    """Wait until the socket has taken most of the response. Raises as `write_timeout` does."""
     if request.connection.writing_paused:
         async with write_timeout(request):
             await request.writer.drain()
@@ -264,6 +283,8 @@ async def deliver_parts(
         response.body = b"".join(parts)
         await deliver(request, response)
         return
+    if len(parts) > _GATHERED_PARTS_MAX and size <= _WHOLE_BYTES_MAX:
+        parts = [b"".join(parts)]
     request.caller.charge(size)
     response.headers["Content-Length"] = str(size)
     await begin_stream(request, response)
@@ -333,10 +354,22 @@ async def deliver_records(
     JSON escaping can make the response six times as large as the records, so the difference is
     counted, too. Raises Problem `throttled` if it does not fit and the caller `may_refuse`.
     """
-    context = request.context
+    data = await encode_records(request, body, max(size, held_bytes))
+    return await deliver_encoded(request, data, held_bytes, may_refuse=may_refuse)
+
+
+async def encode_records(request: Request, body: object, size: int) -> bytes:
+    """Encode a body with `size` bytes of records, in the format that the client prefers."""
     encode = partial(_to_msgpack if prefers_msgpack(request) else _to_json, body)
-    weight = max(size, held_bytes) // _ENCODED_PER_WEIGHT
-    data = await context.live_replica().reads.decoder.run(weight, encode)
+    decoder = request.context.live_replica().reads.decoder
+    return await decoder.run(size // _ENCODED_PER_WEIGHT, encode)
+
+
+async def deliver_encoded(
+    request: Request, data: bytes, held_bytes: int, *, may_refuse: bool = True
+) -> web.Response:
+    """Send the result of `encode_records`; otherwise like `deliver_records`."""
+    context = request.context
     # Cap a page at the smallest budget, or the largest record could never be read.
     more = max(0, min(len(data), BATCH_BYTES_MAX) - held_bytes)
     try:

@@ -8,7 +8,8 @@ from concurrent.futures import Future
 from functools import partial
 from typing import Any, TypeVar
 
-from ...storage.batches.batch import Batch
+from ...storage.batches.batch import Batch, size_of
+from ...storage.batches.bundle import Bundle
 from ...storage.errors import DamagedBatch, OffsetOutOfRange
 from ..engine.engine import Engine
 from ..errors import Unreadable, check_range
@@ -22,6 +23,7 @@ T = TypeVar("T")
 
 REPAIR_S = 3.0
 """Time that a reader waits for damaged bytes to be repaired."""
+_SMALL_TAIL_BYTES = 8 << 10
 
 
 class BatchReads:
@@ -51,7 +53,13 @@ class BatchReads:
 
         Empty at the high watermark, or if the stream is gone. Raises OffsetTrimmed, Unreadable.
         """
-        found = await self._read_until_reference(stream, offset, bytes_max)
+        return await self.bundled(stream, offset, bytes_max, 0)
+
+    async def bundled(
+        self, stream: Stream, offset: int, bytes_max: int, bundle_end: int
+    ) -> list[Batch]:
+        """Like `batches`, but those below offset `bundle_end` may come as one `Bundle`."""
+        found = await self._read_until_reference(stream, offset, bytes_max, bundle_end)
         while found and stream.has_reference_edge(found[-1].next_offset):
             room = bytes_max - sum(batch.size for batch in found)
             more = (
@@ -65,7 +73,7 @@ class BatchReads:
         return found
 
     async def _read_until_reference(
-        self, stream: Stream, offset: int, bytes_max: int
+        self, stream: Stream, offset: int, bytes_max: int, bundle_end: int = 0
     ) -> list[Batch]:
         """Like `batches`, but stop where a reference to a staged segment begins or ends."""
         if offset >= stream.next_offset:
@@ -74,10 +82,15 @@ class BatchReads:
         if recent is not None:
             return recent
         swaps = self._machine.cache.swaps
-        found = await self.read_with_repair(
-            stream, offset, lambda: self._files.read(stream.id, offset, bytes_max)
-        )
-        self._cache_batches(stream, found, swaps)
+
+        def read() -> list[Batch]:
+            if offset < bundle_end:
+                return self._files.read_bundled(stream.id, range(offset, bundle_end), bytes_max)
+            return self._files.read(stream.id, offset, bytes_max)
+
+        found = await self.read_with_repair(stream, offset, read)
+        is_bundled = bool(found) and isinstance(found[0], Bundle)
+        self._cache_batches(stream, found[1:] if is_bundled else found, swaps)
         return (
             self._machine.cache.extend_with_newest(stream.id, found, bytes_max) if found else found
         )
@@ -152,6 +165,13 @@ class BatchReads:
     def cached(self, stream: Stream, offset: int, bytes_max: int) -> list[Batch]:
         """Like `batches`, but from memory only; empty on a cache miss."""
         return self._machine.cache.read(stream.id, offset, bytes_max) or []
+
+    def is_small_tail(self, stream: Stream, offset: int) -> bool:
+        """Return whether the batches from `offset` on are in memory, small and uncompressed."""
+        found = self._machine.cache.newest(stream.id, offset, _SMALL_TAIL_BYTES)
+        if not found or found[-1].next_offset < stream.next_offset:
+            return False
+        return size_of(found) <= _SMALL_TAIL_BYTES and not any(batch.codec for batch in found)
 
     def read_file(self, stream: Stream, offset: int) -> list[Batch]:
         """Return the batch that holds `offset`, if a file has it; on the streams' worker thread.

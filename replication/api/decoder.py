@@ -13,12 +13,13 @@ from typing import Final, TypeVar
 
 from ...common.headers import HEADER_LIST
 from ...common.units import KiB, MiB
-from ...storage.batches.batch import Batch
+from ...storage.batches.batch import Batch, without_compression
 from ...storage.batches.codec import CODEC_KAFKA, CODEC_NONE
 from ...storage.batches.kafka import decompressed_size, stored_kafka_batch
 from ...storage.batches.record import Record, StoredRecord
 from ...storage.errors import UnpacksTooLarge
 from ...storage.filesystem import Buffer
+from ..state.batch_cache import BatchCache
 
 T = TypeVar("T")
 
@@ -34,6 +35,8 @@ _HEADER_WEIGHT: Final = 8
 _LIST_WEIGHT: Final = 4
 """Weight of one byte in the value of a record's `HEADER_LIST` header."""
 _JOB_WEIGHT: Final = KiB // 4
+_CACHED_RECORDS_MIN: Final = 16
+"""Records from which a Kafka batch's conversion is cached."""
 _THREADS_MAX: Final = 2
 """Maximum concurrent heavy jobs. Decoded records can take fifty times their size."""
 
@@ -41,7 +44,8 @@ _THREADS_MAX: Final = 2
 class Decoder:
     """Runs light jobs on the event loop, yielding between them, and heavy ones on a thread."""
 
-    def __init__(self) -> None:
+    def __init__(self, cache: Callable[[], BatchCache]) -> None:
+        self._cache = cache
         self._threads = asyncio.Semaphore(_THREADS_MAX)
         self._inline_weight = 0
         """Total weight of the jobs run on the event loop since the decoder last yielded to it."""
@@ -66,9 +70,18 @@ class Decoder:
         if batch.codec != CODEC_KAFKA:
             with suppress(UnpacksTooLarge):
                 return batch.unpacked(INLINE_WEIGHT)
-        elif not stored_kafka_batch(batch.body).compression:
-            return await self.run(batch_weight(batch), batch.unpacked)
-        return await self.run(HEAVY, batch.unpacked)
+            return await self.run(HEAVY, batch.unpacked)
+        if batch.count < _CACHED_RECORDS_MIN:
+            return await self._convert(batch)
+        # A page often ends inside a batch, and the next one would convert all of it again.
+        if (converted := self._cache().converted(batch)) is None:
+            converted = without_compression(batch, await self._convert(batch))
+            self._cache().add_converted(batch, converted)
+        return converted.body
+
+    async def _convert(self, batch: Batch) -> Buffer:
+        is_compressed = stored_kafka_batch(batch.body).compression
+        return await self.run(HEAVY if is_compressed else batch_weight(batch), batch.unpacked)
 
 
 def batch_weight(batch: Batch) -> int:

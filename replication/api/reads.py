@@ -6,7 +6,6 @@ A reader at the high watermark waits for an append instead of polling.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
@@ -37,6 +36,7 @@ from .batch_reads import BatchReads, T, check_offset, resolve
 from .decoder import HEAVY, Decoder, batch_weight
 from .scan_slots import ScanSlots
 
+_RETRY_S = 0.02
 _GIVE_WAY_S = 0.001
 _GIVE_WAY_TIMES = 4
 EXACT_BYTES_MAX = 64 << 20
@@ -59,7 +59,7 @@ class Reads(BatchReads):
         super().__init__()
         self.searches: Searches
         self.order = GlobalOrder(self)
-        self.decoder = Decoder()
+        self.decoder = Decoder(lambda: self._machine.cache)
         self._core: RaftCore
         self._is_closed = False
         self.scans = ScanSlots(lambda: self._core.journal.last_index, self)
@@ -90,6 +90,7 @@ class Reads(BatchReads):
         """Read from this engine from now on; waiting readers keep waiting."""
         super().attach(engine)
         self._core = engine.core
+        self._core.has_subscribers = lambda: bool(self._change_waiters or self.order.waiters)
         self.searches = Searches(engine.background.indexer, self, lambda: engine.core.is_leader)
         self.order.attach(self._machine, self._files)
 
@@ -192,13 +193,14 @@ class Reads(BatchReads):
         bytes_max: int,
         wait_ms: int = 0,
         stream_id: str | None = None,
+        bundle_end: int = 0,
     ) -> ReadResult:
         """Return whole batches from `offset` on (None: the log start; negative: from the tail).
 
         At the high watermark it waits up to `wait_ms` for more. Raises UnknownStream,
         OffsetTrimmed, BeyondHighWatermark, NotReady; StreamReplaced if the name refers to a stream
         other than `stream_id`, before or after the wait; Unreadable if the data on disk is damaged
-        and was not repaired in time.
+        and was not repaired in time. `bundle_end` is as in `bundled`.
         """
         stream = self.find(name, stream_id)
         start = stream.log_start_offset if offset is None else offset
@@ -208,7 +210,10 @@ class Reads(BatchReads):
             await self.wait_changed([stream.name], wait_ms / 1000)
         stream = self.find(name, stream.identity)
         check_offset(stream, start)
-        batches = await self.batches(stream, start, bytes_max)
+        if bundle_end:
+            batches = await self.bundled(stream, start, bytes_max, bundle_end)
+        else:
+            batches = await self.batches(stream, start, bytes_max)
         return ReadResult(
             stream.identity,
             batches,
@@ -226,14 +231,15 @@ class Reads(BatchReads):
 
         Resolving `waiter` ends the wait too.
         """
-        waiter = waiter or asyncio.get_running_loop().create_future()
+        loop = asyncio.get_running_loop()
+        waiter = waiter or loop.create_future()
+        timer = loop.call_later(timeout_s, resolve, waiter)  # cheaper than `asyncio.timeout`
         for name in names:
             self._change_waiters[name][waiter] = None
         try:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(timeout_s):
-                    await waiter
+            await waiter
         finally:
+            timer.cancel()
             for name in names:
                 waiters = self._change_waiters[name]
                 del waiters[waiter]
@@ -370,20 +376,27 @@ class Reads(BatchReads):
 
         Unlike `barrier`, this does not wait for this node's disk. Raises NoLeader.
         """
-        try:
-            async with asyncio.timeout(timeout_s):
-                while (index := await self._request_read_index()) is None:
-                    if self._core.members.fenced_by is not None:
-                        raise NoLeader(why_fenced(self._core.members.fenced_by))
-                    await asyncio.sleep(0.02)
-        except TimeoutError:
-            raise NoLeader("timed out waiting for a leader to confirm the read") from None
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + timeout_s
+        while (index := await self._request_read_index(deadline)) is None:
+            if self._core.members.fenced_by is not None:
+                raise NoLeader(why_fenced(self._core.members.fenced_by))
+            left_s = deadline - loop.time()
+            await asyncio.sleep(min(_RETRY_S, left_s))
+            if left_s <= _RETRY_S:
+                raise NoLeader("timed out waiting for a leader to confirm the read")
         return index
 
-    async def _request_read_index(self) -> int | None:
-        future: asyncio.Future[int | None] = asyncio.get_running_loop().create_future()
+    async def _request_read_index(self, deadline: float) -> int | None:
+        """Return the leader's commit index; None without a leader, or at `deadline`."""
+        loop = asyncio.get_running_loop()
+        future: asyncio.Future[int | None] = loop.create_future()
         self._engine.read_barrier(partial(resolve, future))
-        return await future
+        timer = loop.call_at(deadline, resolve, future)
+        try:
+            return await future
+        finally:
+            timer.cancel()
 
     def on_applied(self) -> None:
         """Wake the readers that wait for the entries just applied."""

@@ -44,7 +44,8 @@ class ReadBarrier:
     def ask(self, callback: OnReadIndex) -> None:
         """Call `callback` with a Raft index covering all acknowledged writes; None if no leader."""
         self._next.append(callback)
-        self.poll()
+        if not self._asking:
+            self.poll()
 
     def poll(self) -> None:
         """Request a read index for waiting reads; retry after a timeout or a leader change."""

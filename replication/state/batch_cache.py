@@ -1,7 +1,8 @@
 """The batch cache of all streams, under one byte budget.
 
 It holds the newest batches, which may not be written yet and which tailing readers need, and the
-*stretches* (runs of batches) most recently read from files.
+*stretches* (runs of batches) most recently read from files. A Kafka batch that was converted to
+the native format is a stretch too, filed under the digest of the original.
 
 The newest batches are evicted oldest first, but never before they are written. Stretches get the
 remaining space, and up to half of the budget if they need it.
@@ -13,13 +14,16 @@ from bisect import bisect_right, insort
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Iterator, Sequence
 from operator import attrgetter
-from typing import NamedTuple
+from typing import NamedTuple, TypeAlias
 
 from ...storage.batches.batch import Batch, size_of
 from ...storage.batches.segment_reference import is_reference
 
 OBJECTS_BYTES = 450
 """Memory overhead in bytes, counted for each cached batch and each cached file read."""
+
+_Source: TypeAlias = int | bytes
+"""The origin of a stretch: a stream's id, or the digest of a batch before its conversion."""
 
 
 class BatchCache:
@@ -98,9 +102,22 @@ class BatchCache:
         `swaps` is the value of `self.swaps` before the read. If it has changed, compaction may have
         replaced the file, and nothing is cached.
         """
+        if batches and swaps == self.swaps:
+            self._add_stretch(stream_id, batches)
+
+    def add_converted(self, original: Batch, converted: Batch) -> None:
+        """Cache a Kafka batch in the native format, unless it exceeds a quarter of the budget."""
+        self._add_stretch(original.digest(), [converted])
+
+    def converted(self, original: Batch) -> Batch | None:
+        """Return the cached conversion of a Kafka batch, if there is one."""
+        found = self._stretches.read(original.digest(), original.base_offset, 1)
+        return found[0] if found else None
+
+    def _add_stretch(self, source: _Source, batches: list[Batch]) -> None:
         stretch = _BatchRange.of(batches)
-        if batches and swaps == self.swaps and stretch.size_bytes <= self._bytes_max // 4:
-            self._stretches.add(stream_id, stretch)
+        if stretch.size_bytes <= self._bytes_max // 4:
+            self._stretches.add(source, stretch)
             self._evict()
 
     def forget_replaced(self, stream_id: int, end_offset: int) -> None:
@@ -188,27 +205,27 @@ class _BatchRange(NamedTuple):
 
 
 class BatchRangeCache:
-    """An LRU cache of stretches (consecutive batches read from a file), by stream id and offset."""
+    """An LRU cache of stretches (consecutive batches), by source and offset."""
 
     def __init__(self) -> None:
         self.size_bytes = 0
-        self._stretches: OrderedDict[tuple[int, int], _BatchRange] = OrderedDict()
-        self._offsets: defaultdict[int, list[int]] = defaultdict(list)
-        """Base offsets of the cached stretches, ascending, by stream id."""
+        self._stretches: OrderedDict[tuple[_Source, int], _BatchRange] = OrderedDict()
+        self._offsets: defaultdict[_Source, list[int]] = defaultdict(list)
+        """Base offsets of the cached stretches, ascending, by source."""
 
-    def add(self, stream_id: int, stretch: _BatchRange) -> None:
+    def add(self, source: _Source, stretch: _BatchRange) -> None:
         """Cache the batches of one file read, replacing any that begin at the same offset."""
-        key = stream_id, stretch.batches[0].base_offset
+        key = source, stretch.batches[0].base_offset
         self._remove_range(key)
         self._stretches[key] = stretch
-        insort(self._offsets[stream_id], key[1])
+        insort(self._offsets[source], key[1])
         self.size_bytes += stretch.size_bytes
 
-    def read(self, stream_id: int, offset: int, bytes_max: int) -> list[Batch]:
+    def read(self, source: _Source, offset: int, bytes_max: int) -> list[Batch]:
         """Return consecutive cached batches from the one that holds `offset`, up to `bytes_max`."""
         found: list[Batch] = []
         room = bytes_max
-        while room > 0 and (key := self._range_covering(stream_id, offset)) is not None:
+        while room > 0 and (key := self._range_covering(source, offset)) is not None:
             self._stretches.move_to_end(key)
             batches = self._stretches[key].batches
             for batch in from_offset(batches, offset):
@@ -219,25 +236,25 @@ class BatchRangeCache:
             offset = batches[-1].next_offset
         return found
 
-    def holds(self, stream_id: int, offset: int) -> bool:
-        return self._range_covering(stream_id, offset) is not None
+    def holds(self, source: _Source, offset: int) -> bool:
+        return self._range_covering(source, offset) is not None
 
     def drop_oldest(self) -> None:
         self._remove_range(next(iter(self._stretches)))
 
-    def forget_stream(self, stream_id: int) -> None:
-        for offset in self._offsets.pop(stream_id, []):
-            self.size_bytes -= self._stretches.pop((stream_id, offset)).size_bytes
+    def forget_stream(self, source: _Source) -> None:
+        for offset in self._offsets.pop(source, []):
+            self.size_bytes -= self._stretches.pop((source, offset)).size_bytes
 
-    def _range_covering(self, stream_id: int, offset: int) -> tuple[int, int] | None:
-        offsets = self._offsets.get(stream_id, [])
+    def _range_covering(self, source: _Source, offset: int) -> tuple[_Source, int] | None:
+        offsets = self._offsets.get(source, [])
         number = bisect_right(offsets, offset) - 1
         if number < 0:
             return None
-        key = stream_id, offsets[number]
+        key = source, offsets[number]
         return key if offset < self._stretches[key].batches[-1].next_offset else None
 
-    def _remove_range(self, key: tuple[int, int]) -> None:
+    def _remove_range(self, key: tuple[_Source, int]) -> None:
         stretch = self._stretches.pop(key, None)
         if stretch is not None:
             self.size_bytes -= stretch.size_bytes

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 from cute_logger.storage.batches.batch import Batch
 from cute_logger.storage.batches.segment_reference import is_reference, rebase_batch, source_of
@@ -183,6 +183,18 @@ class StreamFiles:
         if found and is_reference(found[-1]):
             return found[:-1] or self._read_referenced_batches(found[-1], offset, bytes_max)
         return found
+
+    def read_bundled(self, stream_id: int, offsets: range, bytes_max: int) -> list[Batch]:
+        """Like `read`, but return the small batches at the start of `offsets` as one `Bundle`."""
+        log = self._logs.get(stream_id)
+        if log is None or (bundle := log.read_bundle(offsets, bytes_max)) is None:
+            return self.read(stream_id, offsets.start, bytes_max)
+        if bundle.next_offset in offsets:
+            with suppress(DamagedBatch):  # the next read begins there, and reports it
+                rest = self.read(stream_id, bundle.next_offset, bytes_max - bundle.size)
+                if rest and bundle.size + rest[0].size <= bytes_max:
+                    return [bundle, *rest]
+        return [bundle]
 
     def _read_referenced_batches(
         self, reference: Batch, offset: int, bytes_max: int

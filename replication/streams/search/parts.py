@@ -9,10 +9,11 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import Final, Protocol, TypeVar
 
-from cute_logger.storage.batches.batch import BATCH_HEADER_SIZE, Batch
+from cute_logger.storage.batches.batch import Batch
 from cute_logger.storage.batches.codec import CODEC_KAFKA
 from cute_logger.storage.batches.kafka import decompressed_size
 from cute_logger.storage.batches.record import StoredRecord
+from cute_logger.storage.batches.runs import RUN_BATCHES_MIN, join_runs
 from cute_logger.storage.batches.scanned_rows import ScannedRows
 from cute_logger.storage.errors import CorruptBatch
 from cute_logger.storage.indexes.values import Source
@@ -220,7 +221,7 @@ def remainder(offsets: range, at: int, is_down: bool) -> range:
 
 
 def matches(
-    batches: Iterable[Batch],
+    batches: Sequence[Batch],
     offsets: range,
     wanted: Predicate,
     page: Page,
@@ -235,15 +236,18 @@ def matches(
     """
     size, seen = 0, wanted.values_seen + page.values_seen
     seen_max, reached = seen + JOB_COST // VALUE_COST, None
-    for batch in batches:
+    scanned: Iterable[Batch] = batches
+    if len(batches) >= RUN_BATCHES_MIN and wanted.sieve is not None:
+        scanned = join_runs(batches, cost_max, is_down=is_down)
+    for batch in scanned:
         if batch.base_offset >= offsets.stop or batch.next_offset <= offsets.start:
             continue
-        size += BATCH_HEADER_SIZE
+        size += (overhead := batch.overhead)
         sieve = wanted.sieve if batch.count >= _SIEVED_FROM or batch.codec == CODEC_KAFKA else None
         try:
             rows = _plain_rows(batch, wanted) if sieve is None else sieve.rows(batch)
             size += rows.size
-            if not page.admits(BATCH_HEADER_SIZE + rows.size):
+            if not page.admits(overhead + rows.size):
                 reached = batch.next_offset if is_down else batch.base_offset
             elif rows.rows:
                 reached = _add_rows(

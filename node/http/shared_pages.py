@@ -1,0 +1,49 @@
+"""Encoded pages that identical reads share within one iteration of the event loop.
+
+An append wakes all long polls of its stream together, and only the first has to read and encode.
+Each request still passes its own checks of token and consistency, and pays its own quota.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Hashable
+from typing import Any, Final, TypeAlias
+
+from aiohttp import web
+
+from ...common.units import KiB
+from ..requests.admission.context import Context
+
+SHARED_BYTES_MAX: Final = 64 * KiB
+"""Largest shared body; a connection's write buffer may hold this much without a charge."""
+
+Send: TypeAlias = Callable[[Any], web.Response]
+"""A function that sends one encoded page as the response to a request."""
+
+
+class SharedPages:
+    """The pages of the current iteration, which count against the response budget."""
+
+    def __init__(self, context: Context) -> None:
+        self._budget = context.responses
+        self._pages: dict[Hashable, Send] = {}
+        self._held_bytes = 0
+
+    def get(self, key: Hashable) -> Send | None:
+        return self._pages.get(key)
+
+    def offer(self, key: Hashable, send: Send, size: int) -> None:
+        """Keep a page of `size` bytes, if there is room. `key` must include the Raft index."""
+        if size > SHARED_BYTES_MAX or self._budget.taken + size > self._budget.bytes_max // 2:
+            return
+        if not self._pages:
+            asyncio.get_running_loop().call_soon(self._clear)
+        self._budget.take(size)
+        self._held_bytes += size
+        self._pages[key] = send
+
+    def _clear(self) -> None:
+        self._budget.give_back(self._held_bytes)
+        self._held_bytes = 0
+        self._pages.clear()
