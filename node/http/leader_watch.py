@@ -5,11 +5,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from dataclasses import dataclass
 from typing import Final
 
 import aiohttp
 
 from ..requests.admission.context import Context
+from ..requests.admission.turns import GIVE_UP_S
+from .request import Request
 
 DEPOSED_S: Final = 0.2
 """Grace period for a deposed leader to respond; long enough for a leadership transfer."""
@@ -40,17 +43,32 @@ def is_deposed(context: Context, term: int) -> bool:
     return context.fitness.is_cut_off if status.leader_id is None else status.term > term
 
 
+@dataclass(slots=True)
+class _Forward:
+    context: Context
+    term: int
+    write: Request | None
+    sent_at: float
+    has_waited: bool = False
+    """Whether the write's client was still there `GIVE_UP_S` after it was sent."""
+
+
 class LeaderWatch:
     """A timer that makes forwarded requests time out once their leader is deposed or lost."""
 
     def __init__(self) -> None:
-        self._waiting: dict[asyncio.Timeout, tuple[Context, int]] = {}
+        self._waiting: dict[asyncio.Timeout, _Forward] = {}
         self._timer: asyncio.TimerHandle | None = None
 
     @asynccontextmanager
-    async def timeout_when_deposed(self, context: Context, term: int) -> AsyncIterator[None]:
+    async def timeout_when_deposed(
+        self, context: Context, term: int, write: Request | None = None
+    ) -> AsyncIterator[None]:
+        """Watch the block, which also ends if the client of `write` gives up."""
         async with asyncio.Timeout(None) as timeout:
-            self._waiting[timeout] = (context, term)
+            self._waiting[timeout] = _Forward(
+                context, term, write, asyncio.get_running_loop().time()
+            )
             if self._timer is None:
                 self._schedule_check()
             try:
@@ -63,10 +81,13 @@ class LeaderWatch:
 
     def _check(self) -> None:
         self._timer = None
-        for timeout, (context, term) in list(self._waiting.items()):
-            if is_deposed(context, term):
+        now = asyncio.get_running_loop().time()
+        for timeout, each in list(self._waiting.items()):
+            is_here = each.write is not None and each.write.transport is not None
+            if is_deposed(each.context, each.term) or (each.has_waited and not is_here):
                 del self._waiting[timeout]
-                timeout.reschedule(asyncio.get_running_loop().time() + DEPOSED_S)
+                timeout.reschedule(now + DEPOSED_S)
+            each.has_waited = is_here and now - each.sent_at >= GIVE_UP_S
         if self._waiting:
             self._schedule_check()
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import time
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Final, cast
 
@@ -35,6 +34,8 @@ class _Call(msgspec.Struct):
     append: RelayedAppend
     response: asyncio.Future[web.Response | None]
     added_at: float
+    arrived_at: float
+    """Time since which the client has waited, with its whole request sent."""
     is_sent: bool = False
     has_waited: bool = False
     """Whether its client was still there after `GIVE_UP_S`, so that leaving means giving up."""
@@ -74,8 +75,10 @@ class Link(asyncio.Protocol):
         """
         if not self._unsent:
             self._loop.call_soon(self._flush)
-        append.number, self._used_at = next(self._numbers), self._loop.time()
-        call = _Call(request, append, self._loop.create_future(), self._used_at)
+        append.number = next(self._numbers)
+        now = self._used_at = self._loop.time()
+        waited_s = self._context.admission.now() - request.turn.arrived_at if request.turn else 0.0
+        call = _Call(request, append, self._loop.create_future(), now, now - waited_s)
         self._calls[append.number] = call
         self._unsent.append(call)
         return call.response
@@ -86,12 +89,12 @@ class Link(asyncio.Protocol):
             return
         unsent, self._unsent = self._unsent, []
         items: Requests = []
-        size, now = 0, time.perf_counter()
+        size, now = 0, self._loop.time()
         for call in unsent:
             if call.response.done():
                 continue
             append, call.is_sent = call.append, True
-            append.waited_ms = int(1000 * (now - call.request.began))
+            append.waited_ms = int(1000 * (now - call.arrived_at))
             items.append(append)
             size += len(append.batch) + len(append.token or b"") + 4 * len(append.condition or "")
             if size >= messages.FULL_BYTES or len(items) == messages.ITEMS_MAX:
@@ -154,12 +157,12 @@ class Link(asyncio.Protocol):
 
     def _check_calls(self, now: float) -> None:
         """End the calls that are overdue, and report the clients that have given up."""
-        overdue, long_ago = [], time.perf_counter() - GIVE_UP_S
+        overdue = []
         for number, call in self._calls.items():
             if now > call.added_at + call.append.timeout_ms / 1000 + MARGIN_S:
                 overdue.append(call)
             elif call.request.transport is not None:
-                call.has_waited = call.request.began <= long_ago
+                call.has_waited = now - call.arrived_at >= GIVE_UP_S
             elif call.has_waited and call.is_sent:
                 call.has_waited = False
                 self._write([Departure(number)])

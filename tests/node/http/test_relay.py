@@ -9,12 +9,12 @@ from contextlib import closing, contextmanager
 
 import pytest
 
-from cute_logger.node.http import own_writes
+from cute_logger.node.http import leader_watch, own_writes
 from cute_logger.node.http.relay import leader_end, link, links, messages
 from cute_logger.node.requests.admission import turns
 from cute_logger.node.requests.admission.turns import Flow
 from support.waiting import DEADLINE_S, until
-from support.write_routes import Sender, encode
+from support.write_routes import Encoded, Sender, encode, post
 
 RECORDS = "/v1/streams/orders/records"
 ONE = {"records": [{"value": "a"}]}
@@ -148,6 +148,35 @@ async def test_leader_drops_only_the_append_whose_client_gave_up(
     await until(lambda: not leader.context.in_flight)
     values = [each["value"].rstrip("x") for each in (await leader.read("orders"))["records"]]
     assert sorted(values) == ["hasty", "patient"]
+
+
+async def test_upload_time_does_not_count_as_waiting(leader, follower) -> None:
+    request = encode("json", "orders", [LARGER])
+    with closing(Sender(follower.config.http)) as sender:
+        with busy(leader):
+            await sender.send(Encoded("http", request.data[:-1]))
+            await until(lambda: follower.context.in_flight)
+            (connection,) = follower.server._http._connections
+            connection._request.began -= 3600
+            await sender.send(Encoded("http", request.data[-1:]))
+            await until(lambda: leader.context.in_flight)
+            (turn,) = next(iter(leader.server.relays))._turns.values()
+            assert leader.context.admission.now() - turn.arrived_at < 3600
+        assert await sender.is_acknowledged(request)
+
+
+async def test_departure_reaches_the_leader_over_http_too(leader, follower, monkeypatch) -> None:
+    monkeypatch.setattr(turns, "GIVE_UP_S", 0)
+    monkeypatch.setattr(leader_watch, "GIVE_UP_S", 0)
+    watched = follower.server._http._forwarder._leader_watch._waiting.values()
+    body = json.dumps({"records": [{"value": 10 * LARGER}]}).encode()
+    with busy(leader):
+        with closing(Sender(follower.config.http)) as sender:
+            await sender.send(post(f"{RECORDS}?timeout_ms=60000", body))
+            await until(lambda: leader.context.admission.held_bytes["orders"])
+            await until(lambda: any(each.has_waited for each in watched))
+        await until(lambda: not leader.context.in_flight, deadline_s=40)
+    assert stored(leader) == 0
 
 
 @pytest.mark.parametrize("fault", ["reset", "garbage", "silence", "new leader"])
