@@ -67,7 +67,6 @@ class TimeSlices:
         """A heap of waiting requests: virtual finish time, tie-breaker, cost, future."""
         self._numbers = itertools.count()
         self._is_running = False
-        self._refused = CpuShare()
 
     @property
     def is_over(self) -> bool:
@@ -84,13 +83,6 @@ class TimeSlices:
         granted = asyncio.get_running_loop().create_future()
         self.grant(share, cost_us, granted)
         await granted
-
-    async def take_for_skipping(self) -> None:
-        """Wait to read more of a refused body. Together they get one share, and one read a slice.
-
-        Under overload most bytes that arrive are refused, and would crowd out the admitted ones.
-        """
-        await self.take(self._refused, SLICE_US)
 
     def grant(self, share: CpuShare, cost_us: int, granted: asyncio.Future[None]) -> None:
         """Like `take`, but resolve `granted` instead of waiting; at once if there is room."""

@@ -97,8 +97,9 @@ def _skip(sent: bytes, choices: Choices) -> None:
     there = passed[: choices.below(len(passed))]
     reader.feed(there)
     assert reader.next() is None
-    assert reader.skip() == (77 if len(there) >= FRAME.size else None)
-    for piece in _pieces(passed[len(there) :] + FRAME.pack(5, 78, APPEND), choices):
+    rest, skipped = passed[len(there) :], reader.skip()
+    assert skipped == ((77, len(rest)) if len(there) >= FRAME.size else None)
+    for piece in _pieces((b"" if skipped else rest) + FRAME.pack(5, 78, APPEND), choices):
         reader.feed(piece)
     last = reader.next()
     if len(there) < FRAME.size:

@@ -107,10 +107,7 @@ async def test_full_budget_spares_queued_requests_and_other_streams(node, route)
 
 
 @pytest.mark.parametrize("route", ["json", "frames"])
-async def test_sender_that_writes_before_it_reads_gets_its_refusal(
-    node, route, monkeypatch
-) -> None:
-    monkeypatch.setattr("cute_logger.node.http.connection.LINGER_S", 3600)
+async def test_sender_that_writes_before_it_reads_gets_its_refusal(node, route) -> None:
     await node.create("bulk")
     bodies, request = node.context.bodies, encode(route, "bulk", 6 * BULK)
     with closing(Sender(node.config.http)) as sender:
