@@ -55,7 +55,7 @@ RECHECK_S: Final = 0.1
 _true_time_ns: Final = time.time_ns
 _true_delete_stream: Final = StateMachine._delete_stream
 _true_write_at: Final = filesystem.OsFile.write_at
-_orders: Final = open(0, "rb", buffering=0)  # noqa: SIM115  # open as long as the process lives
+_orders: Final = open(0, "rb", buffering=0, closefd=False)  # noqa: SIM115  # standard input
 """Unbuffered stdin: a thread would still hold a buffer's lock when the process exits."""
 
 
