@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from time import monotonic
 from typing import Any
 
@@ -32,6 +32,8 @@ class Report:
     """`done`, `failed`, `returned`, `begun`, or `kept` for a job that needs more time."""
     delay_ms: int = 0
     error: str = ""
+    attempts: int | None = None
+    """For a rejected job, the number of its attempts, which replaces the worker's limit."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,11 +97,23 @@ class Exchange:
         """
         if is_ahead and self.knows_ahead is None:
             take = 0  # without `ahead`, a job counts as attempted even if the response is lost
-        body = self._options | _report_fields(reports)
+        by_limit: defaultdict[int | None, list[Report]] = defaultdict(list)
+        for report in reports:
+            by_limit[report.attempts].append(report)
+        body = self._options | _report_fields(by_limit.pop(None, []))
+        # The limit applies to a whole request, so rejected jobs get their own, which takes no jobs.
+        removed: list[RemovedJobs] = []
+        for attempts, rejected in by_limit.items():
+            rejection = self._options | _report_fields(rejected) | {"attempts": attempts}
+            removed += (await self._send(rejection, 0.0, timeout_s)).removed
         if take:
             body |= {"take": take, "wait_ms": int(wait_s * 1000)}
             if is_ahead and self.knows_ahead:
                 body["ahead"] = True
+        response = await self._send(body, wait_s, timeout_s)
+        return replace(response, removed=removed + response.removed) if removed else response
+
+    async def _send(self, body: dict[str, object], wait_s: float, timeout_s: float) -> WorkResponse:
         call = Call(
             "POST",
             self._path,

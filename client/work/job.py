@@ -6,6 +6,9 @@ import asyncio
 import logging
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import replace
+from datetime import timedelta
+from math import ceil
 from os import getpid
 from time import monotonic
 from types import TracebackType
@@ -16,6 +19,7 @@ from ..blocking.guarded_exit import guarded_exit
 from ..errors import ClientUnusable, LeaseLost
 from ..record import Record
 from ..uptime import uptime_s
+from .backoff import checked_pause
 from .exchange import Report
 from .shutdown import is_cancellation, is_from_stop_signal
 
@@ -24,22 +28,28 @@ T = TypeVar("T")
 _log = logging.getLogger(__name__)
 
 LONGEST_PAUSE_S = 300
+"""Longest pause between attempts, without a `backoff`."""
 
 
 class Job:
     """A `record` to process inside `with job` or `async with job`; a normal exit marks it as done.
 
     An exception in the block is logged and suppressed, and the record is redelivered to any free
-    worker: after one second, then two, four …, five minutes at most. `attempt` counts from 1.
+    worker: after the worker's `backoff`, by default one second, then two, four …, five minutes at
+    most. `retry` and `reject` choose another outcome. `attempt` counts from 1.
     `sys.exit` and a cancellation, as by a timeout, are not suppressed, but count as failures too.
     If the worker itself is being stopped, as by Ctrl-C, others get the record at once, and the
     attempt does not count.
     """
 
     __slots__ = (
+        "_backoff",
         "_cancelled",
+        "_chosen",
         "_end",
         "_exit_guard",
+        "_has_dead_letters",
+        "_has_ended",
         "_pid",
         "_stream",
         "_taker",
@@ -63,6 +73,8 @@ class Job:
         *,
         stream: str = "",
         cancelled: Callable[[Job, BaseException], None] | None = None,
+        backoff: Callable[[int], float] | None = None,
+        has_dead_letters: bool = False,
     ) -> None:
         """`end` is called with the job's outcome, on any thread; after a cancellation, `cancelled`
         is called instead, and decides the outcome. `stream` is for log messages.
@@ -89,6 +101,11 @@ class Job:
         self._taker: asyncio.Task[Any] | None = None
         """The task whose loop took the job."""
         self._stream = stream
+        self._backoff = backoff
+        self._has_dead_letters = has_dead_letters
+        self._chosen: Report | None = None
+        """The outcome that `retry` or `reject` has set."""
+        self._has_ended = False
 
     @overload
     def json(self, kind: type[T]) -> T: ...
@@ -98,14 +115,62 @@ class Job:
         """Return `record.json(kind)`. Call it inside `with job`, so that bad JSON fails the job."""
         return self.record.json(kind)
 
-    def said(self, kind: str, delay_s: int = 0, error: str = "") -> Report:
+    def retry(self, after: float | timedelta | None = None, *, reason: object = None) -> None:
+        """Fail this attempt, and run the job again `after` seconds; by default after its `backoff`.
+
+        The attempt counts: if it was the last, the job becomes a dead letter with `reason` as its
+        error. The call returns normally. It takes effect when `with job` ends, even if that is by
+        an exception, or at once if the job was not entered. Raises ClientUnusable if the job has
+        ended.
+        """
+        pause_s = self._pause_s() if after is None else checked_pause("after", after)
+        error = "the job asked for a retry" if reason is None else _describe_reason(reason)
+        self._choose(self.said("failed", pause_s, error))
+
+    def reject(self, reason: object) -> None:
+        """Make the job a dead letter without further attempts; `reason` is a text or an exception.
+
+        It takes effect as `retry` does. Raises ValueError if the worker has no `dead_letters`.
+        """
+        error = _describe_reason(reason)
+        if not self._has_dead_letters:
+            raise ValueError(f"reject({error!r}) requires work(attempts=…, dead_letters=…)")
+        self._choose(replace(self.said("failed", 0, error), attempts=self.attempt))
+        _log.warning(
+            "job at offset %s of stream %s was rejected: %s",
+            self.record.offset,
+            self._stream,
+            error,
+            extra={"offset": self.record.offset, "attempt": self.attempt},
+        )
+
+    def _pause_s(self) -> float:
+        if self._backoff is not None:
+            try:
+                return self._backoff(self.attempt)
+            except Exception:  # the job's failure must still be reported
+                _log.exception("backoff(%d) failed; using the default pause", self.attempt)
+        return min(1 << min(self.attempt - 1, 16), LONGEST_PAUSE_S)
+
+    def _choose(self, outcome: Report) -> None:
+        if self._has_ended or self.is_noted:
+            raise ClientUnusable(f"the job at offset {self.record.offset} has already ended")
+        if self.is_begun:
+            self._chosen = outcome
+        else:
+            with self:
+                self._chosen = outcome
+
+    def said(self, kind: str, delay_s: float = 0, error: str = "") -> Report:
         assert self.record.offset is not None
-        return Report(self.record.offset, self.lease, kind, delay_s * 1000, error)
+        return Report(self.record.offset, self.lease, kind, ceil(delay_s * 1000), error)
 
     def __enter__(self) -> Self:
         """Begin the job. Raises LeaseLost if its lease has ended: another worker may have it."""
         if uptime_s() >= self.ends_at:
             raise LeaseLost(f"the lease of the job at offset {self.record.offset} has expired")
+        if self._chosen is not None:
+            raise ClientUnusable(f"the job at offset {self.record.offset} was retried or rejected")
         self.is_begun = True
         return self
 
@@ -116,12 +181,15 @@ class Job:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> bool:
+        self._has_ended = True
         if error is None:
-            self._end(self, self.said("done"))
+            self._end(self, self._chosen or self.said("done"))
         elif self._pid != getpid():
             pass  # the child of a fork is ending; the job belongs to its parent
         elif isinstance(error, Exception):
             self._end(self, self._failure_report(error))
+        elif self._chosen is not None:
+            self._end(self, self._chosen)
         elif is_from_stop_signal(error):
             self._end(self, self.said("returned"))
         elif is_cancellation(error) and self._cancelled is not None:
@@ -154,7 +222,7 @@ class Job:
             extra={"offset": self.record.offset, "attempt": self.attempt},
             exc_info=error,
         )
-        return self.said("failed", min(2 ** min(self.attempt - 1, 16), LONGEST_PAUSE_S), reason)
+        return self._chosen or self.said("failed", self._pause_s(), reason)
 
     async def __aenter__(self) -> Self:
         return self.__enter__()
@@ -178,4 +246,12 @@ def _describe_error(error: BaseException) -> str:
         text = f"{type(error).__name__}: {error}"
     except Exception:
         text = type(error).__name__
+    return _storable(text)
+
+
+def _describe_reason(reason: object) -> str:
+    return _describe_error(reason) if isinstance(reason, BaseException) else _storable(str(reason))
+
+
+def _storable(text: str) -> str:
     return text[:ERROR_CHARS_MAX].encode(errors="backslashreplace").decode()

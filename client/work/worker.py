@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import asdict
 from time import monotonic
@@ -65,6 +65,7 @@ class Worker:
         *,
         raises_gaps: bool = False,
         until_empty: bool = False,
+        backoff: Callable[[int], float] | None = None,
     ) -> None:
         self._log = log
         self._exchange = exchange
@@ -75,6 +76,7 @@ class Worker:
         """Number of attempts after which a record becomes a dead letter."""
         self._raises_gaps = raises_gaps
         self._until_empty = until_empty
+        self._job_backoff = backoff
         self._first_failed: int | None = None
         """Lowest offset of a job that has failed in this worker."""
         self._cancelled: deque[tuple[Job, BaseException, float]] = deque()
@@ -362,6 +364,8 @@ class Worker:
                     self._finish_job,
                     stream=self._stream,
                     cancelled=self._cancel,
+                    backoff=self._job_backoff,
+                    has_dead_letters=self._attempts is not None,
                 )
                 for attempt, record in taken.jobs
             ]
