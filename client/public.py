@@ -46,6 +46,7 @@ from .log_handler import LogHandler
 from .models.cluster import ClusterInfo, LimitInfo, NodeInfo
 from .models.conditions import NoMatch, NoMatchAny, Unchanged
 from .models.counts import Count, Counts
+from .models.dead_letters import DeadLetter
 from .models.groups import (
     CommitReceipt,
     GroupInfo,
@@ -87,6 +88,7 @@ __all__ = [
     "Count",
     "Counts",
     "CuteError",
+    "DeadLetter",
     "DiskFull",
     "Forbidden",
     "Gap",

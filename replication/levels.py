@@ -91,6 +91,8 @@ KEY_EXPIRY: Final = 8
 """Quiet streams drop their expired idempotency keys: `ExpireKeys`."""
 GRADUAL_PRODUCER_EXPIRY: Final = 8
 """A new producer evicts a bounded number of idle ones, instead of all."""
+LETTER_MARKS: Final = 8
+"""Dead letters are marked as resent or dismissed: `ResendLetter`, `MarkLetters`."""
 
 
 @cache

@@ -7,6 +7,7 @@
     replica.groups             consumers' offsets, leases, transactions
     replica.group_metadata     the members of Kafka consumer groups
     replica.jobs               records that a group's workers share
+    replica.dead_letters       failed jobs and their marks; `letter_counts` counts the open ones
     replica.indexes            secondary indexes and searches
     replica.tokens             clients' access tokens
     replica.members            changes of members and of the leader
@@ -30,10 +31,12 @@ from ..storage.segments.names import INDEX_SUFFIX, TIME_INDEX_SUFFIX
 from .api.alarms import CHECK_S, Alarms
 from .api.backups import Backups
 from .api.batch_reads import resolve
+from .api.dead_letters import DeadLetters
 from .api.group_metadata import GroupMetadataStore
 from .api.groups import Groups
 from .api.indexes import Indexes
 from .api.jobs import Jobs
+from .api.letter_counts import LetterCounts
 from .api.members import TRANSFER_TIMEOUT_S, Members
 from .api.open_transactions import OpenTransactions
 from .api.probe import WriteProbe
@@ -95,6 +98,8 @@ class Replica:
         self.open_transactions = OpenTransactions(self.writes, self.groups)
         self.group_metadata = GroupMetadataStore(self.writes)
         self.jobs = Jobs(self.writes, self.reads, self.groups)
+        self.dead_letters = DeadLetters(self.writes, self.reads)
+        self.letter_counts = LetterCounts(self.dead_letters, self.reads)
         self.indexes = Indexes(self.writes, self.reads)
         self.tokens = Tokens(self.writes, self.reads)
         self.backups = Backups(self.writes, files)
@@ -129,6 +134,7 @@ class Replica:
                 self._alarms.check(self.logged_status(), self._engine.clocks.wall_ms())
                 removed = self._engine.machine.groups.jobs.removed
                 removed.flush(clock.now(), is_leader=self.status.is_leader)
+                self.letter_counts.refresh()
                 self.on_check()
             if self._is_real:
                 self.measures.open_files = descriptors.open_files()
@@ -163,6 +169,8 @@ class Replica:
             self.open_transactions,
             self.group_metadata,
             self.jobs,
+            self.dead_letters,
+            self.letter_counts,
             self.indexes,
             self.tokens,
             self.backups,
@@ -217,6 +225,7 @@ class Replica:
 
     async def _close(self) -> None:
         """Wait for the running jobs and release the data folder."""
+        self.letter_counts.cancel()
         loop = asyncio.get_running_loop()
         await loop.run_in_executor(None, self._runtime.close)
         await loop.run_in_executor(None, self._engine.recovered.close)

@@ -1,4 +1,4 @@
-"""The calls that list jobs, wait for them, and resend dead letters."""
+"""The calls that list jobs, and wait for them."""
 
 from __future__ import annotations
 
@@ -8,17 +8,16 @@ from time import monotonic
 
 from ..arguments import checked_count, checked_group, checked_stream
 from ..models.jobs import JobInfo, jobs_from
-from ..models.streams import Receipt, receipt_from
 from ..protocol import wire
 from ..transport.call import Call
 from ..transport.retry import Backoff
+from .dead_letters import DeadLetterCalls
 from .groups import GroupCalls
-from .reads import ReadCalls
 
 PAGE_JOBS = 1_000
 
 
-class JobCalls(GroupCalls, ReadCalls):
+class JobCalls(GroupCalls, DeadLetterCalls):
     """The part of `AsyncClient` that inspects the jobs of workers."""
 
     async def jobs(
@@ -73,16 +72,3 @@ class JobCalls(GroupCalls, ReadCalls):
                 )
             await asyncio.sleep(min(backoff.pause_s(rounds), left_s))
             rounds += 1
-
-    async def resend(self, stream: str, offset: int, *, timeout: float | None = None) -> Receipt:
-        """Append the dead letter at `offset` of `stream` to the stream that it came from, with its
-        key and its original headers; return the receipt.
-
-        The dead letter stays. A second call appends nothing, and returns the original receipt with
-        `duplicate` set. Raises InvalidRequest if the record is not a dead letter, UnknownStream,
-        OffsetTrimmed, BeyondHighWatermark.
-        """
-        body = wire.json_body({"offset": checked_count("offset", offset)})
-        path = wire.build_path("v1", "streams", checked_stream(stream), "resend")
-        call = Call("POST", path, body=body, writes=True)
-        return await self._caller.call(call, self._new_attempts(timeout), receipt_from)

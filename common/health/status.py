@@ -218,6 +218,8 @@ class ClusterInfo:
     """Connections to the responding node; None below 80 % of its limit."""
     stream_usage: StreamUsage | None = None
     """Disk space by stream; None until the responding node has caught up and measured it."""
+    dead_letters: dict[str, int] = field(default_factory=dict)
+    """Number of open dead letters by stream, for the 20 streams that have the most."""
 
     def __post_init__(self) -> None:
         if isinstance(self.feature_level, list):  # in 0.1.0, `nodes` was the seventh field

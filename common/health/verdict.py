@@ -30,6 +30,7 @@ CODES: Final = (
     *("bootstraps_alone", "address_differs"),
     *load.CODES,
     "links_full",
+    "dead_letters",
     *("two_voters", "log_lines", "log_retention", "group_gap", "never_verified", "verified"),
 )
 """All kinds of findings and notes, in the order in which they are listed: causes first."""

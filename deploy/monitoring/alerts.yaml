@@ -276,6 +276,14 @@ groups:
           summary: "Retention or a trim removed jobs that were not done. `cute doctor` names the group and the offsets."
           runbook: docs/runbooks/group-lag.md
 
+      - alert: CuteDeadLetters
+        expr: max(cute_dead_letters_open{job="cute"}) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Open dead letters: {{ $value | humanize }}. `cute doctor` names their streams."
+          runbook: docs/runbooks/dead-letters.md
+
       - alert: CuteLimitNear
         expr: max by (limit) (cute_limit_used{job="cute"} / cute_limit{job="cute"}) >= 0.8
         for: 1m

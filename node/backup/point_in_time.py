@@ -15,6 +15,7 @@ from typing import NamedTuple
 from cute_logger.replication.engine.forced_recovery import WRITE_BYTES, write_applied
 from cute_logger.replication.engine.recovery import Recovered
 from cute_logger.replication.model.partitions import base_stream_name
+from cute_logger.replication.state.jobs.letter_marks import LetterMarks
 from cute_logger.replication.state.machine import StateMachine
 from cute_logger.replication.state.roll_forward import RollForward
 from cute_logger.storage.batches.batch import Batch
@@ -247,6 +248,18 @@ class BackupRollForward(RestorePlan):
         rolling.finish()
         self.lacking = rolling.incomplete_streams(unwanted)
         self.differences = self._compare(machine, rolling.extended, end)
+        self.warnings += self._letter_warnings(machine)
+
+    def _letter_warnings(self, machine: StateMachine) -> Iterator[str]:
+        """Warn of the marks that only the later backup has: it does not say when they were set."""
+        for name, later in sorted(self._then.letter_marks.items()):
+            earlier = machine.letter_marks.get(name) or LetterMarks()
+            if name in machine.streams and later.closed.count_without(earlier.closed):
+                yield (
+                    f"dead letters of {name} that were resent or dismissed after"
+                    f" {time_text(self.backup.timestamp)} are open again"
+                    " (docs/runbooks/dead-letters.md)"
+                )
 
     def _compare(self, machine: StateMachine, extended: set[str], end: int | None) -> Differences:
         """Compare the rolled-forward state with the later backup's."""

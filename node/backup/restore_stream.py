@@ -8,7 +8,7 @@ that found the stream half restored would start from the beginning.
 from __future__ import annotations
 
 import asyncio
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
 from contextlib import asynccontextmanager, suppress
 from typing import NamedTuple
@@ -22,6 +22,7 @@ from cute_logger.client import (
     UnknownIdempotencyKey,
 )
 from cute_logger.client.api.backups import BackupCalls
+from cute_logger.common.dead_letters import ORIGIN
 from cute_logger.common.headers import from_stored
 from cute_logger.replication.model.partitions import partition_name
 from cute_logger.replication.model.types import StreamConfig
@@ -161,6 +162,25 @@ class StreamRestorer:
                 was_there = counts[target] is not None
                 found.append(RestoredPartition(target, count, moved, kept, was_there))
         return found
+
+    async def restore_marks(self) -> int:
+        """Mark dead letters at their new offsets, after `restore`; return how many stay open."""
+        open_count = 0
+        for target, saved in self._partitions.items():
+            if saved.marks is None:
+                continue
+            await self._client._mark_letters(target, [])  # the nodes then count its letters
+            at, left = 0, split_into_batches(saved.records())
+            while batch := await asyncio.to_thread(next, left, None):
+                by_state = defaultdict[str, list[int]](list)
+                for offset, record in enumerate(batch, at):
+                    if ORIGIN in record.headers:
+                        by_state[saved.marks.state_of(record.offset)].append(offset)
+                open_count += len(by_state.pop("open", ()))
+                for state, offsets in by_state.items():
+                    await self._client._mark_letters(target, offsets, as_resent=state == "resent")
+                at += len(batch)
+        return open_count
 
     async def _count_if_filled(self, target: str) -> int | None:
         """Return the count of records if `target` has them all, else None."""

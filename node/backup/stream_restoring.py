@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from typing import NamedTuple
 
 from cute_logger.client import AsyncClient, LeaseLost, StreamExists
+from cute_logger.replication import levels
 from cute_logger.replication.model.patterns import compile_patterns, is_global_order
 from cute_logger.replication.model.types import StreamConfig
 from cute_logger.replication.state import settings as policy
@@ -89,7 +90,19 @@ async def _restore(
                 " records as new ones, even those that it has processed"
                 " (docs/runbooks/wrong-deletion.md)"
             )
-        return RestoredStream(target, saved.timestamp, await restorer.restore(), repeating, lifted)
+        partitions = await restorer.restore()
+        if any(each.marks is not None for each in saved.partitions):
+            if ((await client.cluster()).feature_level or 0) < levels.LETTER_MARKS:
+                warn(
+                    f"all dead letters of {target} are open again: their marks need feature level"
+                    f" {levels.LETTER_MARKS} (docs/runbooks/dead-letters.md)"
+                )
+            elif count := await restorer.restore_marks():
+                warn(
+                    f"open dead letters in {target}: {count:,}, including any that were resent or"
+                    f" dismissed after {when} (docs/runbooks/dead-letters.md)"
+                )
+        return RestoredStream(target, saved.timestamp, partitions, repeating, lifted)
     except LeaseLost as error:
         reason = f"{error}: stop the consumers of {target}, then rerun this command"
         raise RestoreError(reason) from error

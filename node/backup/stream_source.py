@@ -16,6 +16,7 @@ from cute_logger.replication.engine.offline_replay import update_files
 from cute_logger.replication.engine.recovery import Recovered
 from cute_logger.replication.model.partitions import partitions_of
 from cute_logger.replication.state.commands import DeleteStream, TrimStream
+from cute_logger.replication.state.jobs.letter_marks import LetterMarks
 from cute_logger.replication.state.machine import StateMachine
 from cute_logger.replication.state.stream import Stream
 from cute_logger.storage.batches.batch import Batch
@@ -52,6 +53,8 @@ class SavedPartition(NamedTuple):
     """If only trimmed records are restored, the first offset that still exists."""
     groups: list[GroupProgress]
     batches: Callable[[], Iterable[Batch]]
+    marks: LetterMarks | None = None
+    """The marks of its dead letters; None unless it is known to hold any."""
 
     def records(self) -> Iterator[StoredRecord]:
         """Yield the records in `[start, end)`, each once. Blocks; raises StorageError."""
@@ -87,7 +90,8 @@ def _saved_partitions(
         stream, end = machine.streams[each], below.get(each)
         offsets = stream.log_start_offset, min(stream.next_offset, below.get(each, 1 << 63))
         groups = _group_progress(machine, each)
-        found.append(SavedPartition(stream, *offsets, end, groups, partial(batches, stream)))
+        marks = machine.letter_marks.get(each)
+        found.append(SavedPartition(stream, *offsets, end, groups, partial(batches, stream), marks))
     return found
 
 
@@ -240,6 +244,7 @@ def from_trims(
     """Provide the records that the trims removed, with each group where they overtook it."""
     replay = ArchiveReplay(archive, trims.base, progress, last_index=trims.last_index)
     starts, overtaken = dict[str, int](), defaultdict[str, dict[str, GroupProgress]](dict)
+    trimmed_marks = defaultdict[str, LetterMarks](LetterMarks)
     with (
         restore_to_temporary(replay, trims.cluster_bytes, progress) as recovered,
         TemporaryFile() as file,
@@ -252,6 +257,8 @@ def from_trims(
                 update_files(recovered)
                 starts.setdefault(stream.name, stream.log_start_offset)
                 spool.save(stream, command.before)
+                if stream.name in machine.letter_marks:
+                    trimmed_marks[stream.name].update(machine.letter_marks[stream.name])
                 for each in _group_progress(machine, stream.name):
                     if min((each.offset, *each.open)) < command.before:
                         overtaken[stream.name].setdefault(each.group, each)
@@ -267,6 +274,8 @@ def from_trims(
             name = each.stream.name
             groups = {one.group: one for one in each.groups} | overtaken[name]
             start = starts.get(name, each.start)
+            if each.marks is not None:
+                each.marks.update(trimmed_marks[name])
             partitions.append(each._replace(start=start, groups=[*groups.values()]))
         warnings += replay.warnings
         progress.restart("restoring", trims.cluster_bytes)

@@ -25,6 +25,7 @@ from .connect import (
     server_option,
     stream_argument,
 )
+from .dead_letter_commands import dead_letters, dismiss, resend
 from .deletions import delete_all
 from .global_order.log import index_at
 from .option_types import Position, PositionType, span_ms
@@ -36,7 +37,7 @@ if TYPE_CHECKING:
 
 @click.group(epilog="Example: cute group ls")
 def group() -> None:
-    """List, show and remove consumer groups; commit offsets; resend dead letters."""
+    """List, show and remove consumer groups; commit offsets; manage dead letters."""
 
 
 @group.command(epilog="Example: cute group ls --json")
@@ -102,34 +103,9 @@ async def show(name: str, count: int | None, server: str | None, as_json: bool) 
     _print_gaps([described])
 
 
-@group.command(epilog="Example: cute group resend jobs.dead 17")
-@stream_argument
-@click.argument("offsets", type=click.IntRange(min=0), nargs=-1)
-@server_option
-@json_option
-@async_command
-async def resend(stream: str, offsets: tuple[int, ...], server: str | None, as_json: bool) -> None:
-    """Resend the dead letters at OFFSETS of STREAM, or all of its dead letters.
-
-    Each record is appended to the stream it came from. The dead letters remain; one that was
-    already resent is not sent twice.
-    """
-    async with connected_client(server) as client:
-        if not offsets:
-            records = client.read_iter(stream)
-            found = [each.offset async for each in records if "cute-stream" in each.headers]
-            offsets = tuple(offset for offset in found if offset is not None)
-        for offset in offsets:
-            receipt = await client.resend(stream, offset)
-            if as_json:
-                print_json({"letter": offset, **asdict(receipt)})
-                continue
-            before = ", where it was already" if receipt.duplicate else ""
-            print(
-                f"{stream} {offset} is at offset {receipt.first_offset} of {receipt.stream}{before}"
-            )
-    if not offsets:
-        print(f"{stream} has no dead letters", file=sys.stderr)
+group.add_command(dead_letters)
+group.add_command(resend)
+group.add_command(dismiss)
 
 
 class NegativeArgumentCommand(click.Command):

@@ -157,7 +157,7 @@ class Writes:
         """Queue a vector or raise a refusal; None if it must be split, or its conditions wait."""
         if len(appends) > 1 and any(map(attrgetter("conditions"), appends)):
             return None
-        commands, guard = self._build_commands(appends), None
+        commands, guard = self.build_commands(appends), None
         if appends[0].conditions:
             state = self._engine.machine, self._reads.searches
             conditions = _conditions_of(appends[0])
@@ -176,7 +176,7 @@ class Writes:
 
         async def run() -> None:
             try:
-                (command,), left_s = self._build_commands([append]), deadline - clock.now()
+                (command,), left_s = self.build_commands([append]), deadline - clock.now()
                 got = await self.call_if(command, len(append.body), _conditions_of(append), left_s)
             except Exception as error:
                 on_outcome([error])
@@ -194,7 +194,7 @@ class Writes:
     def check_append(self, append: Append) -> None:
         """Raise the error that the append would get now, for a caller that buffers it."""
         self.check_accepting()
-        (command,), stream = self._build_commands([append]), self._reads.find(append.stream)
+        (command,), stream = self.build_commands([append]), self._reads.find(append.stream)
         refusal = self._excess_error([command]) or stream.refusal_of(command, stream.next_offset)
         if refusal is not None:
             raise refusal
@@ -216,7 +216,7 @@ class Writes:
         if self._is_watching:
             asyncio.get_running_loop().call_later(LATE_S, self._expire_overdue)
 
-    def _build_commands(self, appends: Sequence[Append]) -> list[AppendBatch]:
+    def build_commands(self, appends: Sequence[Append]) -> list[AppendBatch]:
         """Return the commands for `appends`. Raises BatchTooLarge, NotReady."""
         machine, now_ms, commands = self._engine.machine, self.wall_ms(), []
         for append in appends:

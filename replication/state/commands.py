@@ -380,6 +380,32 @@ class ExpireKeys(msgspec.Struct, frozen=True, array_like=True, tag=51):
     """Log time of the leader's scan. Apply uses the state's log time instead."""
 
 
+class ResendLetter(AppendBatch, frozen=True, array_like=True, tag=52):
+    """Append a dead letter's job, and mark the letter. This and `MarkLetters` need level 8.
+
+    It is an append to admission control, conditions, duplicate detection and job dispatch. Its own
+    fields are stored after those of `AppendBatch`, so a new field there needs a new tag here.
+    """
+
+    letter_stream: str = ""
+    letter_stream_id: Number = 0
+    letter_offset: Number = 0
+    if_open: bool = False
+    """True to refuse the append if the letter has a mark, or was removed."""
+
+
+class MarkLetters(msgspec.Struct, frozen=True, array_like=True, tag=53):
+    """Mark dead letters. Even without offsets, record that the stream holds dead letters."""
+
+    stream: str
+    stream_id: Number
+    """Id of the intended stream, to detect a recreated one."""
+    offsets: list[Number]
+    is_resent: bool
+    """False to dismiss them."""
+    timestamp: Timestamp
+
+
 Command: TypeAlias = (
     AppendBatch
     | CreateStream
@@ -413,6 +439,8 @@ Command: TypeAlias = (
     | EndTransaction
     | AbandonCluster
     | ExpireKeys
+    | ResendLetter
+    | MarkLetters
 )
 
 _encoder = msgspec.msgpack.Encoder()

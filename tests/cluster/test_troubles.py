@@ -22,6 +22,7 @@ from support.alerts import Scrape, check_raised, scrape
 from support.certificates import certified
 from support.clocks import Clock
 from support.data_folders import flip
+from support.dead_letters import fail_jobs, states
 from support.disks import Disk
 from support.runbooks import Runbook
 from support.tracing import SYNCS, Injection
@@ -198,6 +199,18 @@ async def test_lagging_group_is_diagnosed(ward: Ward) -> None:
     check_raised(
         ward.folder, {"CuteGroupLag"}, before, after, hours=5, goes_on="cute_group_lag_max"
     )
+
+
+async def test_jobs_become_dead_letters(ward: Ward) -> None:
+    async with ward.client() as client:
+        before = await scrape(ward)
+        await fail_jobs(client, "Timeout", "address", stream="post", dead="mails.dead")
+        after = await scraped(ward, "cute_dead_letters_open", bool)
+        assert "no address" in await Runbook("dead-letters", ward, {"17": "1"}).do(3)
+        assert await states(client, "mails.dead") == {0: "resent", 1: "dismissed"}
+        for stream in ("post", "mails.dead"):
+            await client.delete_stream(stream)
+    check_raised(ward.folder, {"CuteDeadLetters"}, before, after)
 
 
 async def test_a_trim_removes_unfinished_jobs(ward: Ward) -> None:

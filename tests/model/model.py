@@ -112,6 +112,8 @@ class Partition:
     """Committed offsets by group."""
     done: set[int] = field(default_factory=set)
     """The offsets of finished jobs."""
+    marks: dict[int, str] | None = None
+    """States of the dead letters that are not open; None until a worker names the stream."""
     was_compacted: bool = False
     """True if compaction was ever on, as of `allow_removals`."""
     digest: StreamDigest | None = None

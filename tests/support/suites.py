@@ -63,6 +63,7 @@ SLOW: Final = (
     "node/kafka/test_large_transactions.py",
     "node/kafka/test_lost_transactions_in_java.py",
     "node/requests/reads/",
+    "node/requests/writes/test_dead_letters.py",
     "node/requests/writes/test_large_records.py",
     "node/requests/writes/test_write_bounds.py",
     "node/ship/test_command.py",

@@ -42,6 +42,7 @@ SECTIONS: Final[Mapping[str, tuple[type, ...]]] = {
         client.Lease,
         client.JobInfo,
         client.JobCounts,
+        client.DeadLetter,
         client.TxReceipt,
         client.TokenInfo,
         client.ClusterInfo,

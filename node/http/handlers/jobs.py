@@ -22,7 +22,7 @@ from ...requests.problems import invalid
 from ...requests.queries import Count, StreamQuery, WriteQuery
 from ...requests.reads.freshness import find_or_catch_up, stream_or_catch_up
 from ...requests.reads.pages import R, TextRecord
-from ...requests.writes.jobs import DeadLetters, FailedJobs, WorkerCall, resend_dead_letter
+from ...requests.writes.jobs import DeadLetters, FailedJobs, WorkerCall
 from ..request import Request, long_poll, wait_for_consistency
 from ..responses import deliver_records, respond
 from .groups import TTL_MS_DEFAULT, TTL_MS_MAX, Member
@@ -81,11 +81,6 @@ class WorkBody(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):
     """Attempts after which a record becomes a dead letter; needs `dead_letters`."""
     dead_letters: str | UnsetType = UNSET
     """Name of the stream for dead letters; needs `attempts`."""
-
-
-class ResendBody(msgspec.Struct, forbid_unknown_fields=True):
-    offset: Count
-    """Offset of the dead letter in the stream that the path names."""
 
 
 class LeasedJob(msgspec.Struct, Generic[R], frozen=True, gc=False):
@@ -201,23 +196,6 @@ def _dead_letter_policy(body: WorkBody, stream: str) -> DeadLetters | None:
     if name == stream:
         raise invalid("dead_letters", "must differ from the stream that holds the jobs")
     return DeadLetters(checked_name("dead_letters", name, writes=True), attempts)
-
-
-async def resend(request: Request, query: WriteQuery, body: ResendBody) -> web.Response:
-    """Resend a dead letter.
-
-    Its record is appended to its original stream, with its key and its original headers, and all
-    groups there get it as a new record. The dead letter stays. A retry appends nothing, and returns
-    the first receipt with `duplicate`.
-    """
-    receipt = await resend_dead_letter(
-        request.context,
-        request.caller,
-        request.names["stream"],
-        body.offset,
-        query.timeout_ms / 1000,
-    )
-    return respond(request, receipt)
 
 
 async def list_jobs(request: Request, query: OpenQuery) -> web.Response:

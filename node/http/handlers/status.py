@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from dataclasses import replace
 from typing import TypeVar
 
@@ -13,6 +14,8 @@ from ...requests.admission.load_tally import slot_usage
 
 T = TypeVar("T")
 
+LETTER_STREAMS_MAX = 20
+
 
 def assessed_status(context: Context, caller: Caller) -> ClusterInfo:
     """Return the status with its verdict. Raises Problem `not_ready`.
@@ -21,6 +24,7 @@ def assessed_status(context: Context, caller: Caller) -> ClusterInfo:
     """
     source = context.live_replica().status
     status = _visible_to(caller, _with_server_facts(source.cluster(), context))
+    status = replace(status, dead_letters=_open_letters(context, caller))
     found = source.assess(status)
     return replace(
         status,
@@ -29,6 +33,12 @@ def assessed_status(context: Context, caller: Caller) -> ClusterInfo:
         findings=found.findings,
         notes=found.notes,
     )
+
+
+def _open_letters(context: Context, caller: Caller) -> dict[str, int]:
+    counts = context.live_replica().letter_counts.by_stream()
+    readable = {name: count for name, count in counts.items() if caller.may("read", stream=name)}
+    return dict(Counter(readable).most_common(LETTER_STREAMS_MAX))
 
 
 def _with_server_facts(status: ClusterInfo, context: Context) -> ClusterInfo:

@@ -14,9 +14,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final, NamedTuple
 
-import msgspec
-
-from cute_logger.common.dead_letters import ERROR_CHARS_MAX
+from cute_logger.common.dead_letters import ERROR_CHARS_MAX, HEADERS, JOB_OFFSET, ORIGIN
 from cute_logger.common.headers import from_stored, to_mapping, to_pairs, to_stored
 from cute_logger.common.moments import NOT_BEFORE, due_header, due_ms, is_not_before
 from cute_logger.common.units import MiB
@@ -49,8 +47,6 @@ CONFIRM_S: Final = 1.0
 """Timeout of the read barrier that confirms that a stream does not exist."""
 BYTES_MAX: Final = 1 * MiB
 """Maximum size of the records in one response to a worker, in bytes."""
-MARKS: Final = ("cute-stream", "cute-offset", "cute-group", "cute-attempts", "cute-error")
-"""Headers added to a dead letter: source stream and offset, group, attempt count and error."""
 STREAM_ID: Final = "cute-stream-id"
 """Header with the source stream's id, present only in a *notice*.
 
@@ -122,6 +118,7 @@ class WorkerCall:
         if self._dead_letters is not None:  # the worker is back before its jobs time out
             for_ms = int(wait_s * 1000) + self._work.ttl_ms
             self._replica.jobs.retain_dead_letter_stream(self._dead_letters.stream, for_ms)
+            await self._replica.dead_letters.register(self._dead_letters.stream, self._timeout_s)
         deadline = asyncio.get_running_loop().time() + wait_s
         returned = [*self._work.returned]
         for each in failed:
@@ -287,7 +284,7 @@ class WorkerCall:
     ) -> dict[str, str]:
         error = error[:ERROR_CHARS_MAX]
         texts = (self._work.stream, str(record.offset), self._work.group, str(attempts), error)
-        return dict(zip(MARKS, texts, strict=True))
+        return dict(zip(HEADERS, texts, strict=True))
 
     def _dead_letter_reference(
         self, record: StoredRecord, attempts: int, error: str, why: str
@@ -306,23 +303,30 @@ class WorkerCall:
 
 
 async def resend_dead_letter(
-    context: Context, caller: Caller, stream: str, offset: int, timeout_s: float
+    context: Context,
+    caller: Caller,
+    stream: str,
+    offset: int,
+    timeout_s: float,
+    *,
+    stream_id: str | None = None,
+    if_open: bool = False,
 ) -> Receipt:
     """Append the record of the dead letter at `offset` to its original stream, on the leader.
 
-    The dead letter stays. A retry appends nothing, for as long as that stream remembers idempotency
-    keys.
+    The dead letter stays, marked as resent. A retry appends nothing, for as long as that stream
+    remembers idempotency keys; with `if_open` a later one raises ConditionFailed.
 
     Raises Problem `not_found`, `forbidden`, `invalid_request` if it is not a dead letter; and what
     reads and appends raise.
     """
     replica = context.live_replica()
     await replica.jobs.catch_up(timeout_s)
-    stream_id = replica.reads.find(stream).identity
-    letter = record = await _record_at(replica, stream, offset, stream_id)
-    origin, source = letter.headers.get(MARKS[0]), letter.headers.get(STREAM_ID)
+    found = replica.reads.find(stream, stream_id)
+    letter = record = await _record_at(replica, stream, offset, found.identity)
+    origin, source = letter.headers.get(ORIGIN), letter.headers.get(STREAM_ID)
     if origin is None:
-        raise invalid("offset", f"not a dead letter: missing header {MARKS[0]}")
+        raise invalid("offset", f"not a dead letter: missing header {ORIGIN}")
     caller.check("write", stream=checked_name("cute-stream", origin, writes=True))
     if source is not None:
         record = await _record_at(replica, origin, _offset_in_notice(letter), source)
@@ -331,8 +335,42 @@ async def resend_dead_letter(
         weight, partial(_with_dead_letter_headers, record, {})
     )
     append = await _build_append(context, origin, [unmarked])
-    append = msgspec.structs.replace(append, idempotency_key=f"dead-letter/{stream_id}/{offset}")
-    return await replica.writes.append(append, timeout_s=timeout_s)
+    return await replica.dead_letters.resend(
+        found, offset, append, if_open=if_open, timeout_s=timeout_s
+    )
+
+
+async def dismiss_dead_letters(
+    replica: Replica,
+    stream: str,
+    offsets: Sequence[int],
+    timeout_s: float,
+    *,
+    stream_id: str | None,
+    as_resent: bool,
+) -> tuple[list[int], int]:
+    """Mark dead letters, on the leader. Return those that now have the mark, and the Raft index.
+
+    Removed records are skipped. Raises Problem `invalid_request`, and marks nothing, if another
+    offset is not a dead letter's; and what reads and `DeadLetters.mark` raise.
+    """
+    await replica.jobs.catch_up(timeout_s)
+    found = replica.reads.find(stream, stream_id)
+    left, letters = sorted(set(offsets)), list[int]()
+    if left and left[-1] >= found.next_offset:
+        raise invalid("offsets", f"{stream} has no record at offset {left[-1]}")
+    while left:
+        records, count = await replica.jobs.records(stream, left, BYTES_MAX)
+        for record in records:
+            if ORIGIN not in record.headers:
+                detail = f"offset {record.offset} is not a dead letter: missing header {ORIGIN}"
+                raise invalid("offsets", detail)
+            letters.append(record.offset)
+        left = left[count:]
+    calls = replica.dead_letters
+    index = await calls.mark(found, letters, is_resent=as_resent, timeout_s=timeout_s)
+    marks, state = calls.marks_of(found), "resent" if as_resent else "dismissed"
+    return [offset for offset in letters if marks.state_of(offset) == state], index
 
 
 async def _record_at(replica: Replica, stream: str, offset: int, stream_id: str) -> StoredRecord:
@@ -346,16 +384,18 @@ async def _record_at(replica: Replica, stream: str, offset: int, stream_id: str)
 def _offset_in_notice(notice: StoredRecord) -> int:
     """Return the offset that a notice points to. Raises Problem `invalid_request`."""
     try:
-        return int(notice.headers[MARKS[1]])
+        return int(notice.headers[JOB_OFFSET])
     except (KeyError, ValueError):
-        raise invalid("offset", f"the record has no valid header {MARKS[1]}") from None
+        raise invalid("offset", f"the record has no valid header {JOB_OFFSET}") from None
 
 
 def _with_dead_letter_headers(record: StoredRecord, marks: Mapping[str, str]) -> Record:
     """Return the record with `marks` in place of any dead-letter and `cute-not-before` headers."""
     pairs = to_pairs(from_stored(record.headers))
     own = [
-        pair for pair in pairs if pair[0] not in (*MARKS, STREAM_ID) and not is_not_before(pair[0])
+        pair
+        for pair in pairs
+        if pair[0] not in (*HEADERS, STREAM_ID) and not is_not_before(pair[0])
     ]
     headers = to_stored(to_mapping([*own, *marks.items()]))
     return Record(record.value, record.key, headers)

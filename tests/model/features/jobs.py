@@ -44,6 +44,7 @@ async def work(run: Run) -> None:
     waiting = {each.row.offset for each in entries if not _is_delayed(each.row)} - queue.done
     failing = run.random.choice([None, *sorted(waiting)[:-1]])
     options = {"attempts": 1, "dead_letters": target.name}
+    target.marks = target.marks or {}
     results, receipt, last_of_key = run.some(target)[:2], None, {}
     async with run.log.work(queue.name, group="workers", **options) as worker:
         async for job in worker:

@@ -40,6 +40,10 @@ def _saved(partition: Partition, start: int, end: int) -> Partition:
     saved.indexes = dict(partition.indexes)
     saved.offsets = {group: max(0, offset - start) for group, offset in partition.offsets.items()}
     saved.done = {offset - start for offset in partition.done if offset >= start}
+    if partition.marks is not None:
+        saved.marks = {
+            at - start: state for at, state in partition.marks.items() if start <= at < end
+        }
     return saved
 
 
@@ -67,7 +71,7 @@ async def _restore(
     done = await cute("backup", "restore-stream", location, *words, "--server", _servers(run))
     is_refused = done.code == 1 and REFUSAL.search(done.stderr) and "Traceback" not in done.stderr
     require(done.code == 0 or is_refused, f"restore-stream exited with {done.code}: {done.stderr}")
-    warnings = re.findall(r"^warning: (?!group ).*", done.stderr, re.MULTILINE)
+    warnings = re.findall(r"^warning: (?!group |open dead letters ).*", done.stderr, re.MULTILINE)
     is_exact = done.code == 0 and not warnings
     run.counts["exact stream restores" if is_exact else "stream restores that warn or fail"] += 1
     run.note(done.stderr[:200] * (not is_exact))
@@ -89,6 +93,7 @@ async def _restore(
                 expect(f"the restored {new.name}", got, wanted)
             parts += [(new, content) for content in got]
             new.indexes, new.offsets, new.done = source.indexes, source.offsets, source.done
+            new.marks = source.marks
             _check_is_part(run, source.name, new.name, got)
         run.model.write(parts)
         if not is_exact:

@@ -14,7 +14,9 @@ from cute_logger.client import AsyncClient, Record
 from cute_logger.node.backup import restore_stream
 from cute_logger.node.backup.restore_stream import BATCH_BYTES, split_into_batches
 from cute_logger.storage.batches.record import StoredRecord
+from support.archives import following, until_archived
 from support.command import cute, cute_here
+from support.dead_letters import fail_jobs, states
 
 from ..conftest import Node, leading, node_config
 
@@ -115,6 +117,44 @@ async def test_trimmed_records_are_restored_under_another_name(client: AsyncClie
     told = await backup("restore-stream", "orders", "--as", "trimmed")
     assert [record.value async for record in client.read_iter("trimmed")] == [b"a", b"b", b"c"]
     assert told["groups"] == [{"group": "billing", "stream": "trimmed", "offset": 1, "open": []}]
+
+
+async def test_dead_letters_keep_their_marks_at_their_new_offsets(
+    node: Node, client: AsyncClient, backup, tmp_path: Path
+) -> None:
+    location, server = tmp_path / "backups", {"CUTE_SERVER": node.config.http_url}
+    await fail_jobs(client, *"abcdef")
+    await backup("create")
+    with following(location, tmp_path / "follow.txt", server, "--every=100ms"):
+        await until_archived(location, client)
+        await client.dismiss("dead", [0, 5])
+        for offset in (2, 3):
+            await client.resend("dead", offset)
+            await client.trim("dead", offset)
+        await until_archived(location, client)
+    await backup("restore-stream", "dead", "--as", "trimmed")
+    assert await states(client, "trimmed") == {0: "dismissed", 1: "open", 2: "resent"}
+
+    await backup("create")
+    await client.delete_stream("dead")
+    done = await cute_here("backup", "restore-stream", str(location), "dead", **server)
+    assert "open dead letters in dead: 1, including any that were resent" in done.stderr
+    assert await states(client) == {0: "resent", 1: "open", 2: "dismissed"}
+
+
+async def test_restore_between_backups_warns_of_missing_marks(
+    client: AsyncClient, backup, tmp_path: Path
+) -> None:
+    await fail_jobs(client, "a")
+    await backup("create")
+    await client.resend("dead", 0)
+    await client.produce("jobs", ["b"])
+    await backup("create")
+    member = ("--data", str(tmp_path / "new"), "--id", "n1", "--cluster", "n1=127.0.0.1:1")
+    done = await cute_here(
+        "backup", "restore", str(tmp_path / "backups"), *member, "--until=jobs:1"
+    )
+    assert "dead letters of dead that were resent or dismissed after" in done.stderr
 
 
 async def test_trimmed_partition_is_restored(client: AsyncClient, backup) -> None:

@@ -1,0 +1,241 @@
+"""`cute group dead-letters`, `resend` and `dismiss`."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Sequence
+from contextlib import aclosing
+from dataclasses import asdict
+from typing import TYPE_CHECKING, ParamSpec, TypeVar, get_args
+
+import click
+
+from ...client.api.dead_letters import DeadLetterCalls, Selection
+from ...client.errors import InvalidRequest, Refused
+from ...client.protocol.wire import json_shape
+from ...common.dead_letters import WantedState
+from .connect import async_command, connected_client, json_option, server_option, stream_argument
+from .output import Timestamp, escape_controls, print_json, print_result, print_table
+
+if TYPE_CHECKING:
+    from ...client import DeadLetter, Receipt
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+_offsets_argument = click.argument("offsets", type=click.IntRange(min=0), nargs=-1)
+_dry_run_option = click.option(
+    "is_dry_run", "--dry-run", is_flag=True, help="List the letters, and change nothing."
+)
+
+
+def _filter_options(command: Callable[P, T]) -> Callable[P, T]:
+    command = click.option(
+        "--until", type=click.IntRange(min=0), metavar="OFFSET", help="Only letters before OFFSET."
+    )(command)
+    command = click.option("--group", metavar="NAME", help="Only the letters of a group.")(command)
+    return click.option("--error", metavar="TEXT", help="Only letters whose error contains TEXT.")(
+        command
+    )
+
+
+@click.command("dead-letters", epilog="Example: cute group dead-letters jobs.dead --error Timeout")
+@stream_argument
+@_filter_options
+@click.option(
+    "--state",
+    type=click.Choice(get_args(WantedState)),
+    default="open",
+    show_default=True,
+    help="Only letters in this state.",
+)
+@click.option("--max", "count", type=click.IntRange(min=1), help="Maximum number of letters.")
+@server_option
+@json_option
+@async_command
+async def dead_letters(
+    *,
+    stream: str,
+    error: str | None,
+    group: str | None,
+    until: int | None,
+    state: WantedState,
+    count: int | None,
+    server: str | None,
+    as_json: bool,
+) -> None:
+    """List the open dead letters of STREAM, with their errors."""
+    selection = _checked(Selection(stream, error, group, until, state))
+    async with connected_client(server) as client:
+        if not await _list(client, selection, count or sys.maxsize, as_json=as_json):
+            await _explain_no_match(client, selection)
+
+
+@click.command(epilog="Example: cute group resend jobs.dead --error Timeout --dry-run")
+@stream_argument
+@_offsets_argument
+@_filter_options
+@_dry_run_option
+@server_option
+@json_option
+@async_command
+async def resend(
+    *,
+    stream: str,
+    offsets: tuple[int, ...],
+    error: str | None,
+    group: str | None,
+    until: int | None,
+    is_dry_run: bool,
+    server: str | None,
+    as_json: bool,
+) -> None:
+    """Resend the open dead letters of STREAM, or those at OFFSETS.
+
+    Each record is appended to the stream it came from, and its letter is marked as resent. A letter
+    named in OFFSETS need not be open: it is resent unless that was done within the job stream's
+    dedupe.window.ms, a day by default.
+    """
+    selection = _checked(Selection(stream, error, group, until), offsets)
+    async with connected_client(server) as client:
+        if is_dry_run:
+            await _dry_run(client, selection, offsets, as_json=as_json)
+        elif offsets:
+            for offset in offsets:
+                _print_receipt(stream, offset, await client.resend(stream, offset), as_json=as_json)
+        else:
+            await _resend_open(client, selection, as_json=as_json)
+
+
+@click.command(epilog="Example: cute group dismiss jobs.dead 17 18")
+@stream_argument
+@_offsets_argument
+@click.option("is_all", "--all", is_flag=True, help="Dismiss all open letters.")
+@_filter_options
+@_dry_run_option
+@server_option
+@json_option
+@async_command
+async def dismiss(
+    *,
+    stream: str,
+    offsets: tuple[int, ...],
+    is_all: bool,
+    error: str | None,
+    group: str | None,
+    until: int | None,
+    is_dry_run: bool,
+    server: str | None,
+    as_json: bool,
+) -> None:
+    """Dismiss the dead letters at OFFSETS of STREAM, or the open ones that the options select.
+
+    They stay in the stream, but are no longer counted, and are resent only if named by offset.
+    """
+    selection = _checked(Selection(stream, error, group, until), offsets)
+    if bool(offsets) == (is_all or selection != Selection(stream)):
+        raise click.UsageError("specify either OFFSETS, or --all, --error, --group or --until")
+    async with connected_client(server) as client:
+        if is_dry_run:
+            await _dry_run(client, selection, offsets, as_json=as_json)
+            return
+        if offsets:
+            dismissed = await client.dismiss(stream, offsets)
+        else:
+            dismissed = await client.dismiss_all(stream, error=error, group=group, until=until)
+    for offset in sorted({*offsets} - {*dismissed}):
+        print(f"{stream} {offset} was already resent or removed", file=sys.stderr)
+    text = f"{_letters_text(len(dismissed))} dismissed"
+    print_result({"dismissed": dismissed}, text, as_json=as_json)
+
+
+def _checked(selection: Selection, offsets: Sequence[int] = ()) -> Selection:
+    if offsets and selection != Selection(selection.stream):
+        raise click.UsageError("OFFSETS cannot be combined with --error, --group or --until")
+    try:
+        selection.check()
+    except ValueError as error:
+        raise click.UsageError(str(error)) from error
+    return selection
+
+
+async def _resend_open(client: DeadLetterCalls, selection: Selection, *, as_json: bool) -> None:
+    """Resend the open letters, and also print where the recently resent ones are."""
+    stream, is_empty = selection.stream, True
+    refusal: Refused | None = None
+    async for offset, outcome in client._resend_each(selection._replace(state="all")):
+        is_empty = False
+        if isinstance(outcome, Refused):
+            refusal = refusal or outcome
+            print(escape_controls(f"{stream} {offset} was not resent: {outcome}"), file=sys.stderr)
+        else:
+            _print_receipt(stream, offset, outcome, as_json=as_json)
+    if refusal is not None:
+        raise refusal
+    if is_empty:
+        await _explain_no_match(client, selection)
+
+
+async def _dry_run(
+    client: DeadLetterCalls, selection: Selection, offsets: Sequence[int], *, as_json: bool
+) -> None:
+    stream, named = selection.stream, []
+    for offset in offsets:
+        found = await client.dead_letters(stream, state="all", offset=offset, until=offset + 1)
+        if not found:
+            raise InvalidRequest(f"{stream} has no dead letter at offset {offset}")
+        named += found
+    _print_letters(named, as_json=as_json)
+    count = len(named) or await _list(client, selection, sys.maxsize, as_json=as_json)
+    print(f"dry run: {_letters_text(count)} selected, nothing changed", file=sys.stderr)
+
+
+async def _list(client: DeadLetterCalls, selection: Selection, limit: int, *, as_json: bool) -> int:
+    """Print up to `limit` letters, a page at a time; return their number."""
+    count = 0
+    async with aclosing(client._letter_pages(selection, limit=limit)) as pages:
+        async for page in pages:
+            letters = page.letters[: limit - count]
+            _print_letters(letters, as_json=as_json)
+            count += len(letters)
+            if count == limit:
+                break
+    return count
+
+
+async def _explain_no_match(client: DeadLetterCalls, selection: Selection) -> None:
+    stream, kind = selection.stream, ""
+    if await client.dead_letters(stream, state="all", limit=1):
+        kind = "open " if selection == Selection(stream) else "matching "
+    print(f"{stream} has no {kind}dead letters", file=sys.stderr)
+
+
+def _print_letters(letters: Sequence[DeadLetter], *, as_json: bool) -> None:
+    if as_json:
+        for each in letters:
+            names = ("offset", "state", "error", "group", "origin")
+            fields = {name: getattr(each, name) for name in names}
+            print_json(fields | {"record": json_shape(each.record)})
+    elif letters:
+        rows = [
+            (
+                each.offset,
+                Timestamp(each.record.timestamp or 0),
+                each.state,
+                each.group,
+                each.origin,
+                each.error,
+            )
+            for each in letters
+        ]
+        print_table(("OFFSET", "FAILED AT", "STATE", "GROUP", "JOB STREAM", "ERROR"), rows)
+
+
+def _print_receipt(stream: str, offset: int, receipt: Receipt, *, as_json: bool) -> None:
+    before = ", where it was already" if receipt.duplicate else ""
+    text = f"{stream} {offset} is at offset {receipt.first_offset} of {receipt.stream}{before}"
+    print_result({"letter": offset, **asdict(receipt)}, text, as_json=as_json)
+
+
+def _letters_text(count: int) -> str:
+    return "1 dead letter" if count == 1 else f"{count:,} dead letters"

@@ -1,0 +1,212 @@
+"""Dead letters: counting, listing, resending and dismissing them."""
+
+from __future__ import annotations
+
+from typing import Annotated, Final, Generic
+
+import msgspec
+from aiohttp import web
+from msgspec import Meta
+
+from cute_logger.common.dead_letters import (
+    DISMISSALS_MAX,
+    ORIGIN,
+    LetterFilter,
+    LetterState,
+    WantedState,
+)
+from cute_logger.replication.api.dead_letters import Letter
+from cute_logger.replication.api.decoder import headers_weight
+from cute_logger.replication.model.types import Receipt
+from cute_logger.replication.streams.search.parts import size_of
+from cute_logger.storage.batches.batch import BATCH_BYTES_MAX
+
+from ...requests.queries import Count, LevelQuery, StreamQuery, WriteQuery
+from ...requests.reads.freshness import stream_or_catch_up
+from ...requests.reads.pages import R
+from ...requests.writes.jobs import dismiss_dead_letters, resend_dead_letter
+from ..request import Request, wait_for_consistency
+from ..responses import deliver_records, respond
+from .reads import records_for_response
+
+COUNT_WAIT_S: Final = 1.0
+
+
+class LetterQuery(StreamQuery, frozen=True, kw_only=True):
+    offset: Count = 0
+    """First offset to list."""
+    until: Count | None = None
+    """End before this offset."""
+    limit: Annotated[int, Meta(ge=1, le=1_000)] = 100
+    """Maximum number of letters to list."""
+    state: WantedState = "open"
+    """List only letters in this state."""
+    error: str | None = None
+    """List only letters whose error contains this text."""
+    group: str | None = None
+    """List only the letters of this group."""
+    origin: str | None = None
+    """List only letters whose job came from this stream."""
+
+
+class ListedLetter(msgspec.Struct, Generic[R]):
+    state: LetterState
+    """`open`, `resent` or `dismissed`."""
+    record: R
+    """The letter, as a read returns it. The header `cute-error` has the error."""
+    receipt: Receipt | None
+    """Receipt of its resend, within `dedupe.window.ms`, if the token may read the job's stream."""
+    may_resend: bool
+    """True if the token may write to both streams."""
+
+
+class LetterPage(msgspec.Struct, Generic[R]):
+    id: str
+    """The stream's id."""
+    letters: list[ListedLetter[R]]
+    """The letters, sorted by offset. A page may be empty although more follow."""
+    next_offset: int | None
+    """The `offset` of the next page; null if there is none."""
+    until: int
+    """End of the range. Pass it on, so that later pages leave out jobs that fail meanwhile."""
+    has_marks: bool
+    """False while a member runs a build before 0.7.0: then every letter is open."""
+    may_dismiss: bool
+    """True if the token may write to this stream."""
+
+
+class SourceCount(msgspec.Struct):
+    group: str
+    """The group that failed the jobs."""
+    origin: str
+    """The jobs' stream."""
+    open: int
+    """Number of open letters."""
+
+
+class LetterCount(msgspec.Struct):
+    stream: str
+    """The stream that holds the letters."""
+    open: int
+    """Number of open letters."""
+    sources: list[SourceCount]
+    """That number by group and job stream, for at most 1,000 of them."""
+
+
+class OpenLetters(msgspec.Struct):
+    streams: list[LetterCount]
+    """The streams with open letters that the token may read, sorted by name."""
+    is_complete: bool
+    """False while this node is still counting, as after its start."""
+
+
+class ResendBody(msgspec.Struct, forbid_unknown_fields=True):
+    offset: Count
+    """Offset of the dead letter in the stream that the path names."""
+    if_open: bool = False
+    """If true, never append a letter that was resent or dismissed: the response is the first
+    receipt with `duplicate`, or else `condition_failed`."""
+    stream_id: str | None = None
+    """Expected stream id; the request is refused if another stream now has the name."""
+
+
+class DismissBody(msgspec.Struct, forbid_unknown_fields=True):
+    offsets: Annotated[list[Count], Meta(max_length=DISMISSALS_MAX)]
+    """Offsets of the dead letters."""
+    as_resent: bool = False
+    """If true, mark them as resent instead. Nothing is appended."""
+    stream_id: str | None = None
+    """Expected stream id; the request is refused if another stream now has the name."""
+
+
+class Dismissed(msgspec.Struct):
+    offsets: list[int]
+    """The given offsets that now have the mark. The others were resent or removed before."""
+    index: int
+
+
+async def count_letters(request: Request, query: LevelQuery) -> web.Response:
+    """Count the open dead letters of all streams."""
+    await wait_for_consistency(request, query)
+    replica = request.context.live_replica()
+    replica.reads.check_synced()
+    counts, streams = replica.letter_counts, []
+    is_complete = await counts.catch_up(COUNT_WAIT_S)
+    for name, total in sorted(counts.by_stream().items()):
+        if request.caller.may("read", stream=name):
+            by_source = await counts.by_source(name)
+            sources = [SourceCount(*source, count) for source, count in by_source.items()]
+            streams.append(LetterCount(name, total, sources))
+    return respond(request, OpenLetters(streams, is_complete))
+
+
+async def list_letters(request: Request, query: LetterQuery) -> web.Response:
+    """List the dead letters of a stream, by default the open ones."""
+    name, context, caller = request.names["stream"], request.context, request.caller
+    await wait_for_consistency(request, query)
+    await stream_or_catch_up(context, name, query.stream_id)
+    replica = context.live_replica()
+    stream, calls = replica.reads.find(name, query.stream_id), replica.dead_letters
+    end = stream.next_offset if query.until is None else min(query.until, stream.next_offset)
+    wanted = LetterFilter(query.error, query.group, query.origin)
+    may_write = caller.may("write", stream=name)
+
+    def describe(letter: Letter, record: R) -> ListedLetter[R]:
+        origin, receipt = letter.record.headers[ORIGIN], None
+        if letter.state == "resent" and caller.may("read", stream=origin):
+            receipt = calls.resend_receipt(stream, letter.record.offset, origin)
+        may_resend = may_write and caller.may("write", stream=origin)
+        return ListedLetter(letter.state, record, receipt, may_resend)
+
+    offsets = range(query.offset, end)
+    with context.track_read_errors(name):
+        letters, reached = await calls.page(stream, offsets, query.state, wanted, query.limit)
+    records = [letter.record for letter in letters]
+    size = await replica.reads.decoder.run(
+        headers_weight(records), lambda: sum(map(size_of, records))
+    )
+    held_bytes = min(size, BATCH_BYTES_MAX)  # the smallest budget
+    context.responses.take(held_bytes)
+    try:
+        listed = [*map(describe, letters, await records_for_response(request, records))]
+        next_offset = reached if reached < end else None
+        page = LetterPage(stream.identity, listed, next_offset, end, calls.has_marks, may_write)
+        return await deliver_records(request, page, held_bytes)
+    finally:
+        context.responses.give_back(held_bytes)
+
+
+async def resend(request: Request, query: WriteQuery, body: ResendBody) -> web.Response:
+    """Resend a dead letter.
+
+    Its record is appended to its original stream, with its key and its original headers, and all
+    groups there get it as a new record. The dead letter stays, marked as resent. A retry within
+    that stream's `dedupe.window.ms` appends nothing, and returns the first receipt with
+    `duplicate`.
+    """
+    receipt = await resend_dead_letter(
+        request.context,
+        request.caller,
+        request.names["stream"],
+        body.offset,
+        query.timeout_ms / 1000,
+        stream_id=body.stream_id,
+        if_open=body.if_open,
+    )
+    return respond(request, receipt)
+
+
+async def dismiss(request: Request, query: WriteQuery, body: DismissBody) -> web.Response:
+    """Dismiss dead letters.
+
+    They stay in the stream, but are no longer open. Safe to retry.
+    """
+    offsets, index = await dismiss_dead_letters(
+        request.context.live_replica(),
+        request.names["stream"],
+        body.offsets,
+        query.timeout_ms / 1000,
+        stream_id=body.stream_id,
+        as_resent=body.as_resent,
+    )
+    return respond(request, Dismissed(offsets, index))
