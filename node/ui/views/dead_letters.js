@@ -1,95 +1,188 @@
-// The dead letters of each group. The cluster does not record where a group sends them: they are
-// found by their headers, among the newest records of each stream.
+// Dead letters: their counts, the list of open ones, and resending and dismissing them.
 
-import { Problem, get } from "../api.js";
-import { count } from "../format.js";
+import { get, send } from "../api.js";
+import { NOTHING, count, plural } from "../format.js";
+import { Ago, Dialog, Loaded, Table } from "../parts.js";
 import { link } from "../router.js";
 import { usePolled } from "../store.js";
-import { html } from "../vendor/preact.js";
+import { html, useState } from "../vendor/preact.js";
 
-const STREAMS_PER_POLL = 100;
-const RECHECK_MS = 60_000; // For a growing stream in which no dead letter was found.
-const FIRST_PAGE = { limit: 20, max_bytes: 16 << 10 };
-const NEXT_PAGE = { limit: 1_000, max_bytes: 1 << 20 };
-const PAGES = 25;
-const LETTERS_MAX = 10_000; // Of one stream.
-const LIKELY = /dead|dlq|fail|error/i;
+const FIRST = 10;
+const MOST = 1_000; // The most that one request lists or dismisses.
+const PAGES = 10;
+const JOB_CHARS = 80;
 
-/** By stream id: `{stream, at, letters, floor}`. Records below the offset `floor` were not read. */
-const scans = new Map();
+const pathOf = (stream, action) => `v1/streams/${encodeURIComponent(stream)}/${action}`;
 
-/** Return `{streams, isSearching}`: the scans that found dead letters, and whether any are left to do. */
+/** Where a dead letter came from; undefined if the record is not a dead letter. */
+export const originOf = (record) => record.headers?.["cute-stream"];
+
+/** Return the response of `GET /v1/dead-letters`. */
 export function useDeadLetters(isWanted) {
-  const ask = async (signal) => (isWanted ? search(signal) : undefined);
-  return usePolled(ask, 2_000, [isWanted]).data ?? { streams: [], isSearching: true };
+  const ask = async (signal) => (isWanted ? get("v1/dead-letters", { signal }) : undefined);
+  return usePolled(ask, 2_000, [isWanted]).data ?? { streams: [], is_complete: false };
 }
 
-async function search(signal) {
-  const all = (await get("v1/streams", { signal })).streams;
-  const streams = all.filter((each) => each.high_watermark > each.log_start_offset);
-  const ids = new Set(streams.map((each) => each.id));
-  for (const id of scans.keys()) if (!ids.has(id)) scans.delete(id);
-  const rank = (stream) => (isLikely(stream) ? -1 : (scans.get(stream.id)?.at ?? 0));
-  const due = streams.filter(isDue).sort((one, other) => rank(one) - rank(other));
-  for (const stream of due.slice(0, STREAMS_PER_POLL)) {
-    await scan(stream, signal).catch((problem) => {
-      if (!(problem instanceof Problem)) throw problem;
-      // One stream's refusal must not hide the others. Only a missing permission lasts.
-      if (problem.code === "forbidden") scans.set(stream.id, { stream, at: performance.now(), letters: [] });
-    });
-  }
-  return {
-    streams: [...scans.values()].filter((each) => each.letters.length),
-    isSearching: streams.some((each) => !scans.has(each.id)),
-  };
-}
+const countOf = ({ sources }, group, origin) =>
+  sources.find((each) => each.group === group && each.origin === origin)?.open ?? 0;
 
-const isLikely = (stream) => LIKELY.test(stream.name) || scans.get(stream.id)?.letters.length > 0;
-
-function isDue(stream) {
-  const old = scans.get(stream.id);
-  if (!old) return true;
-  const hasChanged = ["log_start_offset", "high_watermark", "bytes"].some((key) => stream[key] !== old.stream[key]);
-  return hasChanged && (isLikely(stream) || performance.now() - old.at > RECHECK_MS);
-}
-
-/** Read from the newest record down to those of the previous scan. */
-async function scan(stream, signal) {
-  const { name, log_start_offset: start, high_watermark: end } = stream;
-  const previous = scans.get(stream.id);
-  // Compaction removes records in the middle, and another node may be behind.
-  const isKept = previous?.letters.length && stream.bytes >= previous.stream.bytes && end >= previous.stream.high_watermark;
-  const bottom = Math.max(start, isKept ? previous.stream.high_watermark : 0);
-  let letters = [];
-  let floor = end;
-  for (let pages = 0; floor > bottom && pages < PAGES && letters.length < LETTERS_MAX; pages += 1) {
-    const query = new URLSearchParams({ order: "desc", offset: floor, until: bottom, ...(pages ? NEXT_PAGE : FIRST_PAGE) });
-    const page = await get(`v1/streams/${encodeURIComponent(name)}/records?${query}`, { signal });
-    for (const { offset, headers } of page.records) {
-      const [group, origin] = [headers["cute-group"], headers["cute-stream"]];
-      if (group && origin) letters.push({ offset, group, origin });
-    }
-    floor = page.next_offset;
-    if (page.records.length && !letters.length && !isKept) break;
-  }
-  if (isKept && floor <= bottom) {
-    letters = letters.concat(previous.letters.filter((each) => each.offset >= start));
-    floor = previous.floor;
-  }
-  if (letters.length > LETTERS_MAX) floor = letters[LETTERS_MAX].offset + 1;
-  scans.set(stream.id, { stream, at: performance.now(), letters: letters.slice(0, LETTERS_MAX), floor });
-}
-
-/** Links to the dead letters that a group made of one stream's jobs. */
+/** Links to the open dead letters that a group made of one stream's jobs. */
 export function DeadLetters({ of: { group, stream: origin, jobs }, found }) {
   if (!jobs) return null;
-  const links = found.streams.flatMap(({ stream, letters, floor }) => {
-    const own = letters.filter((each) => each.group === group && each.origin === origin).length;
+  const links = found.streams.flatMap((counted) => {
+    const { stream, open } = counted;
+    const own = countOf(counted, group, origin);
     if (!own) return [];
-    const isShared = own < letters.length;
-    const address = isShared ? link(["log"], { streams: stream.name, group, origin }) : link(["streams", stream.name]);
-    const more = floor > stream.log_start_offset ? "+" : "";
-    return [html`<a class="dead" href=${address}>${count(own)}${more} in ${stream.name}</a>`];
+    const address = own < open ? link(["log"], { streams: stream, group, origin }) : link(["streams", stream]);
+    return [html`<a class="dead" href=${address}>${count(own)}${found.is_complete ? "" : "+"} in ${stream}</a>`];
   });
-  return links.length ? links : html`<i>${found.isSearching ? "…" : "none"}</i>`;
+  return links.length ? links : html`<i>${found.is_complete ? "none" : "…"}</i>`;
+}
+
+/** A stream's open letters, if it has any; with `group` and `origin`, only theirs. */
+export function OpenLetters({ stream, group, origin }) {
+  const counted = useDeadLetters(true).streams.find((each) => each.stream === stream);
+  const open = counted && (group ? countOf(counted, group, origin) : counted.open);
+  return open ? html`<${List} ...${{ stream, group, origin, open }} />` : null;
+}
+
+/** Return a page with the first `limit` letters that match, joined from several if they are rare. */
+async function firstLetters(stream, filter, limit, signal) {
+  const given = Object.fromEntries(Object.entries(filter).filter(([, value]) => value));
+  let found = { letters: [], next_offset: 0 };
+  for (let pages = 0; pages < PAGES && found.next_offset !== null && found.letters.length < limit; pages += 1) {
+    const query = new URLSearchParams({ ...given, offset: found.next_offset, limit: limit - found.letters.length });
+    const page = await get(`${pathOf(stream, "dead-letters")}?${query}`, { signal });
+    found = { ...page, letters: found.letters.concat(page.letters) };
+  }
+  return found;
+}
+
+function List({ stream, group, origin, open }) {
+  const [error, setError] = useState("");
+  const [limit, setLimit] = useState(FIRST);
+  const [chosen, setChosen] = useState(null);
+  const ask = (signal) => firstLetters(stream, { group, origin, error }, limit, signal);
+  const buttons = (page, letters, suffix = "") => {
+    const choose = (Action) => () => setChosen({ Action, page, records: letters.map((each) => each.record) });
+    return html`${letters.every((each) => each.may_resend) &&
+    html`<button type="button" onClick=${choose(ResendOpen)}>Resend${suffix}</button>`}
+    ${" "}${mayDismiss(page) && html`<button type="button" onClick=${choose(Dismiss)}>Dismiss${suffix}</button>`}`;
+  };
+  return html`<section class="letters" aria-label="Open dead letters">
+    <header>
+      <h2>${plural(open, "open dead letter")}</h2>
+      <input
+        type="search"
+        placeholder="Find by error"
+        aria-label="Find by error"
+        value=${error}
+        onInput=${(event) => setError(event.target.value)}
+      />
+    </header>
+    <${Loaded} from=${usePolled(ask, 2_000, [stream, group, origin, error, limit])}>
+      ${(page) => html`<${Table}
+          label="Open dead letters"
+          columns=${[["Letter", "number"], ["Failed", "wide"], ["Group", "wide"], ["Job", "wide"], ["Error"], [""]]}
+        >
+          ${page.letters.map(
+            (letter) => html`<${Row} key=${letter.record.offset} stream=${stream} record=${letter.record}>
+              ${buttons(page, [letter])}
+            <//>`,
+          )}
+        <//>
+        <p class="rest">
+          ${!page.letters.length && "No match. "}
+          ${page.letters.length > 1 && buttons(page, page.letters, ` these ${count(page.letters.length)}`)}${" "}
+          ${page.next_offset !== null &&
+          page.letters.length < open &&
+          (page.letters.length === limit && limit < MOST
+            ? html`<button type="button" onClick=${() => setLimit(10 * limit)}>Show more</button>`
+            : html`Only the oldest were searched. To list all: <code>cute group dead-letters ${stream}</code>`)}
+        </p>`}
+    <//>
+    ${chosen && html`<${chosen.Action} stream=${stream} ...${chosen} onClose=${() => setChosen(null)} />`}
+  </section>`;
+}
+
+const mayDismiss = (page) => page.may_dismiss && page.has_marks;
+
+const Row = ({ stream, record, children }) =>
+  html`<tr>
+    <th scope="row" class="number">
+      <a href=${link(["streams", stream, String(record.offset)])}>${count(record.offset)}</a>
+    </th>
+    <td class="wide"><${Ago} at=${record.timestamp} /></td>
+    <td class="wide data">${record.headers["cute-group"] ?? NOTHING}</td>
+    <td class="wide data job">${record.value?.slice(0, JOB_CHARS) || NOTHING}</td>
+    <td class="data why">${record.headers["cute-error"] || NOTHING}</td>
+    <td class="number">${children}</td>
+  </tr>`;
+
+/** The state of one dead letter, and what the token may do with it. */
+export function LetterActions({ stream, record }) {
+  const [Action, setAction] = useState(null);
+  const query = new URLSearchParams({ state: "all", offset: record.offset, until: record.offset + 1 });
+  const path = `${pathOf(stream, "dead-letters")}?${query}`;
+  const page = usePolled((signal) => get(path, { signal }), 10_000, [path]).data;
+  const letter = page?.letters[0];
+  if (!letter) return null;
+  const button = (dialog, text) => html`<button type="button" onClick=${() => setAction(() => dialog)}>${text}</button>`;
+  return html`<div class="does letter">
+    <span>This dead letter ${letter.state === "open" ? "is" : "was"} ${letter.state}.</span>
+    ${letter.may_resend && button(letter.state === "open" ? ResendOpen : ResendAgain, "Resend")}
+    ${letter.state === "open" && mayDismiss(page) && button(Dismiss, "Dismiss")}
+    ${Action && html`<${Action} stream=${stream} page=${page} records=${[record]} onClose=${() => setAction(null)} />`}
+  </div>`;
+}
+
+const ResendOpen = (props) => html`<${Resend} ...${props} ifOpen=${true} />`;
+const ResendAgain = (props) => html`<${Resend} ...${props} ifOpen=${false} />`;
+
+function Resend({ stream, page, records, ifOpen, onClose }) {
+  const isOne = records.length === 1;
+  const condition = page.has_marks ? { if_open: ifOpen, stream_id: page.id } : {};
+  const resend = ({ offset }) => send("POST", pathOf(stream, "resend"), { offset, ...condition });
+  const resendOne = async () => {
+    const receipt = await resend(records[0]);
+    const place = `${receipt.stream}, offset ${count(receipt.first_offset)}`;
+    return receipt.duplicate ? `Already resent: ${place}.` : `Resent: ${place}.`;
+  };
+  const resendAll = async () => {
+    let resent = 0;
+    for (const record of records) {
+      try {
+        if (!(await resend(record)).duplicate) resent += 1;
+      } catch (problem) {
+        if (problem.code !== "condition_failed") throw problem; // Otherwise it is no longer open.
+      }
+    }
+    return `Resent ${plural(resent, "job")}.`;
+  };
+  const origins = [...new Set(records.map(originOf))];
+  const title = isOne ? "Resend this record" : `Resend ${plural(records.length, "record")}`;
+  return html`<${Dialog} title=${title} verb="Send" act=${isOne ? resendOne : resendAll} onClose=${onClose}>
+    <p>
+      ${isOne ? "The" : "Each"} record is appended to${" "}
+      ${origins.length > 1 ? "its job's stream" : html`<a href=${link(["streams", origins[0]])}>${origins[0]}</a>`},
+      with its key and its original headers. Every group on that stream receives it as a new record.
+    </p>
+    ${!ifOpen && html`<p>This letter is not open: its job may already have run.</p>`}
+    <p>
+      ${isOne ? "This" : "Each"} dead letter stays until retention or a trim removes it.${" "}
+      ${page.has_marks ? "It is marked as resent." : "It also stays open, because the cluster is below feature level 8."}
+    </p>
+  <//>`;
+}
+
+function Dismiss({ stream, page, records, onClose }) {
+  const act = async () => {
+    const offsets = records.map((record) => record.offset);
+    const dismissed = await send("POST", pathOf(stream, "dismiss"), { offsets, stream_id: page.id });
+    return `Dismissed ${plural(dismissed.offsets.length, "dead letter")}.`;
+  };
+  const title = `Dismiss ${plural(records.length, "dead letter")}`;
+  return html`<${Dialog} title=${title} verb="Dismiss" act=${act} onClose=${onClose}>
+    <p>A dismissed letter is no longer counted or listed. Its record stays in ${stream}, where you can still resend it.</p>
+  <//>`;
 }

@@ -1,8 +1,8 @@
-// Workers: a group's jobs in progress, and resending dead letters.
+// Workers: a group's jobs in progress.
 
-import { get, send } from "../api.js";
+import { get } from "../api.js";
 import { NOTHING, about, count } from "../format.js";
-import { Ago, Dialog, Loaded, Table } from "../parts.js";
+import { Ago, Loaded, Table } from "../parts.js";
 import { link } from "../router.js";
 import { usePolled } from "../store.js";
 import { html, useState } from "../vendor/preact.js";
@@ -58,24 +58,4 @@ const Jobs = ({ stream, jobs }) =>
 function stateOf({ state, free_in_ms: left }) {
   if (state === "blocked") return html`<span title="Blocked by an earlier job with the same key">blocked</span>`;
   return left ? `${state}, ${about(left)} left` : state;
-}
-
-/** Where a dead letter came from; undefined if the record is not a dead letter. */
-export const originOf = (record) => record.headers?.["cute-stream"];
-
-export function Resend({ stream, record, onClose }) {
-  const origin = originOf(record);
-  const act = async () => {
-    const path = `v1/streams/${encodeURIComponent(stream)}/resend`;
-    const receipt = await send("POST", path, { offset: record.offset });
-    const place = `${receipt.stream}, offset ${count(receipt.first_offset)}`;
-    return receipt.duplicate ? `Already resent: ${place}.` : `Resent: ${place}.`;
-  };
-  return html`<${Dialog} title="Resend this record" verb="Send" act=${act} onClose=${onClose}>
-    <p>
-      The record is appended to <a href=${link(["streams", origin])}>${origin}</a>, with its key and
-      its original headers. Every group on that stream receives it as a new record.
-    </p>
-    <p>This dead letter stays until retention or a trim removes it.</p>
-  <//>`;
 }

@@ -5,6 +5,7 @@ import { Empty, Failure } from "../parts.js";
 import { isTime, useLog } from "../reading.js";
 import { go, link } from "../router.js";
 import { html, useMemo, useState } from "../vendor/preact.js";
+import { OpenLetters } from "./dead_letters.js";
 import { Download } from "./download.js";
 import { Columns, Outcome, layoutOf } from "./found.js";
 import { Row } from "./record.js";
@@ -17,6 +18,7 @@ export function Log({ query }) {
   const isFollowing = query.follow === "1";
   const identity = JSON.stringify([asked, isFollowing]);
   return html`<h1>Log</h1>
+    ${group && html`<${OpenLetters} stream=${asked.streams} group=${group} origin=${origin} />`}
     <${Finder} key=${identity} asked=${asked} isFollowing=${isFollowing} />
     <${Found} key=${`found ${identity}`} asked=${asked} isFollowing=${isFollowing} />`;
 }

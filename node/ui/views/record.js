@@ -5,7 +5,8 @@ import { lineOf } from "../lines.js";
 import { Copy, Time } from "../parts.js";
 import { link } from "../router.js";
 import { html, useEffect, useMemo, useRef, useState } from "../vendor/preact.js";
-import { Resend, originOf } from "./jobs.js";
+import { AppendTime } from "./append_time.js";
+import { LetterActions, originOf } from "./dead_letters.js";
 import { Level, Message, Value } from "./line_text.js";
 import { excerpt, marked } from "./text_search.js";
 
@@ -76,7 +77,6 @@ function headerLine(record) {
 function Whole({ stream, record, pattern }) {
   const address = link(["streams", stream, String(record.offset)]);
   const headers = headersOf(record);
-  const [isSending, setIsSending] = useState(false);
   return html`<div class="record">
     <dl class="facts">
       ${record.stream &&
@@ -89,6 +89,8 @@ function Whole({ stream, record, pattern }) {
       <dd><a href=${address}>${count(record.offset)}</a></dd>
       <dt>Time</dt>
       <dd>${moment(record.timestamp)} <small>${new Date(record.timestamp).toJSON()}</small></dd>
+      <dt>Appended</dt>
+      <dd><${AppendTime} stream=${stream} offset=${record.offset} /></dd>
       ${record.key != null &&
       html`<dt>Key</dt>
         <dd class="data">${record.key}</dd>`}
@@ -101,15 +103,12 @@ function Whole({ stream, record, pattern }) {
       )}
     </dl>
     <${Content} text=${record.value} binary=${record.value_b64} pattern=${pattern} />
+    ${originOf(record) !== undefined && html`<${LetterActions} stream=${stream} record=${record} />`}
     <p class="does">
-      ${originOf(record) !== undefined &&
-      html`<button type="button" onClick=${() => setIsSending(true)}>Resend</button>`}
       <a class="button" href=${link(["streams", stream], { show: "lines", around: record.offset })}>Surrounding lines</a>
       ${record.value != null && html`<${Copy} text=${record.value} label="Copy the value" />`}
       <${Copy} text=${new URL(address, document.baseURI).href} label="Copy the link" />
     </p>
-    ${isSending &&
-    html`<${Resend} stream=${stream} record=${record} onClose=${() => setIsSending(false)} />`}
   </div>`;
 }
 

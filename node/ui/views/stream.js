@@ -10,6 +10,7 @@ import { link } from "../router.js";
 import { inWords, kept } from "../settings.js";
 import { usePolled } from "../store.js";
 import { html, useEffect, useState } from "../vendor/preact.js";
+import { OpenLetters } from "./dead_letters.js";
 import { Positions } from "./groups.js";
 import { CreateIndex, DropIndex } from "./index_dialogs.js";
 import { IndexTable } from "./indexes.js";
@@ -62,6 +63,7 @@ function Whole({ stream, offset, query }) {
       <${Fact} name="Retention">${kept(stream.config)}<//>
     </dl>
     ${stream.all.length > 1 && tab && tab !== "lines" && html`<${OneOfSeveral} stream=${stream} query=${query} />`}
+    ${offset === undefined && html`<${OpenLetters} key=${`letters ${stream.id}`} stream=${stream.name} />`}
     <nav class="tabs" aria-label="Stream views">
       ${Object.entries(TABS).map(
         ([key, text]) =>

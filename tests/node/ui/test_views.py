@@ -9,8 +9,10 @@ from typing import Any
 import pytest
 import pytest_asyncio
 
+from cute_logger.client import AsyncClient
 from cute_logger.testing.cluster import ProcessCluster
 from support.browser import ONE_LOOP
+from support.dead_letters import fail_jobs, states
 from support.every_kind import GROUPS, fill
 
 pytestmark = ONE_LOOP
@@ -121,3 +123,42 @@ async def test_restricted_token_is_shown_the_missing_permission(
     ):
         await tab.evaluate("(place) => location.assign(place)", f"#/{place}")
         await tab.get_by_text(said).first.wait_for()
+
+
+async def test_failed_job_is_found_read_and_resent_and_the_count_falls(
+    node: tuple[str, str], visit
+) -> None:
+    url, read_token = node
+    async with AsyncClient(url, token=ROOT) as log:
+        errors = ("<b>address</b>", "server", "server", "luck " * 60)
+        await fail_jobs(log, *errors, stream="jobs-mail", dead="jobs-failed")
+        tab = await signed_in(visit, f"{url}/#/groups/g")
+        await tab.get_by_role("link", name="4 in jobs-failed").click()
+        letters, dialog = (
+            tab.get_by_role("region", name="Open dead letters"),
+            tab.get_by_role("dialog"),
+        )
+        row = letters.get_by_role("row", name="no <b>address</b>")
+        await row.get_by_role("button", name="Resend").click()
+        await dialog.get_by_role("button", name="Send").click()
+        await letters.get_by_role("heading", name="3 open dead letters").wait_for()
+        await letters.get_by_role("searchbox").fill("server")
+        await letters.get_by_role("button", name="Resend these 2").click()
+        await dialog.get_by_role("button", name="Send").click()
+        await letters.get_by_role("heading", name="1 open dead letter").wait_for()
+
+        reader = await signed_in(visit, f"{url}/#/streams/jobs-failed", read_token)
+        await reader.get_by_role("cell", name="no luck").wait_for()
+        await reader.locator("summary", has_text="luck").click()
+        await reader.get_by_text("This dead letter is open.").wait_for()
+        assert await reader.get_by_role("button", name=re.compile("Resend|Dismiss")).count() == 0
+
+        await letters.get_by_role("searchbox").fill("")
+        await (
+            letters.get_by_role("row", name="no luck").get_by_role("button", name="Dismiss").click()
+        )
+        await dialog.get_by_role("button", name="Dismiss").click()
+        await letters.wait_for(state="detached")
+        assert [*(await states(log, "jobs-failed")).values()] == [*["resent"] * 3, "dismissed"]
+        assert (await log.stream("jobs-mail")).high_watermark == 7
+        await log.delete_group("g")
