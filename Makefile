@@ -16,7 +16,7 @@ CONSTRAINTS = constraints.txt
 export PYTHONDONTWRITEBYTECODE =
 
 # Loads that compare with other systems, and so run in an environment that has their clients.
-PEER_LOADS := figures small many kafka-speed event-stores
+PEER_LOADS := figures small many paths kafka-speed event-stores
 # Short for `make load NAME=…`. New loads get no alias.
 ALIASES := memory catchup backup archive disaster compaction millions streams order indexes \
 	contains conditions aggregates jobs otlp handler sends restarts tls builds counts floods \

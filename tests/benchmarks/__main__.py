@@ -74,6 +74,7 @@ LOADS = {
     "restarts": Load("benchmarks.loads.appends", "--rounds 1 --rate 20 --quiet-s 1"),
     "slow-nodes": Load("benchmarks.loads.slow_nodes", "--rounds 1 --seconds 10"),
     "many": Load("benchmarks.loads.many", "--rounds 1 --seconds 0.5 --connections 4"),
+    "paths": Load("benchmarks.loads.paths", "--rounds 1 --seconds 0.2 --pages 1 --write 0"),
     "small": Load("benchmarks.loads.turns", "--rounds 1"),
     "tls": Load("benchmarks.loads.turns", "--rounds 1"),
     "builds": Load("benchmarks.loads.builds", "--rounds 1 --only kill"),

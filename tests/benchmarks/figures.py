@@ -110,9 +110,8 @@ async def figures(
 
     With `--write 1`, the page and the README are updated; that needs an idle machine.
     """
-    busy = machine.busy_share()
-    if write and busy > BUSY_MAX:
-        raise SystemExit(f"expected an idle machine, but {busy:.0%} of its CPU time is in use")
+    if write:
+        check_idle()
     fsync_ms = machine.limits(trial.folder, 500)["append 4 KB + fdatasync, p50 ms"]
     makers, missing = systems_of(["nats", "etcd"])
     tables = {
@@ -131,6 +130,11 @@ async def figures(
             f" an fsync takes {shown([fsync_ms], 2)} ms.\n"
         )
         _publish(blocks, trial.rounds)
+
+
+def check_idle() -> None:
+    if (busy := machine.busy_share()) > BUSY_MAX:
+        raise SystemExit(f"expected an idle machine, but {busy:.0%} of its CPU time is in use")
 
 
 def _cases(seconds: float) -> dict[Case, dict[str, Callable[[Measured], float]]]:

@@ -13,13 +13,13 @@ from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, ExitStack, closing
 from functools import partial
 from select import EPOLLIN, epoll
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from benchmarks import peers
 from benchmarks.tools.calls import latencies
 from benchmarks.tools.figures import started
 from benchmarks.tools.processes import cpu_s_of, rss_mib_of
-from benchmarks.tools.systems import CuteSystem, cute_cluster, metrics_of
+from benchmarks.tools.systems import CuteSystem, System, cute_cluster, metrics_of
 from benchmarks.tools.trial import Trial
 from cute_logger.client import AsyncClient
 from cute_logger.node.kafka.protocol.envelope import encode_request
@@ -49,7 +49,7 @@ def _is_frame(data: bytes) -> bool:
     return is_complete
 
 
-def _is_http(data: bytes) -> bool:
+def is_http(data: bytes) -> bool:
     is_complete = data.endswith(b"}")
     assert not is_complete or data.startswith(b"HTTP/1.1 200"), data
     return is_complete
@@ -64,7 +64,7 @@ def _is_nats(data: bytes) -> bool:
     return b'"seq"' in data or b"PONG\r\n" in data
 
 
-def _protocols() -> dict[str, Protocol]:
+def protocols() -> dict[str, Protocol]:
     body = batch(VALUE)
     head = (
         "POST /v1/streams/orders/records HTTP/1.1\r\nHost: localhost\r\n"
@@ -75,12 +75,12 @@ def _protocols() -> dict[str, Protocol]:
     kafka = b"".join(encode_request(produce, produce.newest, "many", fields))
     return {
         "frames": Protocol(lambda _: PREAMBLE, lambda _: append(1, body), _is_frame),
-        "HTTP": Protocol(lambda _: b"", lambda _: head.encode() + body, _is_http),
+        "HTTP": Protocol(lambda _: b"", lambda _: head.encode() + body, is_http),
         "Kafka": Protocol(lambda _: b"", lambda _: kafka, _is_kafka),
     }
 
 
-_NATS = Protocol(
+NATS = Protocol(
     lambda n: b'CONNECT {"verbose":false}\r\nSUB inbox.%d 1\r\nPING\r\n' % n,
     lambda n: b"PUB orders inbox.%d %d\r\n%b\r\n" % (n, len(VALUE), VALUE),
     _is_nats,
@@ -103,10 +103,12 @@ async def many(
         port = (await cluster.leader()).place.http_port
         loads = {
             name: partial(_measure, port, protocol, partial(_counters, cluster))
-            for name, protocol in _protocols().items()
+            for name, protocol in protocols().items()
         }
-        if nats := await _start_nats(trial, stack):
-            loads["NATS"] = partial(_measure, nats[0], _NATS, nats[1])
+        if nats := await start_nats(trial, stack):
+            system, admin = nats
+            port, *_ = await nats_ports(system, admin, "orders")
+            loads["NATS"] = partial(_measure, port, NATS, partial(_nats_counters, system))
         for count in rounds * connections.split(","):
             for name in random.sample([*loads], len(loads)):
                 trial.note(f"{name}, {count}", await loads[name](int(count), seconds))
@@ -115,8 +117,8 @@ async def many(
         trial.note("memory of the three nodes afterwards, MiB", rss_mib_of(cluster.pids))
 
 
-async def _start_nats(trial: Trial, stack: AsyncExitStack) -> tuple[int, Counters] | None:
-    """Start NATS with a stream; return its leader's port and a function for its CPU time."""
+async def start_nats(trial: Trial, stack: AsyncExitStack) -> tuple[System, Any] | None:
+    """Start NATS with the stream `orders`, if it is installed; return it and its client."""
     try:
         reason = (nats := peers.load("nats")).why_not()
     except ImportError as error:
@@ -127,13 +129,18 @@ async def _start_nats(trial: Trial, stack: AsyncExitStack) -> tuple[int, Counter
     (folder := trial.folder / "nats").mkdir()
     admin, _ = await stack.enter_async_context(started(system := nats.System(), folder))
     await admin.create("orders")
-    info = await (await admin.stream_context()).stream_info("orders")
-    leader = system.servers[int(info.cluster.leader.removeprefix("n"))]
+    return system, admin
 
-    async def counters() -> dict[str, float]:
-        return {"nodes' CPU µs": cpu_s_of(system.pids) * 1e6}
 
-    return int(leader.rpartition(":")[2]), counters
+async def nats_ports(system: System, admin: Any, stream: str) -> list[int]:
+    """Return the clients' ports of NATS, beginning with that of the stream's leader."""
+    info = await (await admin.stream_context()).stream_info(stream)
+    at = int(info.cluster.leader.removeprefix("n"))
+    return [int(url.rpartition(":")[2]) for url in system.servers[at:] + system.servers[:at]]
+
+
+async def _nats_counters(system: System) -> dict[str, float]:
+    return {"nodes' CPU µs": cpu_s_of(system.pids) * 1e6}
 
 
 async def _counters(cluster: CuteSystem) -> dict[str, float]:
@@ -159,19 +166,17 @@ async def _measure(
             end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             end.settimeout(None)
             if greeting := protocol.greeting(number):
-                _repeat({end: greeting}, protocol, 0)
+                repeat({end: greeting}, protocol, 0)
             requests[end] = protocol.request(number)
-        await asyncio.to_thread(_repeat, requests, protocol, WARM_UP_S)
+        await asyncio.to_thread(repeat, requests, protocol, WARM_UP_S)
         before, began = await counters(), time.monotonic()
-        taken = await asyncio.to_thread(_repeat, requests, protocol, seconds)
+        taken = await asyncio.to_thread(repeat, requests, protocol, seconds)
         took_s, after = time.monotonic() - began, await counters()
     shared = {name: (after[name] - before[name]) / len(taken) for name in after}
     return {"appends/s": len(taken) / took_s} | latencies(taken) | shared
 
 
-def _repeat(
-    requests: dict[socket.socket, bytes], protocol: Protocol, seconds: float
-) -> list[float]:
+def repeat(requests: dict[socket.socket, bytes], protocol: Protocol, seconds: float) -> list[float]:
     """Repeat each connection's request for `seconds`, at least once; return the latencies."""
     ends = {end.fileno(): end for end in requests}
     received, sent_at, taken = dict.fromkeys(ends, b""), {}, []
