@@ -215,6 +215,12 @@ class Status:
         me = self._core.members.newest.get(self._config.id)
         return me is not None and me.is_drained
 
+    def has_member_of(self, *releases: str) -> bool:
+        """Return whether a member last reported a version that starts with one of `releases`."""
+        members = self._core.members.newest
+        peers = (node for node in self._peers.hellos if members.get(node) is not None)
+        return any((self._version_of(node) or "").startswith(releases) for node in peers)
+
     def _version_of(self, node: str) -> str | None:
         if node == self._config.id:
             return build_version()
