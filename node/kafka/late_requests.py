@@ -31,12 +31,6 @@ from ..requests.admission.context import Context
 from .protocol.errors import NOT_LEADER, Refusal
 from .transactions import PRODUCERS_MAX, Holder
 
-_KEEPS_ITS_EPOCH: Final = "kafka-python"
-"""The client library that keeps its epoch when it aborts with a batch still in flight.
-
-Only this client loses its Produce connection on an abort. Doing the same to librdkafka would
-increase its reconnect backoff with each abort.
-"""
 _UNRECORDED_MAX: Final = 10_000
 """Number of partitions with an unrecorded refusal beyond which a connection is closed."""
 
@@ -136,10 +130,10 @@ class LateRequestTracker:
         """Record whether a TxnOffsetCommit is outstanding after the producer's AddOffsetsToTxn."""
         self._producer(holder).awaits_offsets = is_due
 
-    def record_abort(self, holder: Holder, software: str | None) -> None:
+    def record_abort(self, holder: Holder, *, keeps_epoch: bool) -> None:
         """On an abort, invalidate connections that may still carry the transaction's writes."""
         producer = self._producer(holder)
-        if software == _KEEPS_ITS_EPOCH:
+        if keeps_epoch:  # for librdkafka, each such close would increase its reconnect backoff
             producer.current.pop(Channel.RECORDS, None)
         producer.floors[Channel.RECORDS] = producer.floors[Channel.OFFSETS] = self._opened
         if producer.awaits_offsets:

@@ -1,7 +1,7 @@
 """A leaderless node's estimate of whether the other voters have a leader.
 
-Only then is it worth closing a Kafka client's connection: kcat exits, and kafka-python's consumer
-raises, if the other brokers are down. Raft's links cannot tell, so this asks the voters' `/readyz`.
+Only then is it worth sending a Kafka client to them. Raft's links cannot tell, so this asks the
+voters' `/readyz`.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from ...replication.model.cluster_status import NodeStatus
 from ..requests.admission.context import Context
 from .addresses import connect
 
-Probed: TypeAlias = Literal["ready", "not_ready", "silent"]
+Probed: TypeAlias = Literal["ready", "not_ready", "down", "silent"]
 
 _INTERVAL_S: Final = 1.0
 """Pause before each round of probes, so that an ordinary election causes none."""
@@ -39,8 +39,15 @@ class PeerProbes:
     def __init__(self, context: Context) -> None:
         self.may_have_leader = False
         """The result of the last round; False while this node has a leader."""
+        self.results: dict[str, Probed] = {}
+        """The last round's result for each other voter, by node id."""
         self._context = context
         self._task: asyncio.Task[None] | None = None
+
+    @property
+    def ready(self) -> bool:
+        """Whether another voter is known to have a leader."""
+        return "ready" in self.results.values()
 
     def start_if_leaderless(self) -> None:
         replica = self._context.replica
@@ -58,19 +65,19 @@ class PeerProbes:
                 self.may_have_leader = not status.is_member or await self._probe_voters(status)
                 await asyncio.sleep(_INTERVAL_S)
         finally:
-            self.may_have_leader, self._task = False, None
+            self.may_have_leader, self.results, self._task = False, {}, None
 
     async def _probe_voters(self, status: Status) -> bool:
         voters = [member for member in status.cluster().nodes if member.role == "voter"]
-        others = await asyncio.gather(
-            *(self._probe(voter) for voter in voters if voter.id != self._context.config.id)
-        )
-        return may_have_leader(others, len(voters), is_standing_copy=status.is_standing_copy)
+        others = {voter.id: voter for voter in voters if voter.id != self._context.config.id}
+        results = await asyncio.gather(*map(self._probe, others.values()))
+        self.results = dict(zip(others, results, strict=True))
+        return may_have_leader(results, len(voters), is_standing_copy=status.is_standing_copy)
 
     async def _probe(self, voter: NodeStatus) -> Probed:
         url, fault = voter.http, voter.connection_fault
         if url is None:  # not heard from since this node started
-            return "not_ready" if fault is not None and fault.kind == "closed" else "silent"
+            return "down" if fault is not None and fault.kind == "closed" else "silent"
         parts = urlsplit(url)
         request = f"GET {parts.path}/readyz HTTP/1.0\r\nHost: {parts.netloc}\r\n\r\n"
         try:
@@ -80,7 +87,7 @@ class PeerProbes:
                     writer.write(request.encode())
                     status_line = await reader.readexactly(len("HTTP/1.0 200"))
         except ConnectionRefusedError:
-            return "not_ready"
+            return "down"
         except (OSError, asyncio.IncompleteReadError):  # OSError includes TimeoutError
             return "silent"
         return "ready" if status_line.endswith(b" 200") else "not_ready"

@@ -9,20 +9,12 @@ for the coordinator again only when one of its connections opens or closes, so t
 from __future__ import annotations
 
 import asyncio
-import re
 from collections.abc import Callable
-from typing import Final
 
 from .transactions import Holder
 
 PATIENCE_S = 2.0
 """Wait for TxnOffsetCommit before closing the connection; librdkafka ignores a close within 1 s."""
-_LIBRDKAFKA: Final = re.compile("rdkafka|^confluent-kafka")
-"""The names that librdkafka and its bindings give in ApiVersions."""
-
-
-def is_librdkafka(software: str | None) -> bool:
-    return _LIBRDKAFKA.search(software or "") is not None
 
 
 class WakeUps:

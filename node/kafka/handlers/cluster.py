@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-import random
+from contextlib import suppress
 from typing import Final
 
+from cute_logger.replication.errors import NoLeader, NotLeader, OutcomeUnknown
 from cute_logger.replication.model.partitions import partition_name
 
 from ...stream_settings import complete_stream_config
 from ..audit_events import audit_creation
 from ..broker import Cluster
-from ..calls import UNNAMED_V0, Call, deduplicate
+from ..calls import Call, deduplicate
+from ..clients import quirks_of, software_of
 from ..fenced import reset, reset_if_fenced
 from ..partitions import NO_ID, SYSTEMS
 from ..protocol.errors import (
@@ -25,22 +27,20 @@ from ..protocol.errors import (
 )
 from ..protocol.fields import Values
 from ..protocol.messages import MESSAGES, METADATA
-from ..wake_ups import is_librdkafka
 from .relay import forward_to_leader
 
 _INTERNAL: Final = (*SYSTEMS, "__consumer_offsets", "__share_group_state", "__transaction_state")
 """Topics reported as internal, which clients omit from listings and pattern subscriptions."""
-_KAFKAJS_METADATA: Final = 6
-"""Version of Metadata that kafkajs sends; it does not name itself."""
 _TOPICS_PER_STEP: Final = 1000
 """Topics described per iteration of the event loop, so that Raft runs in between."""
 
 
 async def api_versions(call: Call) -> Values:
     """Handle ApiVersions. `call.fields` is empty if the request's own version is unsupported."""
-    call.software = call.fields.get("software") if call.version else UNNAMED_V0
-    if call.broker.context.fitness.unfit == "not_a_member" and is_librdkafka(call.software):
-        await reset(call)  # it tries another broker now, but would report a later reset to its user
+    call.software = software_of(call.version, call.fields)
+    quirks = quirks_of(call.software, call.client, "ApiVersions", call.version)
+    if call.broker.context.fitness.unfit == "not_a_member" and quirks.fails_at_late_reset:
+        await reset(call)
     return {
         "error": NONE if call.fields else UNSUPPORTED_VERSION,
         "keys": [
@@ -78,26 +78,23 @@ async def metadata(call: Call) -> Values | None:
         call.close("this follower knows no leader for its consumer")
         return None
     is_listing = wanted is None or (not wanted and call.version == 0)
+    pending = set[str]()
     if is_listing:
         names = broker.topics.names()
         wanted = [{"name": name} for name in names if call.caller.may("read", stream=name)]
     else:
         wanted = deduplicate(wanted, "name", "id")
         missing = _missing_topics(call, [topic["name"] for topic in wanted])
-        for name in missing:
-            if not broker.is_leading and (
-                response := await forward_to_leader(call, MESSAGES[METADATA])
-            ):
-                return response
-            config = complete_stream_config({})
-            await broker.topics.create(name, broker.partition_count, config, call.timeout_s)
-        await audit_creation(call, missing)
+        is_for_leader = missing and not broker.is_leading
+        if is_for_leader and (response := await forward_to_leader(call, MESSAGES[METADATA])):
+            return response
+        pending = await _create_topics(call, missing)
     cluster, topics = broker.cluster, list[Values]()
     for topic in wanted:
         if topics and not len(topics) % _TOPICS_PER_STEP:
             await asyncio.sleep(0)
             cluster = broker.cluster  # a partition's leader must match its epoch
-        topics.append(_describe_topic(call, cluster, topic))
+        topics.append(_describe_topic(call, cluster, topic, pending))
     if is_listing:  # omit the topics that were deleted between two steps
         topics = [each for each in topics if each.get("error") != UNKNOWN_TOPIC_OR_PARTITION]
     response = {
@@ -106,23 +103,24 @@ async def metadata(call: Call) -> Values | None:
         "controller": cluster.leader,
         "topics": topics,
     }
-    is_kafkajs = not call.software and call.version == _KAFKAJS_METADATA
-    if is_kafkajs and cluster.leader < 0 and broker.may_have_better_node:
-        _send_kafkajs_elsewhere(response, broker.id)
+    if cluster.leader < 0 and broker.may_have_better_node:
+        may_stay = call.referrals.amend_metadata(response, call.quirks, is_listing=is_listing)
+        call.needs_other_node = not may_stay
+    elif pending and cluster.leader >= 0:  # this node cannot reach the leader's client port
+        call.needs_other_node = True
     return response
 
 
-def _send_kafkajs_elsewhere(response: Values, own_id: int) -> None:
-    """Remove this node from a Metadata response: kafkajs would reconnect after a close.
-
-    kafkajs discards a response in which a partition has an error, and its idempotent producer fails
-    without a controller. Any node forwards the controller's requests.
-    """
-    if others := [node for node in response["brokers"] if node["id"] != own_id]:
-        response |= {"brokers": others, "controller": random.choice(others)["id"]}
-        for topic in response["topics"]:
-            for partition in topic.get("partitions", ()):
-                partition["error"] = NONE
+async def _create_topics(call: Call, names: list[str]) -> set[str]:
+    """Create topics with the default settings; return those that have to wait for a leader."""
+    broker, created = call.broker, list[str]()
+    with suppress(NoLeader, NotLeader, OutcomeUnknown):
+        for name in names:
+            config = complete_stream_config({})
+            await broker.topics.create(name, broker.partition_count, config, call.timeout_s)
+            created.append(name)
+    await audit_creation(call, created)
+    return set(names).difference(created)
 
 
 def _missing_topics(call: Call, names: list[str | None]) -> list[str]:
@@ -140,7 +138,7 @@ def _missing_topics(call: Call, names: list[str | None]) -> list[str]:
     ]
 
 
-def _describe_topic(call: Call, cluster: Cluster, wanted: Values) -> Values:
+def _describe_topic(call: Call, cluster: Cluster, wanted: Values, pending: set[str]) -> Values:
     broker = call.broker
     try:
         name = call.name_of(wanted)
@@ -153,11 +151,12 @@ def _describe_topic(call: Call, cluster: Cluster, wanted: Values) -> Values:
         return topic | {"error": TOPIC_AUTHORIZATION_FAILED}
     count = broker.topics.count(name)
     if not count:
-        return topic | {"error": UNKNOWN_TOPIC_OR_PARTITION}
+        return topic | {
+            "error": LEADER_NOT_AVAILABLE if name in pending else UNKNOWN_TOPIC_OR_PARTITION
+        }
     topic["id"], alive = broker.topics.id_of(name), [node.id for node in cluster.nodes]
     offline = [voter for voter in cluster.voters if voter not in alive]
-    # These two clients follow the leader's advice only to a broker that is among the replicas.
-    learners = cluster.learners if call.is_java or call.is_kafka_python else []
+    learners = cluster.learners if call.quirks.reads_only_from_replicas else []
     # A learner does not replace a voter in a tool's check against min.insync.replicas.
     in_sync = [voter for voter in cluster.voters if voter in alive] + ([] if offline else learners)
     partition = {

@@ -21,7 +21,7 @@ _DEAD = "Dead"
 
 
 async def find_coordinator(call: Call) -> Values:
-    """Return the Raft leader, which coordinates every group."""
+    """Return the Raft leader, which coordinates every group; without one, possibly a referral."""
     broker = call.broker
     found: list[Values] = []
     # A node that is starting responds too: a closed connection stops aiokafka's producer.
@@ -29,6 +29,8 @@ async def find_coordinator(call: Call) -> Values:
         await broker.wait_for_leader(catch_up=False)
         cluster = broker.cluster
         found = [node._asdict() for node in cluster.nodes if node.id == cluster.leader]
+        if not found and (other := call.referrals.choose()) is not None:
+            found = [other._asdict()]
     response = found[0] if found else {"id": -1, "host": "", "port": -1}
     if not found:
         response |= {"error": COORDINATOR_NOT_AVAILABLE, "message": "no leader is available"}

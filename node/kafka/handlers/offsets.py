@@ -17,14 +17,21 @@ from ..protocol.fields import Values
 LATEST: Final = -1
 EARLIEST: Final = -2
 MAX_TIMESTAMP: Final = -3
+_EPOCHS_SINCE: Final = 4
+"""First version of ListOffsets with leader epochs.
+
+Followers serve the older versions, because some of their clients never look for the leader.
+"""
 _TIMEOUT_S: Final = 5.0
+_FOLLOWER_S: Final = 0.5
+"""Time for a follower to catch up, after which the client is better off at the leader."""
 
 
 async def list_offsets(call: Call) -> Values:
-    if call.is_aiokafka("ListOffsets"):
-        # Its consumer repeats this request after an error, but looks for the leader after a close.
-        call.broker.check_leading()
-    return {"topics": await for_each_partition(call, "read", _offset_of, is_fresh=True)}
+    refused = await _catch_up_error(call, on_follower=call.version < _EPOCHS_SINCE)
+    if refused is not None and call.quirks.repeats_list_offsets:
+        call.broker.check_leading()  # closes the connection
+    return {"topics": await for_each_partition(call, "read", _offset_of, refused)}
 
 
 async def end_of_epoch(call: Call) -> Values:
@@ -37,7 +44,7 @@ async def end_of_epoch(call: Call) -> Values:
         end = found.epochs.end_of(partition["leader_epoch"], replica.status.term, offsets)
         return {} if end is None else {"leader_epoch": end[0], "offset": end[1]}
 
-    return {"topics": await for_each_partition(call, "read", end_of, is_fresh=True)}
+    return {"topics": await for_each_partition(call, "read", end_of, await _catch_up_error(call))}
 
 
 async def delete_records(call: Call) -> Values:
@@ -48,14 +55,12 @@ async def for_each_partition(
     call: Call,
     role: Role,
     handle: Callable[[Call, str, Values], Awaitable[Values]],
-    *,
-    is_fresh: bool = False,
+    refused: Exception | None = None,
 ) -> list[Values]:
     """Return the response of `handle`, or an error code, for each partition that the request names.
 
-    With `is_fresh`, first wait until this node has applied all acknowledged writes.
+    With `refused`, all partitions get that error.
     """
-    refused = await _catch_up_error(call) if is_fresh else None
 
     async def response(topic: str, partition: Values) -> Values:
         entry = {"index": partition["index"]}
@@ -77,11 +82,13 @@ async def for_each_partition(
     ]
 
 
-async def _catch_up_error(call: Call) -> Exception | None:
+async def _catch_up_error(call: Call, *, on_follower: bool = False) -> Exception | None:
     """Wait until this node has applied all acknowledged writes; return the error if that fails."""
     try:
-        call.broker.check_leading()
-        await call.broker.context.live_replica().reads.barrier(timeout_s=_TIMEOUT_S)
+        replica = call.broker.context.live_replica()
+        if not on_follower or replica.status.leader_id is None:
+            call.broker.check_leading()
+        await replica.reads.barrier(timeout_s=_TIMEOUT_S if call.broker.is_leading else _FOLLOWER_S)
     except ReplicationError as error:
         return error
     return None

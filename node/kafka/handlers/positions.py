@@ -92,7 +92,7 @@ def _check_divergent_epoch(call: Call, stream: str, epoch: int) -> int:
         " leader epoch is from another cluster, an earlier topic or a lost history; commit offsets"
         " that are copied from elsewhere without their leader epochs"
     )
-    if call.is_kafka_python:  # it would retry the other two forever
+    if call.quirks.retries_epoch_errors:
         return OFFSET_OUT_OF_RANGE
     with suppress(ReplicationError):  # the topic was deleted meanwhile
         if epoch > call.broker.topics.leader_epoch(stream):

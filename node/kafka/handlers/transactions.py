@@ -39,7 +39,6 @@ from ..protocol.errors import (
 )
 from ..protocol.fields import Values
 from ..transactions import Holder
-from ..wake_ups import is_librdkafka
 from .offsets import for_each_partition
 from .positions import build_commit
 
@@ -102,7 +101,8 @@ def _error_code(call: Call, error: Exception, lost: int = INVALID_PRODUCER_ID_MA
     if isinstance(error, ProducerFenced) and call.version >= _FENCED_SINCE:
         return PRODUCER_FENCED
     if isinstance(error, TransactionEnded | ProducerExpired):
-        return UNKNOWN_PRODUCER_ID if call.is_java and lost != UNKNOWN_MEMBER_ID else lost
+        is_fatal = call.quirks.fails_at_lost_transaction and lost != UNKNOWN_MEMBER_ID
+        return UNKNOWN_PRODUCER_ID if is_fatal else lost
     return group_refusal_of(error, TRANSACTIONAL_ID_AUTHORIZATION_FAILED).number
 
 
@@ -149,7 +149,7 @@ async def add_offsets(call: Call) -> Values:
     except Exception as error:
         return {"error": _error_code(call, error)}
     call.broker.late_requests.expect_offsets(holder, is_due=True)
-    if is_librdkafka(call.software):
+    if call.quirks.loses_group_coordinator:
         call.broker.wake_ups.start(holder, call.close)
     return {}
 
@@ -168,7 +168,8 @@ async def commit_offsets(call: Call) -> Values:
             claimed = Committer(fields["member"], fields["instance"], fields["generation"])
             committer = await coordinator.committer(fields["group"], claimed, is_transactional=True)
     except Exception as error:
-        lost = UNKNOWN_MEMBER_ID if call.is_java else INVALID_PRODUCER_ID_MAPPING
+        is_fatal = call.quirks.fails_at_lost_transaction
+        lost = UNKNOWN_MEMBER_ID if is_fatal else INVALID_PRODUCER_ID_MAPPING
         refused = group_refusal_of(error).number if holder else _error_code(call, error, lost)
 
     async def collect(_: Call, stream: str, partition: Values) -> Values:
@@ -229,11 +230,13 @@ async def end_transaction(call: Call) -> Values:
         if call.fields["commits"]:
             await transactions.commit(holder, call.timeout_s)
         else:
-            call.broker.late_requests.record_abort(holder, call.software)
+            call.broker.late_requests.record_abort(
+                holder, keeps_epoch=call.quirks.keeps_epoch_at_abort
+            )
             await transactions.abort(holder, call.timeout_s)
     except Exception as error:
         is_gone = isinstance(error, TransactionEnded | ProducerExpired)
-        if is_gone and call.is_java and not call.fields["commits"]:
+        if is_gone and call.quirks.fails_at_lost_transaction and not call.fields["commits"]:
             # Java's producer never aborts after a commit of unknown outcome, so this transaction
             # left nothing here. It cannot continue after an abort that fails.
             return {}

@@ -17,13 +17,16 @@ import pytest
 from yarl import URL
 
 from cute_logger.client import Client
-from cute_logger.node.kafka.peer_probes import may_have_leader
+from cute_logger.node.kafka import broker, referrals
+from cute_logger.node.kafka.peer_probes import PeerProbes, may_have_leader
+from cute_logger.node.requests.admission import binary_connection, fitness
 from cute_logger.node.requests.admission.fitness import GRACE_S
 from cute_logger.testing import CuteCluster
-from support.kafka import KafkaEnd, kafka, of, one
+from support.kafka import KafkaEnd, batch, kafka, of, one
 from support.waiting import DEADLINE_S, until, until_blocking
 
-from ..conftest import Node
+from ..conftest import Node, node_config, serving
+from .test_follower_reads import cut_off as drop_traffic_to
 
 CLIENTS = 8
 """Clients of each kind: a new one connects to a random broker, and may miss the cut-off node."""
@@ -33,6 +36,10 @@ REQUESTS = [
     ("FindCoordinator", 4, {"names": ["g"]}),
     ("InitProducerId", 4, {"transactional_id": None, "transaction_ms": 0}),
 ]
+PRODUCE = {"acks": -1, "timeout_ms": 1000, "topics": of("s", records=[batch(b"x")])}
+FETCH = {"replica": -1, "wait_ms": 0, "bytes_min": 1, "bytes_max": 1, "isolation": 0, "topics": []}
+LIST_OFFSETS = {"replica": -1, "isolation": 0, "topics": of("s", leader_epoch=-1, timestamp=-1)}
+LEADER_NOT_AVAILABLE, NOT_LEADER = 5, 6
 
 
 @pytest.fixture(scope="module")
@@ -73,8 +80,8 @@ async def is_closed_at(end: KafkaEnd, name: str, version: int, fields: dict[str,
     return False
 
 
-@pytest.mark.parametrize("asked", REQUESTS, ids=lambda asked: asked[0])
-async def test_each_request_that_goes_to_any_broker_ends_the_connection(
+@pytest.mark.parametrize("asked", [REQUESTS[0], REQUESTS[2]], ids=lambda asked: asked[0])
+async def test_request_that_gets_no_referral_ends_the_connection(
     cut_off: URL, asked: tuple[str, int, dict[str, Any]]
 ) -> None:
     async with kafka((cut_off.host, cut_off.port)) as end:
@@ -85,6 +92,7 @@ async def test_each_request_that_goes_to_any_broker_ends_the_connection(
 def test_clients_that_know_only_the_cut_off_node_find_the_leader(cut_off: URL) -> None:
     def consume(number: int) -> None:
         group = settings(cut_off, group_id=f"g{number}", auto_offset_reset="earliest")
+        group["topic.metadata.refresh.interval.ms"] = 5000  # see docs/reference/kafka.md
         with closing(confluent_kafka.Consumer(group)) as consumer:
             consumer.subscribe(["s"])
             assert consumer.poll(DEADLINE_S).value() == b"first"
@@ -146,6 +154,12 @@ async def test_lost_majority_closes_connections_only_if_its_hosts_are_silent(
         listed = confluent_kafka.Producer(settings(url)).list_topics("s", DEADLINE_S)
         assert listed.topics["s"].partitions[0].leader == -1
         assert time.monotonic() - began >= 1  # quick responses would use up kafkajs's retries
+        async with kafka((url.host, url.port)) as end:
+
+            async def omits_dead_nodes() -> bool:
+                return len((await end.ask("Metadata", 7, **TOPIC))["brokers"]) == 1
+
+            await until(omits_dead_nodes)
 
         cluster.restart(cluster.nodes[0])  # it forgets the URLs of the others
         until_blocking(lambda: is_unfit(url))
@@ -171,12 +185,103 @@ def test_others_may_have_a_leader_if_one_is_ready_or_a_majority_is_silent(
     assert may_have_leader(others.split(), voters, is_standing_copy=is_standing_copy) == expected
 
 
-async def test_follower_closes_the_connection_at_list_offsets_of_aiokafka(
-    cluster: list[Node],
-) -> None:
-    asked = {"replica": -1, "isolation": 0, "topics": of("s", leader_epoch=-1, timestamp=-2)}
+@pytest.fixture
+async def alone(cluster: list[Node], monkeypatch: pytest.MonkeyPatch) -> Node:
+    """A node without a leader, to which the other voters are silent. It has the stream `s`."""
+
+    async def silent(*_: object) -> str:
+        return "silent"
+
+    node = cluster[1]
     await cluster[0].create("s")
-    for node, version, closes in (0, 3, False), (1, 3, True), (1, 5, False):  # 5 is kafka-go's
-        async with kafka(cluster[node].config.http) as end:
-            await end.ask("ApiVersions", 0)
-            assert await is_closed_at(end, "ListOffsets", version, asked) == closes
+    await node.replica.reads.barrier(timeout_s=DEADLINE_S)
+    monkeypatch.setattr(PeerProbes, "_probe", silent)
+    monkeypatch.setattr(fitness, "ELECTIONS", 0)
+    monkeypatch.setattr(binary_connection, "GRACE_S", 0)
+    drop_traffic_to(cluster, node, monkeypatch)
+    monkeypatch.setattr(type(node.replica.status), "leader_id", None)  # spares the election timeout
+    async with kafka(node.config.http) as end:
+        await until(lambda: is_closed_at(end, *REQUESTS[0]))
+    return node
+
+
+async def leader_at(end: KafkaEnd) -> int:
+    response = await end.ask("Metadata", 7, **TOPIC)
+    assert (response["controller"], len(response["brokers"])) == (-1, 3)
+    partition = one(response["topics"])
+    assert partition["error"] == (LEADER_NOT_AVAILABLE if partition["leader"] < 0 else 0)
+    return partition["leader"]
+
+
+async def test_only_producers_and_consumers_get_referrals(alone: Node, monkeypatch: Any) -> None:
+    address, others = alone.config.http, {1, 2, 3} - {int(alone.config.id[1:])}
+    monkeypatch.setattr(referrals, "REFERRING_S", referrals.PERIOD_S)
+    async with kafka(address) as end:
+        assert await leader_at(end) == -1
+    for name, version, fields in ("Produce", 7, PRODUCE), ("Fetch", 4, FETCH), REQUESTS[1]:
+        async with kafka(address) as end:
+            await end.ask(name, version, **fields)
+            assert await leader_at(end) in others
+            assert (await end.ask("FindCoordinator", 3, name="g"))["id"] in others
+            await end.ask("Metadata", 7, topics=[])
+            assert one((await end.ask("Metadata", 7, topics=None))["topics"])["leader"] == -1
+            await end.until_closed()  # a consumer of a pattern would stay forever
+
+    monkeypatch.setattr(referrals, "REFERRING_S", 0)
+    async with kafka(address) as end:
+        assert (await end.ask("FindCoordinator", 3, name="g"))["id"] == -1
+        assert [await leader_at(end), await leader_at(end)] == [-1, -1]
+        missing = await end.ask("Metadata", 7, topics=[{"name": "new"}], may_create=True)
+        assert missing["topics"][0]["error"] == LEADER_NOT_AVAILABLE
+        await end.until_closed()
+
+
+async def test_referrals_allow_for_quirks(alone: Node, monkeypatch: Any) -> None:
+    monkeypatch.setattr(referrals, "REFERRING_S", referrals.PERIOD_S)
+    monkeypatch.setattr(referrals, "_EACH_S", 0.07)
+    async with kafka(alone.config.http) as end:
+        await end.ask("Fetch", 4, **FETCH)
+        first = await leader_at(end)
+
+        async def names_another() -> bool:
+            return await leader_at(end) != first
+
+        await until(names_another)
+    async with kafka(alone.config.http, "librdkafka") as end:
+        await end.ask("Fetch", 4, **FETCH)
+        (only,) = {await leader_at(end) for _ in range(6)}
+        assert only > 0
+    async with kafka(alone.config.http, "librdkafka") as end:
+        assert await is_closed_at(end, *REQUESTS[1])
+    async with kafka(alone.config.http) as end:
+        assert (
+            one((await end.ask("ListOffsets", 1, **LIST_OFFSETS))["topics"])["error"] == NOT_LEADER
+        )
+        await end.ask("ApiVersions", 0)  # as aiokafka does
+        assert await is_closed_at(end, "ListOffsets", 1, LIST_OFFSETS)
+
+
+async def test_follower_lists_offsets_of_all_acknowledged_records(cluster: list[Node]) -> None:
+    await cluster[0].create("s")
+    await cluster[0].append("s", "x")
+    async with kafka(cluster[1].config.http) as end:
+
+        async def listed() -> dict[str, Any] | None:
+            partition = one((await end.ask("ListOffsets", 1, **LIST_OFFSETS))["topics"])
+            return None if partition["error"] == NOT_LEADER else partition
+
+        assert (await until(listed))["offset"] == 1
+
+
+async def test_metadata_waits_for_a_lone_node_to_bootstrap(
+    tmp_path: Path, monkeypatch: Any
+) -> None:
+    monkeypatch.setattr(broker, "_CONFIRM_S", 0)
+    monkeypatch.setattr("cute_logger.node.requests.reads.freshness._START_S", DEADLINE_S)
+    async with (
+        serving(node_config(tmp_path, bootstrap_wait=2000)) as node,
+        kafka(node.config.http) as end,
+    ):
+        sent = end.send("Metadata", 7, topics=[{"name": "new"}], may_create=True)
+        await node.recover()
+        assert one((await end.answer(sent))["topics"])["leader"] == 1

@@ -1,0 +1,117 @@
+"""The table of workarounds for Kafka client libraries, and the recognition of a library.
+
+Handlers test a field of `Quirks`, never a name. One more workaround is part of a group's replicated
+metadata, which does not name the library: see `groups/member.py`.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Final
+
+from .protocol.fields import Values
+
+
+@dataclass(frozen=True, slots=True)
+class Quirks:
+    """The behaviors of a client library that the node works around."""
+
+    adds_to_unknown_offset: bool = False
+    """Adds a record's position even to the base offset -1, and reports false offsets."""
+    fails_at_late_reset: bool = False
+    """Tries another broker after a reset at ApiVersions, but reports a later one to its user."""
+    fails_at_lost_transaction: bool = False
+    """Cannot continue after the errors with which other clients abort a lost transaction."""
+    fails_when_closed: bool = False
+    """Can stop producing if its connection closes; asks a random broker for metadata anyway."""
+    hangs_if_referred_at_start: bool = False
+    """Never joins its group if the coordinator omits a broker that still owes it a response."""
+    ignores_follower_errors: bool = False
+    """Stays at a follower after NOT_LEADER, but leaves once a response does not name it."""
+    keeps_epoch_at_abort: bool = False
+    """Aborts a transaction with a batch in flight, and does not get a new epoch."""
+    loses_group_coordinator: bool = False
+    """Can hang after AddOffsetsToTxn until a connection closes: see `wake_ups.py`."""
+    miscounts_down_brokers: bool = False
+    """Reports all brokers as down, which ends kcat, once the coordinator and all but one are."""
+    reads_only_from_replicas: bool = False
+    """Follows the leader's advice only to a broker that is among the partition's replicas."""
+    reconnects_to_same_broker: bool = False
+    """Returns to a broker that closed its connection, for as long as Metadata lists it."""
+    repeats_list_offsets: bool = False
+    """Repeats a refused ListOffsets at the same broker; looks for the leader after a close."""
+    retries_epoch_errors: bool = False
+    """Retries a commit forever after FENCED_LEADER_EPOCH or UNKNOWN_LEADER_EPOCH."""
+
+
+NO_QUIRKS: Final = Quirks()
+LIBRARIES: Final[Mapping[str, Quirks]] = {
+    # 0.12 and 0.15
+    "aiokafka": Quirks(
+        adds_to_unknown_offset=True, fails_when_closed=True, repeats_list_offsets=True
+    ),
+    # 4.3
+    "apache-kafka-java": Quirks(fails_at_lost_transaction=True, reads_only_from_replicas=True),
+    # 3.0
+    "kafka-python": Quirks(
+        ignores_follower_errors=True,
+        keeps_epoch_at_abort=True,
+        reads_only_from_replicas=True,
+        retries_epoch_errors=True,
+    ),
+    # 2.2
+    "kafkajs": Quirks(reconnects_to_same_broker=True),
+    # franz-go 1.21
+    "kgo": NO_QUIRKS,
+    # 2.0 and 2.16
+    "librdkafka": Quirks(
+        adds_to_unknown_offset=True,
+        fails_at_late_reset=True,
+        hangs_if_referred_at_start=True,
+        loses_group_coordinator=True,
+        miscounts_down_brokers=True,
+    ),
+    # 1.50
+    "sarama": Quirks(adds_to_unknown_offset=True),
+}
+"""Quirks by library. The comments name the versions in which they were seen."""
+
+_LIBRDKAFKA: Final = re.compile("rdkafka|^confluent-kafka")
+_UNNAMED_V0: Final = "(ApiVersions 0)"
+_AIOKAFKA_VERSIONS: Final = {
+    "Produce": (7,),
+    "ListOffsets": (1, 2, 3),
+    "Metadata": (1, 5),
+    "FindCoordinator": (1,),
+    "InitProducerId": (0,),
+}
+"""Versions of aiokafka's requests, which tell it from kafka-go: both send ApiVersions 0."""
+_KAFKAJS_REQUEST: Final = ("Metadata", 6)
+
+
+def software_of(version: int, fields: Values) -> str | None:
+    """Return the library that an ApiVersions request names; versions below 3 have no name."""
+    if version == 0:
+        return _UNNAMED_V0
+    name = fields.get("software")
+    # Wrappers such as Karafka have their own name, and mention librdkafka in their version.
+    return "librdkafka" if _LIBRDKAFKA.search(f"{name} {fields.get('software_version')}") else name
+
+
+def quirks_of(software: str | None, client_id: str, request: str, version: int) -> Quirks:
+    """Return the quirks of a request's client; `software` is the result of `software_of`.
+
+    A library without a name is recognized by its request's version, or by its default client id.
+    """
+    if software is not None and software in LIBRARIES:
+        return LIBRARIES[software]
+    is_like_aiokafka = software == _UNNAMED_V0 and version in _AIOKAFKA_VERSIONS.get(request, ())
+    if is_like_aiokafka or client_id.startswith("aiokafka"):
+        return LIBRARIES["aiokafka"]
+    if not software and (request, version) == _KAFKAJS_REQUEST:
+        return LIBRARIES["kafkajs"]
+    if client_id.startswith(("rdkafka", "sarama")):  # the manual offers this to any client
+        return Quirks(adds_to_unknown_offset=True)
+    return NO_QUIRKS
