@@ -42,7 +42,7 @@ def _warn(text: str) -> None:
     click.echo(f"cute: {text}", err=True)
 
 
-@click.group(epilog="Example: cute history copy 'logs*' s3://bucket/history")
+@click.group(epilog="Example: cute history copy 'logs-*' s3://bucket/history")
 def history() -> None:
     """Copy streams to Parquet files in a folder or object storage (s3://…).
 
@@ -50,7 +50,7 @@ def history() -> None:
     """
 
 
-@history.command(epilog="Example: cute history copy 'logs*' /mnt/history --trim-older-than 7d")
+@history.command(epilog="Example: cute history copy 'logs-*' /mnt/history --trim-older-than 7d")
 @click.argument("pattern")
 @click.argument("location")
 @click.option(
@@ -192,7 +192,7 @@ def _cut_off(age_ms: int) -> int:
     return max(0, int(time.time() * 1000) - age_ms)
 
 
-@history.command(epilog="Example: cute history expire /mnt/history 'logs*' --older-than 365d")
+@history.command(epilog="Example: cute history expire /mnt/history 'logs-*' --older-than 365d")
 @click.argument("location")
 @click.argument("pattern", default="*,_*")
 @click.option(

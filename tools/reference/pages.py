@@ -13,6 +13,7 @@ from typing import Final, TypeGuard
 
 import click
 
+from cute_logger.common.health.verdict import CODES
 from cute_logger.node.cli.main import cute
 from cute_logger.node.config import SETTINGS
 from cute_logger.node.config_sources import default_text
@@ -23,6 +24,7 @@ from cute_logger.replication.model.limits import LIMITS
 
 from . import python as python_names
 from .docstrings import attributes
+from .findings import KINDS
 from .openapi import document
 
 ROOT: Final = Path(__file__).parents[2]
@@ -102,6 +104,30 @@ def errors() -> str:
     )
 
 
+def findings() -> str:
+    if differing := KINDS.keys() ^ {*CODES}:
+        raise ValueError(f"tools/reference/findings.py and CODES differ in {sorted(differing)}")
+    rows = [
+        (
+            "[`limit_NAME`](limits.md)" if code == "limit" else f"`{code}`",
+            kind.condition,
+            kind.severity,
+            ", ".join(f"[{name}](../runbooks/{name}.md)" for name in kind.runbooks.split()),
+        )
+        for code, kind in KINDS.items()
+    ]
+    return _page(
+        "Findings",
+        "These are the problems behind [the verdict](../../deploy/monitoring.md#the-verdict) of"
+        " `cute doctor`, `GET /v1/cluster` and the web UI. Match on a finding's `code`, which is"
+        " stable; the wording of its `reason` may change.",
+        "The severity `down` means that appends fail, or that doctor gets no status at all."
+        " Doctor then exits with 2, and for `attention` with 1. A note does not affect the verdict."
+        " Where several runbooks are listed, the finding names the one that fits its cause.",
+        _table(("code", "condition", "severity", "runbook"), rows),
+    )
+
+
 def limits() -> str:
     names = {"stream": "STREAM", "group": "GROUP", "producer": "PRODUCER"}
     rows = [
@@ -174,6 +200,7 @@ PAGES: Final[Mapping[Path, Callable[[], str]]] = {
     DOCS / "reference" / "node-settings.md": node_settings,
     DOCS / "reference" / "stream-settings.md": stream_settings,
     DOCS / "reference" / "errors.md": errors,
+    DOCS / "reference" / "findings.md": findings,
     DOCS / "reference" / "limits.md": limits,
     DOCS / "reference" / "metrics.md": metrics,
     DOCS / "reference" / "commands.md": commands,
@@ -258,7 +285,14 @@ def _flags(option: click.Option) -> str:
         return names
     if isinstance(option.type, click.Choice):
         return f"{names} {' or '.join(map(str, option.type.choices))}"
-    return f"{names} {option.metavar or 'N'}"
+    return f"{names} {option.metavar or _placeholder(option.type.name)}"
+
+
+def _placeholder(type_name: str) -> str:
+    """Return the word for an option's value, from the name of its type in click."""
+    if type_name.startswith(("integer", "float")):
+        return "N"
+    return {"directory": "DIR", "filename": "FILE"}.get(type_name, type_name.upper())
 
 
 def _paragraphs(text: str) -> Iterator[str]:

@@ -12,6 +12,7 @@ from cute_logger.client import AsyncClient
 from cute_logger.common.health.verdict import CODES
 from support.command import cute_here
 from support.runbooks import PAGES
+from tools.reference.findings import KINDS
 
 ROOT = "r" * 40
 DAY_MS = 86_400_000
@@ -72,3 +73,13 @@ def test_every_rule_has_a_listed_code_and_a_runbook() -> None:
     assert used <= {*CODES}
     pages = {*re.findall(r'reason, "([\w-]+)"', source)}
     assert {"slow", "settings"} <= pages <= {page.stem for page in PAGES.glob("*.md")}
+
+
+def test_reference_has_the_runbook_and_severity_of_each_rule() -> None:
+    """This covers the rules that write their code and runbook as literals."""
+    source = "".join(each.read_text() for each in Path(__file__).parents[3].glob("*/health/*.py"))
+    rules = re.findall(r'"(\w+)", (?:reason|f".*"), "([\w-]+)"(, is_down=True)?', source)
+    assert len(rules) > 40
+    for code, runbook, is_down in rules:
+        assert runbook in KINDS[code].runbooks.split(), code
+        assert bool(is_down) == ("down" in KINDS[code].severity), code
