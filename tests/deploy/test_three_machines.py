@@ -18,6 +18,7 @@ import pytest
 
 from cute_logger.testing.cluster import CUTE
 from support import netns
+from support.extent import IS_WHOLE, extent
 from support.machines import ROOT, Machine
 from support.waiting import until
 
@@ -47,7 +48,8 @@ def blocks() -> list[str]:
     found = re.findall(r"^\n((?:    .*\n|\n(?=    ))+)", GUIDE, re.MULTILINE)
     lines = (re.sub("^    ", "", block, flags=re.MULTILINE) for block in found)
     return [
-        re.sub("python3 -m venv .*", "true", each).replace("10.0.0", "10.77.0") for each in lines
+        re.sub("(python3 -m venv|/opt/cute/bin/pip) .*", "true", each).replace("10.0.0", "10.77.0")
+        for each in lines
     ]
 
 
@@ -63,7 +65,8 @@ async def lab(tmp_path: Path, product: Path) -> AsyncIterator[tuple[dict[str, Ma
         (desk / "bin" / name).write_text(f"#!/bin/bash\n{text}\n")
         (desk / "bin" / name).chmod(0o755)
     with ExitStack() as stack:
-        network = stack.enter_context(closing(netns.Network(("n1", "n2", "n3"))))
+        names = extent(("n1", "n2", "n3"), ("n1", "n2", "n3", "n4"))
+        network = stack.enter_context(closing(netns.Network(names)))
         machines = {}
         for name, host in network.hosts.items():
             (tmp_path / name).mkdir()
@@ -74,7 +77,7 @@ async def lab(tmp_path: Path, product: Path) -> AsyncIterator[tuple[dict[str, Ma
         for host, machine in machines.items():
             await until(lambda each=machine: is_up(each), "a machine boots", START_S)
             (desk / host).write_text(machine.init())
-        (desk / "10.77.0.4").write_text(machine.init())  # Prometheus is on the third
+        (desk / "10.77.0.4").write_text(machine.init())  # Prometheus is on the last
 
         def shell(*lines: str) -> str:
             begin = f'set -e; cd {desk}; export DESK={desk} PATH="{desk}/bin:$PATH"'
@@ -97,14 +100,14 @@ def is_up(machine: Machine) -> bool:
 
 async def test_deployment_guide_builds_a_cluster_with_backups_and_alerts(lab: Any) -> None:
     machines, shell = lab
-    certificates, nodes, access, check, backups, drill, alerts = blocks()
+    certificates, nodes, access, check, add, upgrade, backups, drill, alerts = blocks()
     assert "fine: " in shell(certificates, nodes, access, check)
     shell(access, "cute stream create orders", "echo one | cute produce orders")
     assert "backup 2" in shell(access, backups)
     assert "orders\t0\t1\t" in shell(drill)
     if shutil.which("prometheus") is not None:
         shell(access, alerts)
-        targets = "curl --silent --fail http://10.77.0.3:9090/api/v1/targets || echo '{}'"
+        targets = f"curl --silent --fail http://{max(machines)}:9090/api/v1/targets || echo '{{}}'"
 
         def asked() -> list[str]:
             data = json.loads(shell(targets)).get("data", {})
@@ -112,6 +115,16 @@ async def test_deployment_guide_builds_a_cluster_with_backups_and_alerts(lab: An
 
         await until(lambda: asked() == ["up"] * 3, "Prometheus asks the nodes")
 
+    if IS_WHOLE:
+        started = ("systemctl", "show", "--property", "InvocationID", "cute")
+        before = machines["10.77.0.1"].run(*started)
+        shell(access, upgrade)
+        assert machines["10.77.0.1"].run(*started) != before
+
     machines["10.77.0.1"].remove()
     shell(access, "echo two | cute produce orders")
     assert shell(access, "cute read orders --consistency linearizable") == "one\ntwo\n"
+
+    if IS_WHOLE:
+        shell(access, add, "cute cluster add n4 10.77.0.4:9101", "cute cluster remove n1")
+        assert shell(access, "cute read orders --server https://10.77.0.4:8101") == "one\ntwo\n"
