@@ -257,11 +257,12 @@ def test_the_global_order_is_read_resumed_and_consumed(cluster: CuteCluster) -> 
     assert [each.value for each in log.read("invoices")] == [b"for " + value for _, value in rows]
 
 
-def test_the_readme_finds_the_errors_of_a_log_file(cluster: CuteCluster) -> None:
+def test_the_readme_finds_the_errors_of_a_log_file_and_copies_it(cluster: CuteCluster) -> None:
     Path("app.log").write_text("INFO:shop:apples\nERROR:shop:no pears\n")
     typed = re.findall("^ {4}(cute .*)", text_of("README.md#Logs and history"), re.MULTILINE)
-    *_, errors = [run(cluster, ["sh", "-c", command]) for command in typed]
+    *_, errors, copied = [run(cluster, ["sh", "-c", command]) for command in typed]
     assert json.loads(errors)["message"] == "ERROR:shop:no pears"
+    assert copied.startswith("logs: copied 2 records")
 
 
 def test_application_logs_are_searchable(cluster: CuteCluster) -> None:
