@@ -37,10 +37,11 @@ def test_every_path_on_a_page_exists(page: Path) -> None:
 
 
 def test_architecture_map_lists_exactly_the_existing_folders() -> None:
-    drawn, package = set(), ""
-    for indent, names in re.findall(r"^ {4}( *)(\S+(?: \S+)*)", section("The map"), re.MULTILINE):
-        package = package if indent else names
-        drawn |= {package + name for name in names.split() if name != "…"} if indent else {package}
+    drawn = set()
+    for part in section("The map").split("\n### ")[1:]:
+        package = part.split()[0]
+        first_cells = "".join(re.findall(r"^\|[^|]+", part, re.MULTILINE))
+        drawn |= {package, *(package + name for name in re.findall("`(.+?)`", first_cells))}
     assert all((ROOT / path).exists() for path in drawn), drawn
     folders = {module.parent.relative_to(ROOT) for module in MODULES}
     missing = {f"{folder}/" for folder in folders if len(folder.parts) <= 2} - drawn
