@@ -2,6 +2,7 @@
 
 `GET /v1/cluster`, the web UI, the log, the gauge `cute_finding` and `cute doctor` display it. A new
 rule needs a fact in `status.py`, published by the code that decides it, and a code in `CODES`.
+`tools/reference/findings.py` describes each code for the manual.
 """
 
 from __future__ import annotations

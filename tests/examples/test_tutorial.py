@@ -112,14 +112,14 @@ def test_tutorial_loses_no_record_when_its_leader_is_killed(
     killed = terminals.leader_in(healthy)
     terminals.here |= {"n1": killed, "8101": ports[killed]}
     (pid,) = re.findall(rf'"id": "{killed}".*?"pid": (\d+)', first.read_text())
-    terminals.check(re.sub(r"\d+$", pid, kill))
+    terminals.check(kill.replace("PID", pid))
     (tmp_path / "killed").touch()
     (follower,) = ports.keys() - {killed, terminals.leader_in(degraded)}
     terminals.here["8103"] = ports[follower]
-    terminals.check(read)
-
     assert producer.wait(TIMEOUT_S) == 0
     assert second.read_text() == receipt
+    terminals.check(read)
+
     until_blocking(lambda: re.search(terminals.shape(notice), first.read_text()))
     terminals.start("exec " + first.read_text().partition("to restart it: ")[2], second)
     terminals.leader_in(healed)
