@@ -173,13 +173,15 @@ def _written_fields(schema: Schema, config: Mapping[str, Any]) -> dict[str, _Fie
             label, written = f"{config.get('title')}.{name}", each.get("serialization_alias", name)
             paths = _accepted_paths(name, each.get("validation_alias"), config)
             fields[written] = _Field(label, each["schema"], written, paths)
+            if schema["type"] == "dataclass-args":  # outside a model, msgspec writes its names
+                fields.setdefault(name, _Field(label, each["schema"], name, paths))
     for field in fields.values():
         if [field.written] in field.paths:
             continue
-        taken = {path[0] for other in fields.values() if other is not field for path in other.paths}
-        free = [
-            name for name, *rest in field.paths if not (rest or name in fields or name in taken)
-        ]
+        others = [other for other in fields.values() if other.label != field.label]
+        taken = {path[0] for other in others for path in other.paths}
+        taken |= {other.written for other in others}
+        free = [name for name, *rest in field.paths if not rest and name not in taken]
         if free and field.written not in taken:
             field.target = str(free[0])
         else:

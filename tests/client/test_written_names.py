@@ -58,6 +58,11 @@ class Plain:
 @pydantic.dataclasses.dataclass
 class Checked:
     cents: int = Field(0, serialization_alias="totalCents")
+    count: int = Field(0, alias="itemCount")
+
+
+class WithDataclass(BaseModel):
+    checked: Checked
 
 
 REFUND = Refund(total_cents=1250)
@@ -79,7 +84,8 @@ LEAF = Tree(price=Decimal("0.10"), refunds={"totalCents": (1, REFUND), "none": (
         (ByName(first=1), ByName),
         (WithStruct(point=Point(REFUND)), WithStruct),
         (Plain(REFUND), Plain),
-        (Checked(cents=3), Checked),
+        (Checked(cents=3, itemCount=2), Checked),
+        (WithDataclass(checked=Checked(cents=3, itemCount=2)), WithDataclass),
     ],
 )
 def test_model_is_read_as_it_was_written(value: Any, kind: Any, caplog) -> None:
