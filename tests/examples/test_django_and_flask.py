@@ -24,6 +24,7 @@ import pytest
 
 from cute_logger import Client
 from cute_logger.testing import CuteCluster
+from cute_logger.testing.cluster import ProcessCluster
 from support.extent import extent, sampled
 from support.waiting import until_blocking
 
@@ -195,6 +196,40 @@ def test_relay_repeats_an_unfinished_batch_without_duplicates(
     shop.variables["CUTE_SERVER"] = ",".join(cute_cluster.urls)
     assert shop.start("-c", RELAY_DIES).wait(DEADLINE_S) == 0
     assert values(cute_cluster.client(), "mails") == [{"n": n} for n in range(605)]
+
+
+ONE_ORDER = """
+import django; django.setup()
+import downloads
+from django.core.management import call_command
+from django.test import Client
+from shop.cute import create_streams, log
+from shop.management.commands.mailer import run_jobs
+from shop.management.commands.relay import send_batch
+call_command("migrate", "--run-syncdb")
+create_streams(log)
+order = Client().post("/orders", {"email": "ann@example.org"}).json()["order"]
+while send_batch(log):
+    pass
+run_jobs(log, until_empty=True)
+Client().get(f"/orders/{order}")
+downloads.app.test_client().get("/file")
+"""
+
+
+async def test_shop_runs_with_its_least_token_and_again_after_a_trim(shop: Shop) -> None:
+    root, streams = "the-root-token", ["audit", "mails", "mails.dead", "reminders"]
+    async with ProcessCluster.running(shop.folder / "node", count=1, root_token=root) as node:
+        with Client(node.urls, token=root) as log:
+            log.create_stream("audit", {"immutable": True})
+            token = log.create_token("shop", "write", streams=streams, groups=["mailers"])
+            shop.variables |= {"CUTE_SERVER": node.urls[0], "CUTE_TOKEN": token}
+            for start in 1, 2:
+                assert shop.start("-c", ONE_ORDER).wait(DEADLINE_S) == 0
+                actions = [each["action"] for each in values(log, "audit")]
+                assert actions == ["order", "view", "download"] * start
+                assert len(values(log, "reminders")) == start
+                log.trim("mails", start)
 
 
 @pytest.mark.parametrize("server", sampled(SERVERS, ["gevent --preload"]))

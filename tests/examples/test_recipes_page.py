@@ -1,4 +1,4 @@
-"""The programs on the recipes page run as printed, and behave as documented."""
+"""The recipes run as printed and as in production: with their least token, twice, after a trim."""
 
 from __future__ import annotations
 
@@ -6,11 +6,12 @@ import http.client
 import json
 import os
 import re
+import shlex
 import signal
 import sqlite3
 import subprocess
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import AsyncIterator, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from itertools import islice
 from pathlib import Path
@@ -18,7 +19,8 @@ from pathlib import Path
 import pytest
 
 from cute_logger import Client, Forbidden, LeaseLost, Record
-from cute_logger.testing import CuteCluster
+from cute_logger.testing.cluster import ProcessCluster
+from support.command import cute_here
 from support.ports import free_ports
 from support.postgres import postgres, programs
 from support.waiting import until_blocking
@@ -32,14 +34,26 @@ RECIPES = {
 }
 ORDERS = [Record(b"two apples", b"alice"), Record(b"a pear", b"bob"), Record(b"a fig", b"alice")]
 DEADLINE_S = 60
+ROOT = "the-root-token"
 
 
 class Programs:
     """Runs the page's programs in a separate folder."""
 
-    def __init__(self, url: str, folder: Path) -> None:
+    def __init__(self, url: str, folder: Path, admin: Client) -> None:
         self.url = url.removeprefix("http://")
         self.folder = folder
+        self._admin = admin
+        self._token = ""
+
+    def grant(self, role: str, stream: str, *groups: str) -> None:
+        """Give the next programs a token with only these rights."""
+        self._token = self._admin.create_token(role, role, streams=[stream], groups=groups)
+
+    def as_reader(self, program: str, stream: str) -> str:
+        """Switch to a `read` token, and return the program without its `create_stream`."""
+        self.grant("read", stream)
+        return re.sub(r".*create_stream.*\n", "", program)
 
     def run(self, program: str) -> str:
         """Run a program to completion, and return its output."""
@@ -64,7 +78,12 @@ class Programs:
         with subprocess.Popen(
             command,
             cwd=self.folder,
-            env={**os.environ, **(variables or {}), "PYTHONUNBUFFERED": "1"},
+            env={
+                **os.environ,
+                **(variables or {}),
+                "PYTHONUNBUFFERED": "1",
+                "CUTE_TOKEN": self._token,
+            },
             stdout=subprocess.PIPE,
             text=True,
         ) as process:
@@ -75,20 +94,33 @@ class Programs:
 
 
 @pytest.fixture
-def page(cute_cluster: CuteCluster, tmp_path: Path) -> Programs:
-    return Programs(cute_cluster.urls[0], tmp_path)
+async def url(tmp_path: Path) -> AsyncIterator[str]:
+    """The URL of a node that requires tokens."""
+    async with ProcessCluster.running(tmp_path / "node", count=1, root_token=ROOT) as node:
+        yield node.urls[0]
 
 
 @pytest.fixture
-def log(cute_cluster: CuteCluster) -> Client:
-    """A client of a cluster that has the stream `orders`."""
-    log = cute_cluster.client()
-    log.create_stream("orders")
-    return log
+def log(url: str) -> Iterator[Client]:
+    """An administrator's client, which has created the stream `orders`."""
+    with Client(url, token=ROOT) as log:
+        log.create_stream("orders")
+        yield log
+
+
+@pytest.fixture
+def page(url: str, tmp_path: Path, log: Client) -> Programs:
+    return Programs(url, tmp_path, log)
+
+
+def append_and_trim(log: Client) -> None:
+    log.trim("orders", log.produce("orders", "trimmed", key="eve").last_offset + 1)
 
 
 def test_duckdb_counts_the_records_of_yesterday(log: Client, page: Programs) -> None:
     (program,) = RECIPES["A day in DuckDB or polars"]
+    log.create_stream("audit", {"immutable": True})
+    page.grant("write", "audit")
     assert page.run(program) == "[]\n"
     actions = {
         "2025-03-01T23:59Z": "order",
@@ -101,15 +133,18 @@ def test_duckdb_counts_the_records_of_yesterday(log: Client, page: Programs) -> 
     program = program.replace("yesterday", "2025-03-01T00:00Z").replace(
         "today", "2025-03-02T00:00Z"
     )
-    assert page.run(program) == "[('order', 1), ('view', 1)]\n"
+    assert page.run(page.as_reader(program, "audit")) == "[('order', 1), ('view', 1)]\n"
 
 
 def test_sqlite_counts_each_record_once(log: Client, page: Programs) -> None:
     (program,) = RECIPES["From a stream into SQLite"]
-    for counted in ({b"alice": 2, b"bob": 1}, {b"alice": 4, b"bob": 2}):
-        log.produce("orders", [*ORDERS])
-        with page.started(program):
+    append_and_trim(log)
+    page.grant("write", "orders")
+    for start in 1, 2:
+        receipt, counted = log.produce("orders", [*ORDERS]), {b"alice": 2 * start, b"bob": start}
+        with page.started(program if start == 1 else page.as_reader(program, "orders")):
             until_blocking(lambda wanted=counted: customers(page.folder / "customers.db") == wanted)
+        log.trim("orders", receipt.last_offset + 1)
 
 
 def customers(path: Path) -> dict[bytes, int]:
@@ -129,11 +164,13 @@ def test_postgresql_counts_each_record_once_regardless_of_group_offset(
         pytest.skip("there is no PostgreSQL server")
     psycopg = pytest.importorskip("psycopg")
     (program,) = RECIPES["From a stream into PostgreSQL"]
+    append_and_trim(log)
+    page.grant("write", "orders", "customers")
     log.produce("orders", [*ORDERS])
     with postgres(binaries) as variables:
         for _ in range(2):
             with page.started(program, variables):
-                until_blocking(lambda: log.committed_offset("customers", "orders") == 3)
+                until_blocking(lambda: log.committed_offset("customers", "orders") == 4)
             until_blocking(lambda: is_moved_back(log))
         with psycopg.connect(host=variables["PGHOST"], user="postgres") as db:
             counted = dict(db.execute("SELECT * FROM customers"))
@@ -142,31 +179,49 @@ def test_postgresql_counts_each_record_once_regardless_of_group_offset(
 
 def is_moved_back(log: Client) -> bool:
     with suppress(LeaseLost):  # of the program that was killed just now
-        return log.commit_offset("customers", "orders", 0).offset == 0
+        return log.commit_offset("customers", "orders", 1).offset == 1
     return False
 
 
 def test_browsers_get_changes_from_fastapi(log: Client, page: Programs) -> None:
     (program,) = RECIPES["Live updates for browsers, with FastAPI"]
     (port,) = free_ports(1)
-    script = program.replace("localhost:8101", page.url)
-    (page.folder / "shop.py").write_text(script)
     command = f"-m uvicorn shop:app --timeout-graceful-shutdown 1 --port {port}"
-    with page.command([sys.executable, *command.split()]) as server:
-        check_events(log, port, server)
+    for script in before_and_after_trim(log, page, program):
+        (page.folder / "shop.py").write_text(script.replace("localhost:8101", page.url))
+        with page.command([sys.executable, *command.split()]) as server:
+            check_events(log, port, server)
+
+
+@pytest.mark.beyond_sample
+def test_fastapi_application_starts_on_a_new_loop_for_each_test(page: Programs) -> None:
+    (program,) = RECIPES["Live updates for browsers, with FastAPI"]
+    page.grant("write", "orders")
+    tests = (
+        "from fastapi.testclient import TestClient\n" + 2 * "with TestClient(app): print('up')\n"
+    )
+    assert page.run(program + tests) == "up\nup\n"
 
 
 def test_browsers_get_changes_from_aiohttp(log: Client, page: Programs) -> None:
     (program,) = RECIPES["Live updates for browsers, with aiohttp"]
     (port,) = free_ports(1)
-    with page.started(program.replace("8080", str(port))) as server:
-        check_events(log, port, server)
+    for script in before_and_after_trim(log, page, program):
+        with page.started(script.replace("8080", str(port))) as server:
+            check_events(log, port, server)
+
+
+def before_and_after_trim(log: Client, page: Programs, program: str) -> Iterator[str]:
+    page.grant("write", "orders")
+    yield program
+    append_and_trim(log)
+    yield page.as_reader(program, "orders")
 
 
 def check_events(log: Client, port: int, server: subprocess.Popen[str]) -> None:
-    log.produce("orders", ["two apples", "a\npear"])
-    until_blocking(lambda: events(port, -1, 2) == [(0, "two apples"), (1, "a\npear")])
-    assert events(port, 0, 1) == [(1, "a\npear")]
+    first = log.produce("orders", ["two apples", "a\npear"]).first_offset
+    until_blocking(lambda: events(port, -1, 2) == [(first, "two apples"), (first + 1, "a\npear")])
+    assert events(port, first, 1) == [(first + 1, "a\npear")]
     server.send_signal(signal.SIGTERM)
     server.wait(DEADLINE_S)
 
@@ -201,29 +256,82 @@ def parsed(answer: http.client.HTTPResponse) -> Iterator[tuple[int, str]]:
 def test_a_trace_continues_in_the_consumer(log: Client, page: Programs) -> None:
     (program,) = RECIPES["Continue a trace in the consumer"]
     variables = {"OTEL_PYTHON_TRACER_PROVIDER": "sdk_tracer_provider"}
-    with page.started(program, variables) as process:
-        assert process.stdout is not None
-        printed = process.stdout.readline()
-    (order,) = log.read("orders", consistency="linearizable")
-    _, trace, _, _ = order.headers["traceparent"].split("-")
-    assert printed == f"a mail about b'two apples', in trace {trace}\n"
+    append_and_trim(log)
+    page.grant("write", "orders", "mails")
+    for offset in 1, 2:
+        with page.started(program, variables) as process:
+            assert process.stdout is not None
+            printed = process.stdout.readline()
+            until_blocking(lambda end=offset + 1: log.committed_offset("mails", "orders") == end)
+        (order,) = log.read("orders", offset)
+        _, trace, _, _ = order.headers["traceparent"].split("-")
+        assert printed == f"a mail about b'two apples', in trace {trace}\n"
 
 
 def test_an_audit_trail_can_be_searched(log: Client, page: Programs) -> None:
     (program,) = RECIPES["An audit trail"]
-    printed = page.run(program).split(maxsplit=1)
-    assert json.loads(printed[1]) == {"action": "refund", "order": 17, "cents": 1250}
+    log.create_stream("audit", {"immutable": True})
+    log.create_index("audit", "who", "header:who")
+    page.grant("write", "audit")
+    refund = '{"action":"refund","order":17,"cents":1250}'
+    for start in 1, 2:
+        printed = page.run(program).splitlines()
+        assert len(printed) == start
+        assert printed == [f"{each.timestamp} {refund}" for each in log.read("audit")[::2]]
     with pytest.raises(Forbidden):
         log.delete_stream("audit")
 
 
+async def test_auditor_gets_evidence_of_each_writer(url: str, tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    section = PAGE.read_text().partition("### Evidence for an auditor")[2].partition("\n## ")[0]
+    for command, file in re.findall(r"^    cute (.*?)(?: > (.*))?$", section, re.M):
+        if "digest" in command:
+            for writer, code in ("shop", 0), ("billing", 1):
+                words = "--token-file", f"{writer}.token", "produce", "audit-shop", "refund"
+                assert (await cute_here(*words, CUTE_SERVER=url)).code == code
+        done = await cute_here(*shlex.split(command), CUTE_SERVER=url, CUTE_TOKEN=ROOT)
+        assert done.code == 0, done.stderr
+        if file:
+            (tmp_path / file).write_bytes(done.stdout)
+    assert done.stdout == b"audit-shop: offsets 0 to 0: unchanged\n"
+
+
 def test_user_name_is_assigned_only_once(log: Client, page: Programs) -> None:
     (program,) = RECIPES["Unique user names"]
+    log.create_stream("users")
+    log.create_index("users", "by-name", "value:/name")
+    page.grant("write", "users")
     assert page.run(program) == 'ann True False\n"ann" True False\n4711 True False\n'
     odd = ['"q"', ' "q" ', "q", "null", "1e999", "[1]", "", "\\", "ü😀", "\0", "x" * 600, "x" * 601]
     printed = page.run(program.replace("""["ann", '"ann"', "4711"]""", ascii(odd)))
     assert printed == "".join(f"{name} True False\n" for name in odd)
     (curl,) = re.findall(r"^    (curl \S+/users/.*?)\n\n", PAGE.read_text(), re.M | re.S)
+    curl += f" -H 'Authorization: Bearer {ROOT}'"
     command = ["sh", "-c", curl.replace("localhost:8101", page.url)]
     first, second = (json.loads(subprocess.check_output(command)) for _ in range(2))
     assert (first["count"], second["status"]) == (1, 412)
+    log.trim("users", 1)
+    with page.started(program) as process:  # it must not report a name as free, or as taken
+        assert (process.communicate(timeout=DEADLINE_S)[0], process.returncode) == ("", 1)
+
+
+def test_nightly_job_is_not_scheduled_again_after_a_trim(log: Client, page: Programs) -> None:
+    program, _ = RECIPES["Scheduled jobs"]
+    program = program.replace('"reporters"', '"reporters", until_empty=True')
+    page.grant("write", "nightly", "reporters")
+    reports = page.run(program).splitlines()
+    log.trim("nightly", len(reports))
+    reports += page.run(program).splitlines()
+    assert len(reports) == len(set(reports)) > 0
+    assert log.stream("nightly").high_watermark == len(reports) + 1
+
+
+def test_nightly_batch_continues_after_a_trim(log: Client, page: Programs) -> None:
+    _, program = RECIPES["Scheduled jobs"]
+    append_and_trim(log)
+    page.grant("write", "orders", "accounting")
+    for order in "two apples", "a pear":
+        receipt = log.produce("orders", order)
+        assert page.run(program) == f"booked {order}\n"
+        log.trim("orders", receipt.last_offset + 1)

@@ -71,6 +71,7 @@ SLOW: Final = (
     "node/ship/test_journal.py",
     "node/test_alerts.py",
     "node/test_departing_clients.py",
+    "node/test_digests.py",
     "node/test_host_names.py",
     "node/test_node_process.py",
     "node/test_open_files.py",

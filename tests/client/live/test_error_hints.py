@@ -11,6 +11,7 @@ from cute_logger.testing.cluster import ProcessCluster
 from support.command import cute_here
 
 
+@pytest.mark.beyond_sample
 async def test_unknown_ca_names_the_argument(tmp_path) -> None:
     async with (
         ProcessCluster.running(tmp_path, count=1, tls=True) as cluster,
@@ -20,6 +21,7 @@ async def test_unknown_ca_names_the_argument(tmp_path) -> None:
             await log.streams()
 
 
+@pytest.mark.beyond_sample
 async def test_linearizable_read_that_times_out_names_the_leader(cluster) -> None:
     *others, survivor = cluster
     async with AsyncClient(survivor.config.http_url) as log:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import re
+from datetime import datetime
 from pathlib import Path
 
 from cute_logger.client import AsyncClient, Record
@@ -304,3 +305,14 @@ async def test_from_time_takes_a_span_and_leaves_out_older_records(
     await tab.locator("mark").first.wait_for()
     await tab.get_by_role("button", name="More").click()
     await tab.get_by_text("60 records in total").wait_for()
+
+
+async def test_backdated_record_shows_its_append_time(
+    shared_cluster: ProcessCluster, visit
+) -> None:
+    await shared_cluster.leader()
+    async with AsyncClient(shared_cluster.url("n1")) as log:
+        receipt = await log.produce("backdated", "x", timestamp="2020-01-01T00:00Z", create=True)
+    tab = await visit(f"{shared_cluster.url('n1')}/#/streams/backdated/0")
+    appended = await tab.locator("dt:text-is('Appended') + dd small").inner_text()
+    assert round(datetime.fromisoformat(appended).timestamp() * 1000) == receipt.timestamp

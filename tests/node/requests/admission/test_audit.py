@@ -9,7 +9,7 @@ from typing import Any
 import aiohttp
 import pytest
 
-from cute_logger.client import AsyncClient, Forbidden
+from cute_logger.client import AsyncClient, Forbidden, InvalidRequest
 from cute_logger.client.api.backups import BackupCalls
 from cute_logger.node.backup import create
 from cute_logger.node.backup.location import Folder
@@ -218,3 +218,54 @@ async def test_node_without_authentication_has_no_audit_stream(node: Any) -> Non
     await node.create("orders")
     listed = await node.call("GET", "/v1/streams", status=200)
     assert [stream["name"] for stream in listed["streams"]] == ["orders"]
+
+
+async def test_only_a_read_token_that_names_the_audit_stream_may_read_it(node: Any) -> None:
+    guard(node)
+    async with root(node) as log:
+        auditor = await log.create_token("auditor", "read", streams=["_audit"])
+        other = await log.create_token("other", "read", streams=["*", "*audit", "*_audit"])
+        for role, names in (
+            ("write", {"streams": ["_audit"]}),
+            ("read", {"streams": ["_audit*"]}),
+            ("read", {"streams": ["_backups"]}),
+            ("read", {"groups": ["_audit"]}),
+        ):
+            with pytest.raises(InvalidRequest, match="only a read token may name"):
+                await log.create_token("refused", role, **names)
+    for path in "/v1/streams/_audit/records", "/v1/log?streams=_audit":
+        assert [await ask(node, "GET", path, token) for token in (auditor, other)] == [200, 403]
+    assert await ask(node, "GET", "/v1/streams/_backups/records", auditor) == 403
+    assert await ask(node, "POST", "/v1/streams/_audit/trim", auditor, json={"before": 1}) == 403
+
+
+async def test_write_token_may_declare_what_exists_and_change_nothing(cluster: list[Any]) -> None:
+    leader, follower, _ = cluster
+    for node in cluster:
+        guard(node)
+    async with root(leader) as log:
+        for name in "audit", "other":
+            await log.create_stream(name, {"immutable": True})
+            await log.create_index(name, "who", "key")
+        await log.create_stream("audit-plain")
+        token = await log.create_token("shop", "write", streams=["audit*"])
+    await notes(follower)  # it now knows the token
+    immutable, index = {"config": {"immutable": True}}, {"kind": "btree", "on": "key"}
+    for path, body, status in (
+        ("audit", immutable, 200),
+        ("audit/indexes/who", index, 200),
+        ("audit/indexes/who?replace=1", index, 200),
+        ("audit-new", immutable, 403),
+        ("audit-plain", immutable, 403),
+        ("audit/indexes/new", index, 403),
+        ("audit/indexes/who", index | {"kind": "bloom"}, 403),
+        ("audit/indexes/who?replace=1", index | {"on": "header:who"}, 403),
+        ("audit-new/indexes/who", index, 403),
+        ("other", immutable, 403),
+        ("other/indexes/who", index, 403),
+    ):
+        assert await ask(follower, "PUT", f"/v1/streams/{path}", token, json=body) == status, path
+    assert [each for each in await told(leader) if each[0] == "shop"] == [
+        ("shop", "PUT /v1/streams/audit-new", "forbidden"),
+        ("shop", "PUT /v1/streams/audit/indexes/new", "forbidden"),
+    ]
