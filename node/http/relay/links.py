@@ -11,6 +11,7 @@ from typing import Final
 from aiohttp import web
 from yarl import URL
 
+from cute_logger.common.tls.protocol import connect
 from cute_logger.replication.transport.resolver import Resolver
 
 from ...requests.admission.certificates import tls_context_for
@@ -108,13 +109,7 @@ class Links:
         addresses = await self._resolver.resolve(host, None)
         for address in addresses:
             try:
-                await asyncio.get_running_loop().create_connection(
-                    lambda: link,
-                    address,
-                    url.port or 0,
-                    ssl=tls,
-                    server_hostname=host.rstrip(".") if tls else None,
-                )
+                await connect(lambda: link, (address, url.port or 0), tls, host.rstrip("."))
             except OSError:
                 if address == addresses[-1]:
                     raise
