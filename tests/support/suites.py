@@ -57,6 +57,7 @@ SLOW: Final = (
     "node/http/test_browsers.py",
     "node/http/test_deep_bodies.py",
     "node/http/test_openapi.py",
+    "node/http/test_relay.py",
     "node/http/test_web_ui_assets.py",
     "node/kafka/test_follower_reads.py",
     "node/kafka/test_kafka_python.py",
