@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Sized
 from typing import Any, Protocol
 
 from pysyncobj.node import Node
@@ -75,8 +75,8 @@ class FollowerRole(Elections):
         """
         self.entry_room_bytes = 0.0
         """The bytes of entries that this node still accepts while `disk_is_full`."""
-        self.has_subscribers: Callable[[], bool] = lambda: False
-        """A function that returns whether readers wait for new records on this node."""
+        self.subscribers: tuple[Sized, ...] = ()
+        """The tables of the readers that wait for new records on this node; set by `Reads`."""
         self.applied_bytes = 0
         """Size of the entries that were applied since the start."""
         self._agreed = (0, 0)
@@ -228,7 +228,7 @@ class FollowerRole(Elections):
         *,
         success: bool,
     ) -> None:
-        flags = (self.disk_is_short, self.disk_is_full, self.has_subscribers())
+        flags = (self.disk_is_short, self.disk_is_full, any(self.subscribers))
         reply = AppendReply(self._term, message.sequence, next_index, success, *flags)
         if not self.gate.post(node.id, reply) and clock.now() >= self._alive_at:
             self._send_alive(node)
