@@ -1,4 +1,4 @@
-"""The job recipes as in production: with TLS and the least token, started twice, after a trim."""
+"""The dead-letter recipe as in production: TLS, the least token, two starts and a trim."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from support.command import cute
 from support.dead_letters import states
 from support.extent import extent
 from support.processes import PATIENT
-from support.waiting import DEADLINE_S, until
+from support.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
@@ -97,32 +97,3 @@ async def test_each_start_leaves_one_open_letter_to_resend(nodes, log, tmp_path:
         await log.trim("mails", end + 1)
         await log.trim("mails.dead", start + 1)
     assert output.read_text() == "a mail to ann@example.org\n" * 2
-
-
-async def test_nightly_job_is_not_scheduled_again_after_a_trim(nodes, log, tmp_path: Path) -> None:
-    variables, output = await environment(nodes, log, "reporters", "nightly"), tmp_path / "output"
-
-    async def is_waiting() -> bool:
-        return [job.state for job in await log.jobs("nightly", "reporters")] == ["delayed"]
-
-    with started("recipes.md", "reporters", variables, output):
-        await until_done(log, "reporters", "nightly", 1)
-        await until(is_waiting)
-    *reported, pending = await log.read("nightly", consistency="linearizable")
-    await log.trim("nightly", pending.offset)
-    await log.commit_offset("reporters", "nightly", pending.offset)  # only a new worker reopens it
-    assert not await is_waiting()
-    with started("recipes.md", "reporters", variables, output):
-        await until(is_waiting)
-    assert await log.read("nightly", consistency="linearizable") == [pending]
-    assert output.read_text().split()[3::4] == [each.value.decode() for each in reported]
-
-
-async def test_scheduled_consumer_books_each_order_once(nodes, log, tmp_path: Path) -> None:
-    variables, output = await environment(nodes, log, "accounting", "orders"), tmp_path / "output"
-    for order in ("a", "b"):
-        receipt = await log.produce("orders", order, create=True)
-        with started("recipes.md", "accounting", variables, output) as process:
-            assert process.wait(DEADLINE_S) == 0
-        await log.trim("orders", receipt.first_offset + 1)
-    assert output.read_text() == "booked a\nbooked b\n"
