@@ -8,7 +8,7 @@ the model's own validator then gets. The type's core schema says where such fiel
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import lru_cache
@@ -25,6 +25,11 @@ _log = logging.getLogger(__name__)
 _WITH_FIELDS = ("model-fields", "dataclass-args", "typed-dict")
 _ALTERNATIVES = ("schema", "json_schema", "lax_schema", "choices", "steps")
 """Keys of the schemas that describe the same JSON value as their parent."""
+_PARTS = (
+    *("definitions", "fields", "arguments_schema"),
+    *("items_schema", "values_schema", "extras_schema"),
+)
+"""Keys of the other nested schemas."""
 _members = msgspec.json.Decoder(dict[str, Raw]).decode
 _items = msgspec.json.Decoder(list[Raw]).decode
 
@@ -35,14 +40,20 @@ def accepting_written_names(schema: Schema, validate: Validate) -> Validate:
     JSON that `validate` accepts never raises an error. A field that stays unread logs a warning.
     """
     renamer = _Renamer(schema)
-    if not renamer.is_needed:
+    if not renamer.renamable:
         return validate
 
     def validate_renamed(data: bytes | str) -> Any:
         renamed: list[_Field] = []
-        with suppress(Exception):  # a program's validator may raise anything for a new value
+        try:
             copied = renamer.rename(data, renamed, keeps_written=True)
-            if renamed:
+        except Exception:  # pydantic accepts more, such as NaN
+            value = validate(data)
+            for field in renamer.renamable:
+                _warn_once(field.label, field.written)
+            return value
+        if renamed:
+            with suppress(Exception):  # a program's validator may raise anything for a new value
                 return validate(copied)
         try:
             value = validate(data)
@@ -67,6 +78,7 @@ class _Field:
     """The paths at which pydantic looks for the value; most have only a name."""
     target: str | None = None
     """The name to which the written value is copied; None if that is needless or ambiguous."""
+    forbids_extra: bool = False
 
 
 class _Renamer:
@@ -78,56 +90,70 @@ class _Renamer:
         self._fields: dict[int, dict[str, _Field]] = {}
         """Fields by their written name, by the `id` of their schema."""
         self._resolved: dict[int, list[Schema]] = {}
+        self._sees_input = False
+        """True if the program's own code gets unvalidated input, and may read written names."""
         self._collect(root, {})
-        self.is_needed = any(f.target for each in self._fields.values() for f in each.values())
+        self.renamable = [f for each in self._fields.values() for f in each.values() if f.target]
 
     def rename(self, data: bytes | str, renamed: list[_Field], *, keeps_written: bool) -> bytes:
         """Return the JSON with the accepted names, and add those fields to `renamed`."""
 
-        def walk(value: Raw, schemas: Iterable[Schema]) -> object:
+        def walk(value: Raw, schemas: list[Schema]) -> object:
             first = memoryview(value)[0]
-            if first not in b"[{":
+            if first not in b"[{" or not schemas:
                 return value  # scalars keep their text, and so their precision
-            choices = [choice for each in schemas for choice in self._resolve(each)]
+            # Without repetitions, which would multiply at each level of a recursive union.
+            choices = {id(one): one for each in schemas for one in self._resolve(each)}.values()
             if first == ord("["):
-                inner = [each for choice in choices for each in _children(choice, "items_schema")]
-                return [walk(item, inner) for item in _items(value)] if inner else value
+                return [
+                    walk(item, [each for choice in choices for each in _item_at(choice, position)])
+                    for position, item in enumerate(_items(value))
+                ]
             members = _members(value)
             models = [self._fields[id(each)] for each in choices if id(each) in self._fields]
             inner = [each for choice in choices for each in _children(choice, "values_schema")]
             if inner:  # a mapping, which must not get more keys
-                for field in (f for each in models for f in each.values() if f.target):
-                    _warn_once(field.label, field.written)
+                for unread in (f for each in models for f in each.values() if f.target):
+                    _warn_once(unread.label, unread.written)
                 return {name: walk(each, inner) for name, each in members.items()}
-            result: dict[str, object] = {**members}
-            for name, field in self._closest(models, members).items():
-                if name not in members:
-                    continue
-                result[name] = walk(members[name], [field.schema])
-                if field.target and not any(path[0] in members for path in field.paths):
-                    result[field.target] = result[name] if keeps_written else result.pop(name)
+            extras = [each for choice in choices for each in _children(choice, "extras_schema")]
+            closest = self._closest(models, members)
+            result: dict[str, object] = {}
+            for name, member in members.items():
+                fields = [each[name] for each in closest if name in each]
+                result[name] = walk(member, [each.schema for each in fields] or extras)
+                if field := _field_to_rename(fields, members):
+                    result[str(field.target)] = result[name]
                     renamed.append(field)
+                    if not keeps_written or (field.forbids_extra and not self._sees_input):
+                        del result[name]
             return result
 
         return msgspec.json.encode(walk(msgspec.json.decode(data, type=Raw), [self._root]))
 
     def _closest(
         self, models: list[dict[str, _Field]], members: Mapping[str, Raw]
-    ) -> dict[str, _Field]:
-        """Return the fields of the model of a union that is most likely to have written this."""
-
-        def distance(fields: dict[str, _Field]) -> tuple[bool, int, bool]:
-            has_wrong_tag = any(
-                msgspec.json.decode(members[name])
-                not in [getattr(tag, "value", tag) for tag in choice["expected"]]
-                for name in fields.keys() & members.keys()
-                for choice in self._resolve(fields[name].schema)
-                if choice["type"] == "literal" and members[name] != Raw(b"null")
+    ) -> list[dict[str, _Field]]:
+        """Return the fields of those models of a union that most likely wrote this."""
+        if len(models) <= 1:
+            return models
+        distances = [
+            (
+                any(self._is_wrong_tag(fields[n], members[n]) for n in fields if n in members),
+                len(fields.keys() ^ members.keys()),
             )
-            is_renamed = any(field.target for field in fields.values())
-            return has_wrong_tag, len(fields.keys() ^ members.keys()), is_renamed
+            for fields in models
+        ]
+        least = min(distances)
+        return [each for each, found in zip(models, distances, strict=True) if found == least]
 
-        return models[0] if len(models) == 1 else min(models, key=distance, default={})
+    def _is_wrong_tag(self, field: _Field, value: Raw) -> bool:
+        """Return True if the field accepts only literals, and `value` is none of them."""
+        choices = self._resolve(field.schema)
+        if value == Raw(b"null") or any(each["type"] != "literal" for each in choices):
+            return False
+        tags = [getattr(tag, "value", tag) for each in choices for tag in each["expected"]]
+        return msgspec.json.decode(value) not in tags
 
     def _resolve(self, schema: Schema) -> list[Schema]:
         """Return the schemas behind references, validators, defaults and unions."""
@@ -145,9 +171,32 @@ class _Renamer:
             self._by_ref[schema["ref"]] = schema
         if schema["type"] in _WITH_FIELDS:
             self._fields[id(schema)] = _written_fields(schema, config)
-        keys = *_ALTERNATIVES, "definitions", "fields", "items_schema", "values_schema"
-        for each in _children(schema, *keys):
+        if schema["type"] in ("function-before", "function-wrap") or schema.get("custom_init"):
+            self._sees_input = True
+        for each in _children(schema, *_ALTERNATIVES, *_PARTS):
             self._collect(each, config)
+
+
+def _field_to_rename(fields: list[_Field], members: Mapping[str, Raw]) -> _Field | None:
+    """Choose among the fields that a union's models write under one name; warn of the others.
+
+    Return None if one of them needs no other name.
+    """
+    unread = [f for f in fields if f.target and not any(path[0] in members for path in f.paths)]
+    chosen = unread[0] if unread and len(unread) == len(fields) else None
+    for field in unread:
+        if chosen is None or field.target != chosen.target:
+            _warn_once(field.label, field.written)
+    return chosen
+
+
+def _item_at(schema: Schema, position: int) -> list[Schema]:
+    """Return the schema of an array's item, if any; a tuple has one for each position."""
+    if schema["type"] == "call":  # a named tuple, in older versions of pydantic
+        schema = schema["arguments_schema"]
+    keys = ["fields"] if schema["type"] == "named-tuple" else ["items_schema", "arguments_schema"]
+    items = [*_children(schema, *keys)]
+    return items[position : position + 1] or items[-1:]
 
 
 def _children(schema: Schema, *keys: str) -> Iterator[Schema]:
@@ -159,7 +208,7 @@ def _children(schema: Schema, *keys: str) -> Iterator[Schema]:
         for each in found:
             child = each[0] if isinstance(each, tuple) else each  # a choice may have a label
             if isinstance(child, dict):
-                yield child
+                yield child if "type" in child else child["schema"]  # an argument has no type
 
 
 def _written_fields(schema: Schema, config: Mapping[str, Any]) -> dict[str, _Field]:
@@ -184,6 +233,7 @@ def _written_fields(schema: Schema, config: Mapping[str, Any]) -> dict[str, _Fie
         free = [name for name, *rest in field.paths if not rest and name not in taken]
         if free and field.written not in taken:
             field.target = str(free[0])
+            field.forbids_extra = config.get("extra_fields_behavior") == "forbid"
         else:
             _warn_once(field.label, field.written)
     return fields

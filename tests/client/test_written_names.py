@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from decimal import Decimal
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Generic, Literal, NamedTuple, TypeVar
 
 import msgspec
 import pydantic
@@ -13,6 +13,8 @@ from pydantic import AliasChoices, AliasGenerator, AliasPath, BaseModel, Field
 from typing_extensions import TypeAliasType
 
 from cute_logger import Record
+
+T = TypeVar("T")
 
 
 class Refund(BaseModel):
@@ -65,6 +67,44 @@ class WithDataclass(BaseModel):
     checked: Checked
 
 
+class Envelope(BaseModel, Generic[T]):
+    body: T
+
+
+class Net(BaseModel):
+    net: int = Field(0, serialization_alias="cents")
+
+
+class Gross(BaseModel):
+    gross: int = Field(0, serialization_alias="cents")
+
+
+class Price(NamedTuple):
+    net: Net
+    gross: Gross
+
+
+class LimitedRefund(Refund):
+    limit: Literal["none"] | int = 5
+
+
+class LimitedCharge(Charge):
+    limit: Literal["none"] | int = 5
+
+
+class ClosedRefund(Refund, extra="forbid"):
+    pass
+
+
+class Unknown(BaseModel):
+    type: str
+
+
+class Refunds(BaseModel, extra="allow"):
+    __pydantic_extra__: dict[str, Refund]
+
+
+PRICE = Price(Net(net=100), Gross(gross=119))
 REFUND = Refund(total_cents=1250)
 EVENTS = [REFUND, Charge(cents=7)]
 Event = TypeAliasType("Event", Refund | Charge)
@@ -86,6 +126,13 @@ LEAF = Tree(price=Decimal("0.10"), refunds={"totalCents": (1, REFUND), "none": (
         (Plain(REFUND), Plain),
         (Checked(cents=3, itemCount=2), Checked),
         (WithDataclass(checked=Checked(cents=3, itemCount=2)), WithDataclass),
+        (Envelope[Charge](body=Charge(cents=7)), Envelope[Refund] | Envelope[Charge]),
+        (tuple(PRICE), tuple[Net, Gross]),
+        ((REFUND, REFUND), tuple[Refund, ...]),
+        (Envelope[Price](body=PRICE), Envelope[Price]),
+        (LimitedCharge(cents=7), LimitedRefund | LimitedCharge),
+        (ClosedRefund(total_cents=1), ClosedRefund | Unknown),
+        (Refunds(first=REFUND), Refunds),
     ],
 )
 def test_model_is_read_as_it_was_written(value: Any, kind: Any, caplog) -> None:
@@ -130,3 +177,18 @@ def test_unreadable_name_warns_once_and_raises_nothing(caplog) -> None:
         assert record.json(kind) == record.json(kind) == kind.model_validate_json(record.value)
         (warning,) = caplog.messages
         assert warning.startswith(f"{kind.__name__}.")
+
+
+def test_name_that_fits_several_models_of_a_union_warns(caplog) -> None:
+    Record.with_json(PRICE.gross).json(Net | Gross)
+    (warning,) = caplog.messages
+    assert warning.startswith("Gross.gross")
+
+
+def test_json_that_only_pydantic_parses_warns(caplog) -> None:
+    class Measured(BaseModel):
+        count: int = Field(0, serialization_alias="n")
+
+    assert Record(b'{"n": 1, "mean": NaN}').json(Measured) == Measured()
+    (warning,) = caplog.messages
+    assert warning.startswith("Measured.count")
