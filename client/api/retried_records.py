@@ -73,6 +73,8 @@ async def with_original_headers(
 
 def _copy_headers(original: Record, record: Record, names: Set[str]) -> Record:
     """Return `record` with the headers `names` of `original`, at their original positions."""
+    if all(name.lower() != "traceparent" for name in (*original.headers, *record.headers)):
+        names = names - {"baggage"}  # outside a trace, a header of that name is the program's data
     pairs = [pair for pair in record.header_list if pair[0].lower() not in names]
     for position, pair in enumerate(original.header_list):
         if pair[0].lower() in names:

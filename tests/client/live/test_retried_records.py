@@ -79,6 +79,16 @@ async def test_any_other_difference_still_conflicts(log) -> None:
     assert (await log.stream("orders")).high_watermark == 2
 
 
+async def test_baggage_outside_a_trace_is_data(log) -> None:
+    first, other = (Record("a", headers={"baggage": each}) for each in ("1 bag", "2 bags"))
+    await log.produce("orders", first, idempotency_key="k")
+    await log.transact([TxAppend("orders", first)], idempotency_key="k")
+    with pytest.raises(IdempotencyConflict):
+        await log.produce("orders", other, idempotency_key="k")
+    with pytest.raises(IdempotencyConflict):
+        await log.transact([TxAppend("orders", other)], idempotency_key="k")
+
+
 async def test_import_keeps_records_that_differ_only_in_their_trace(node, log, tmp_path) -> None:
     for trace in "1", "2":
         lines = [{"value": "a"}, {"value": "b", "headers": {"traceparent": trace}}]
