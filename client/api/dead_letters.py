@@ -12,11 +12,9 @@ from ..errors import (
     ClientUnusable,
     ConditionFailed,
     DiskFull,
-    Forbidden,
     NotReady,
     Refused,
     Unauthenticated,
-    UnknownStream,
 )
 from ..models.dead_letters import (
     DeadLetter,
@@ -218,7 +216,8 @@ class DeadLetterCalls(ReadCalls):
                     outcome = unwritable.get(letter.origin) or await self._try_resend(
                         selection.stream, {"offset": letter.offset, **condition}, timeout
                     )
-                if isinstance(outcome, Forbidden | UnknownStream):
+                # `stream_replaced` concerns only a notice, whose job was in the earlier stream.
+                if isinstance(outcome, Refused) and outcome.code in ("forbidden", "unknown_stream"):
                     unwritable[letter.origin] = outcome
                 if outcome is not None:
                     yield letter.offset, outcome

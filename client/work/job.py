@@ -161,6 +161,10 @@ class Job:
             with self:
                 self._chosen = outcome
 
+    def _check_undecided(self) -> None:
+        if self._chosen is not None:
+            raise ClientUnusable(f"the job at offset {self.record.offset} was retried or rejected")
+
     def said(self, kind: str, delay_s: float = 0, error: str = "") -> Report:
         assert self.record.offset is not None
         return Report(self.record.offset, self.lease, kind, ceil(delay_s * 1000), error)
@@ -169,8 +173,7 @@ class Job:
         """Begin the job. Raises LeaseLost if its lease has ended: another worker may have it."""
         if uptime_s() >= self.ends_at:
             raise LeaseLost(f"the lease of the job at offset {self.record.offset} has expired")
-        if self._chosen is not None:
-            raise ClientUnusable(f"the job at offset {self.record.offset} was retried or rejected")
+        self._check_undecided()
         self.is_begun = True
         return self
 

@@ -181,8 +181,10 @@ class Worker:
         """Append the results of a job and mark it as done, atomically and exactly once.
 
         After OutcomeUnknown the same call may be retried. Raises LeaseLost if another worker has
-        the job, and otherwise as the client's `transact` does.
+        the job, ClientUnusable after its `retry` or `reject`, and otherwise as the client's
+        `transact` does.
         """
+        job._check_undecided()
         assert job.record.offset is not None
         done = TxJob(self._group, self._stream, job.record.offset, job.lease)
         key = f"job-{job.lease}-{self._stream}-{done.offset}"

@@ -18,6 +18,7 @@ from cute_logger.client import (
     InvalidRequest,
     Job,
     Record,
+    TxAppend,
     UnknownStream,
 )
 from cute_logger.client.api import dead_letters as client_calls
@@ -94,6 +95,16 @@ async def test_refused_letters_stay_open_and_do_not_block_the_others(log) -> Non
     with pytest.raises(UnknownStream, match="offset 0 of dead was not resent"):
         await log.resend_all("dead")
     assert await states(log) == {0: "open", 1: "open", 2: "resent"}
+
+
+async def test_notice_of_a_replaced_stream_does_not_block_later_letters(log) -> None:
+    await log.alter_stream("dead", {"max.message.bytes": 1_000})
+    await fail_jobs(log, "x" * 2_000, "b")
+    await log.delete_stream("jobs")
+    await log.create_stream("jobs")
+    with pytest.raises(UnknownStream, match="offset 0 of dead was not resent"):
+        await log.resend_all("dead")
+    assert await states(log) == {0: "open", 1: "resent"}
 
 
 async def test_count_follows_marks_trims_and_a_recreated_stream(node, log) -> None:
@@ -237,6 +248,22 @@ async def test_reject_skips_the_remaining_attempts_of_that_job_only(log) -> None
         "busy": "3",
         "ValueError: no": "3",
     }
+
+
+async def test_transaction_cannot_finish_a_retried_or_rejected_job(log) -> None:
+    await log.create_stream("results")
+    await log.produce("jobs", "a")
+    options = {"attempts": 3, "dead_letters": "dead", "until_empty": True}
+    async with log.work("jobs", group="g", **options) as jobs:
+        async for job in jobs:
+            async with job:
+                if job.attempt == 1:
+                    job.retry(after=0)
+                else:
+                    job.reject("invalid")
+                await jobs.transact(job, [TxAppend("results", "wrong")])
+    assert [each.error for each in await log.dead_letters("dead")] == ["invalid"]
+    assert await values(log, "results") == ""
 
 
 async def test_pauses_reach_the_cluster_and_reject_never_drops_a_job(log, caplog) -> None:
