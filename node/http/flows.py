@@ -31,7 +31,7 @@ _PRODUCER_FIELD: Final = slice(60, 68)
 
 def enter_admission(request: Request, kind: Kind, size: int, body: bytes = b"") -> Turn:
     """Give a write its turn, which ends with the request. `body` is empty if it is compressed."""
-    edges = body[:_EDGE_BYTES] + body[-_EDGE_BYTES:]
+    edges = _edges_of(body)
     if "stream" in request.names:
         request.stream = request.names["stream"]
     elif found := _STREAM.search(edges):
@@ -52,10 +52,19 @@ def follows_waiting_request(request: Request, body: bytes) -> bool:
     return key in request.context.admission.producers
 
 
+def producer_of_body(request: Request, body: bytes) -> int | None:
+    """Return the producer's id in an append's decompressed body, if it has one."""
+    return _producer_of(request, _edges_of(body))
+
+
 def producer_of_batch(raw: bytes) -> int | None:
     """Return the producer's id in an unchecked batch, if it has one."""
     producer = int.from_bytes(raw[_PRODUCER_FIELD], "little")
     return producer if raw and producer != NO_PRODUCER else None
+
+
+def _edges_of(body: bytes) -> bytes:
+    return body[:_EDGE_BYTES] + body[-_EDGE_BYTES:]
 
 
 def _producer_of(request: Request, edges: bytes) -> int | None:

@@ -125,6 +125,31 @@ async def test_waiting_append_delays_only_its_producers_later_ones(leader, follo
     assert [each["first_offset"] for each in await asyncio.gather(*sending)] == [1, 2]
 
 
+async def test_relayed_append_does_not_overtake_its_producers_large_one(
+    leader, follower, monkeypatch
+) -> None:
+    producer = await leader.call("POST", "/v1/producers", status=200, json={})
+    forwarder, sending = follower.server._http._forwarder, []
+    send, may_upload = forwarder._send, asyncio.Event()
+
+    async def send_slowly(*arguments):
+        await may_upload.wait()
+        return await send(*arguments)
+
+    monkeypatch.setattr(forwarder, "_send", send_slowly)
+    for sequence, value in enumerate([10 * LARGER, LARGER, "tiny"]):
+        stamp = {"id": producer["id"], "epoch": producer["epoch"], "sequence": sequence}
+        body = {"records": [{"value": value}], "producer": stamp}
+        taken = follower.context.bodies.taken + len(json.dumps(body))
+        call = follower.call("POST", f"{RECORDS}?timeout_ms=60000", status=200, json=body)
+        sending.append(asyncio.create_task(call))
+        await until(lambda due=taken: follower.context.bodies.taken == due or sending[-1].done())
+    assert (await follower.append("orders", "another client's"))["first_offset"] == 0
+    may_upload.set()
+    assert [each["first_offset"] for each in await asyncio.gather(*sending)] == [1, 2, 3]
+    assert not forwarder._order._producers
+
+
 async def test_leader_drops_only_the_append_whose_client_gave_up(
     leader, follower, monkeypatch
 ) -> None:
