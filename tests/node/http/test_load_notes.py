@@ -15,6 +15,7 @@ import pytest
 
 from cute_logger.client import AsyncClient, LogHandler, Record
 from cute_logger.common.health.model import Finding
+from cute_logger.node.health.log_streams import find_log_streams
 from cute_logger.node.requests.admission import load_tally
 from cute_logger.replication.api import stream_sizes
 from cute_logger.replication.api.alarms import alerts
@@ -145,6 +146,12 @@ async def test_overload_is_noted_but_a_tokens_quota_is_not(node, log, monkeypatc
     assert not await found(log, "overload")
     node.context.load.count_drop("secret@1", 5 * KIB, waited_s=10)
     assert "heaviest streams: secret (5 KiB)" in await reported(node, log, "overload")
+
+
+async def test_search_for_log_streams_does_not_warn_of_partitions(log, caplog) -> None:
+    await log.create_stream("sampled-topic", partitions=2)
+    assert await find_log_streams(log, {"sampled-topic": 1}, 30) == {}
+    assert "uses only the first" not in caplog.text
 
 
 async def test_doctor_notes_log_streams_without_retention(node, log) -> None:
