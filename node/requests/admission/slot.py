@@ -34,7 +34,7 @@ class ConnectionSlot:
 
     def __init__(self, context: Context, transport: asyncio.Transport) -> None:
         self._context = context
-        self.share = CpuShare()
+        self.share = CpuShare("")
         self._transport = transport
         self._peer = transport.get_extra_info("peername")
         self._silence: asyncio.TimerHandle | None = None
@@ -67,6 +67,7 @@ class ConnectionSlot:
     def stream(self, name: str | None) -> None:
         if not self.is_released:
             self._context.load.connections[self] = name
+            self.share.stream = name or ""
 
     def mark_idle(self) -> None:
         """Mark the connection as idle: the node waits for the client."""

@@ -6,7 +6,8 @@ of them.
 
 So a few are released at a time, and the others wait. A cheap request comes before an expensive one,
 unless that has waited long; and a client that was idle comes before clients that are always busy. A
-connection has one waiting request, however many it sends.
+connection has one waiting request, however many it sends. However many connections a stream has,
+together they get at most `STREAM_SHARES` shares.
 
 Costs are estimates, in microseconds of CPU time.
 """
@@ -15,10 +16,13 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+from collections import defaultdict
 from heapq import heappop, heappush
 from typing import Final
 
 SLICE_US: Final = 1_000
+STREAM_SHARES: Final = 32
+RETRY_SHARES: Final = 2
 _CREDIT_US: Final = 2_000
 """Head start in virtual time that lets a previously idle client run before busy ones."""
 REQUEST_US: Final = 100
@@ -50,9 +54,11 @@ def page_cost_us(records: int) -> int:
 class CpuShare:
     """One connection's CPU usage, as tracked by the fair scheduler `TimeSlices`."""
 
-    __slots__ = ("until_us",)
+    __slots__ = ("stream", "until_us")
 
-    def __init__(self) -> None:
+    def __init__(self, stream: str | None = None) -> None:
+        self.stream = stream
+        """The connection's latest stream, or "" before the first; None if it is no connection's."""
         self.until_us = 0.0
         """Virtual finish time of the connection's requests; the smallest is scheduled first."""
 
@@ -63,10 +69,15 @@ class TimeSlices:
         """Time left in the current slice; a negative value is deducted from the next slices."""
         self._clock_us = 0.0
         """The virtual clock: the CPU time that a continuously busy client would have received."""
-        self._waiting: list[tuple[float, int, int, asyncio.Future[None]]] = []
-        """A heap of waiting requests: virtual finish time, tie-breaker, cost, future."""
+        self._waiting: list[tuple[float, int, int, str | None, asyncio.Future[None]]] = []
+        """A heap of waiting requests: virtual finish time, tie-breaker, cost, stream, future."""
+        self._waiting_by_stream = defaultdict[str | None, int](int)
         self._numbers = itertools.count()
         self._is_running = False
+        self.retry_shares = itertools.cycle([CpuShare() for _ in range(RETRY_SHARES)])
+        """The shares of all requests that follow a 429. With a share each, their refusals would
+        leave no time for the admitted requests.
+        """
 
     @property
     def is_over(self) -> bool:
@@ -88,7 +99,12 @@ class TimeSlices:
         """Like `take`, but resolve `granted` instead of waiting; at once if there is room."""
         until_us = share.until_us = max(share.until_us, self._clock_us - _CREDIT_US) + cost_us
         if self._left_us <= 0:
-            heappush(self._waiting, (until_us, next(self._numbers), cost_us, granted))
+            stream = share.stream
+            heappush(self._waiting, (until_us, next(self._numbers), cost_us, stream, granted))
+            count = self._waiting_by_stream[stream] = self._waiting_by_stream[stream] + 1
+            if count > STREAM_SHARES and stream is not None:
+                # The next request pays, so that an idle client of this stream still goes first.
+                share.until_us += cost_us * (count / STREAM_SHARES - 1)
         elif not granted.done():
             self._clock_us = max(self._clock_us, until_us - cost_us)
             self.spend(cost_us)
@@ -105,7 +121,10 @@ class TimeSlices:
         """Start a new time slice, and wake the waiting requests that fit into it."""
         self._left_us = min(self._left_us + SLICE_US, SLICE_US)
         while self._waiting and self._left_us > 0:
-            until_us, _, cost_us, granted = heappop(self._waiting)
+            until_us, _, cost_us, stream, granted = heappop(self._waiting)
+            self._waiting_by_stream[stream] -= 1
+            if not self._waiting_by_stream[stream]:
+                del self._waiting_by_stream[stream]
             if not granted.done():
                 # Clients with credit advance the clock too, or the others would starve.
                 slowly_us = self._clock_us + cost_us / (2 * len(self._waiting) + 2)

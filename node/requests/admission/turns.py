@@ -43,6 +43,7 @@ STALL_S: Final = 0.25
 _WIDENING: Final = 4
 _LIGHT_COST: Final = 128 * KiB
 """Cost in flight below which a flow has wider limits in a lane of small requests."""
+_DECODED_TOGETHER: Final = 12
 _SCALE_MAX: Final = 16
 _SMALL_BYTES: Final = 64 * KiB
 _LARGE_COST: Final = 9 * MiB
@@ -79,7 +80,7 @@ class Lane:
 
     def __init__(self, now: Callable[[], float], *, is_small: bool = False) -> None:
         self.queue = FairQueue[Turn]()
-        self.runner = DecodeRunner()
+        self.runner = DecodeRunner(_DECODED_TOGETHER if is_small else 1)
         self._now = now
         self._is_small = is_small
         self._active: Counter[Hashable] = Counter()

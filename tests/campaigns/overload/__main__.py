@@ -94,7 +94,9 @@ async def run(folder: Path, route: str, at: str, options: argparse.Namespace) ->
         with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
             generate = partial(asyncio.get_running_loop().run_in_executor, pool, run_in_process)
             async with light.running():
-                capacity = await generate(measure_capacity, address, request, options.seconds / 2)
+                capacity = await generate(
+                    measure_capacity, address, request, options.records, options.seconds / 2
+                )
                 usual, first = dict(peaks), (await log.stream(STREAM)).high_watermark
                 senders = OpenLoop(address, request, capacity, options.timeout)
                 phases, recovery_s = await generate(senders.run, options.loads, options.seconds)

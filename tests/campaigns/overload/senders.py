@@ -16,7 +16,8 @@ PAUSE_S = 1.0
 """Mean pause before a retry, as `Retry-After` asks."""
 PENDING_MAX = 1500
 """Limit on unfinished requests. Each may need a connection, and a node takes 2,048."""
-POLITE_SENDERS = 4
+POLITE_RECORDS = 16_000
+"""Records in flight while the capacity is measured, in 4 to 64 requests."""
 RECOVERY_S = 30.0
 _CALM_S = 3.0
 """Time in which every request must succeed at once, for the cluster to count as recovered."""
@@ -33,7 +34,9 @@ class Phase:
     counts: Counter[str] = field(default_factory=Counter)
 
 
-async def measure_capacity(address: tuple[str, int], request: Encoded, seconds: float) -> float:
+async def measure_capacity(
+    address: tuple[str, int], request: Encoded, records: int, seconds: float
+) -> float:
     """Return the requests a second that a few senders get through, if each waits for its last."""
 
     async def repeat() -> int:
@@ -43,8 +46,8 @@ async def measure_capacity(address: tuple[str, int], request: Encoded, seconds: 
         sender.close()
         return count
 
-    began = time.monotonic()
-    counts = await asyncio.gather(*(repeat() for _ in range(POLITE_SENDERS)))
+    began, senders = time.monotonic(), min(max(4, POLITE_RECORDS // records), 64)
+    counts = await asyncio.gather(*(repeat() for _ in range(senders)))
     return sum(counts) / (time.monotonic() - began)
 
 

@@ -6,10 +6,12 @@ import asyncio
 import random
 import re
 import ssl
+from operator import length_hint
 
 import pytest
 
 from cute_logger.node.http import connection
+from cute_logger.node.requests.admission.time_slices import CpuShare
 from support import door
 from support.certificates import certified, settings_of
 from support.waiting import DEADLINE_S
@@ -87,3 +89,21 @@ async def test_connection_ends_if_the_rest_does_not_arrive(full, monkeypatch, cl
     if closes:
         writer.close()
     await node.until(lambda: not node.context.connections)
+
+
+async def test_only_a_retry_uses_the_shares_of_throttled_senders(full) -> None:
+    node, reader, writer = full
+    shares = node.context.time_slices.retry_shares = iter([CpuShare()] * 10)
+    large, small = (encode("json", "bulk", ["x" * size]).data for size in (5_000, 1))
+    other = b"GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n"
+    for request, status, is_retry in [
+        (large, 429, False),
+        (other, 200, False),
+        (large, 429, False),
+        (large, 429, True),
+        (small, 200, True),
+        (small, 200, False),
+    ]:
+        before = length_hint(shares)
+        writer.write(request)
+        assert (await read_status(reader), before - length_hint(shares)) == (status, is_retry)

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 
 from cute_logger.node.requests.admission.time_slices import (
     REQUEST_US,
     SLICE_US,
+    STREAM_SHARES,
     CpuShare,
     TimeSlices,
 )
@@ -107,3 +109,16 @@ async def test_endless_cheap_requests_starve_no_other_request() -> None:
             break
     assert asked.done()
     await asyncio.gather(*flood)
+
+
+async def test_many_connections_of_one_stream_leave_time_for_another() -> None:
+    slices, served = TimeSlices(), Counter()
+
+    async def repeat(stream: str) -> None:
+        share = CpuShare(stream)
+        while served.total() < 10_000:
+            await slices.take(share)
+            served[stream] += 1
+
+    await asyncio.gather(*map(repeat, ["logs"] * 1_000 + ["orders"]))
+    assert served["orders"] > served["logs"] / (2 * STREAM_SHARES)
