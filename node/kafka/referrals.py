@@ -27,8 +27,12 @@ REFERRING_S: Final = 12.0
 A client that still asks cannot reach them either. Its attempts to connect would only delay its
 recovery once there is a leader.
 """
-_EACH_S: Final = 3.0
-"""Time for which the same voter is named: a change makes librdkafka abandon its handshake."""
+_EACH_S: Final = 0.7
+"""Time for which the same voter is named.
+
+A change makes librdkafka abandon its handshake, but a client may need the leader's turn once for
+each of its coordinators.
+"""
 
 
 class Referrals:
