@@ -9,6 +9,7 @@ from cute_logger.replication.errors import ReplicationError, UnknownGroup
 from ...requests.problems import Problem
 from ..calls import Call
 from ..groups.consumer_group import Consumer, ConsumerGroup
+from ..groups.coordinator import AnyGroup
 from ..groups.group import EMPTY, STABLE, SYNCING
 from ..groups.member import classic_metadata
 from ..protocol.errors import COORDINATOR_NOT_AVAILABLE, NONE, Refusal, group_refusal_of
@@ -51,6 +52,8 @@ async def list_groups(call: Call) -> Values:
         call.broker.context.live_replica().groups.names(), ("", EMPTY, "classic")
     )
     for name, group in known.items():
+        if _is_unused(group):
+            continue
         kind = "consumer" if isinstance(group, ConsumerGroup) else "classic"
         groups[name] = group.protocol_type, group.state, kind
     states, types = ({each.lower() for each in call.fields[name]} for name in ("states", "types"))
@@ -65,6 +68,11 @@ async def list_groups(call: Call) -> Values:
     }
 
 
+def _is_unused(group: AnyGroup) -> bool:
+    """Return whether no member has ever joined: any request loads the group that it names."""
+    return not (group.generation or group.members)
+
+
 async def describe_groups(call: Call) -> Values:
     return {
         "groups": [_describe_group(call, name) for name in dict.fromkeys(call.fields["groups"])]
@@ -75,7 +83,7 @@ def _describe_group(call: Call, name: str) -> Values:
     try:
         call.check("read", group=name)
         group = call.broker.coordinator.groups().get(name)
-        if group is None:
+        if group is None or _is_unused(group):
             call.broker.context.live_replica().groups.info(name)
             return {"group": name, "state": EMPTY}
     except UnknownGroup:

@@ -78,6 +78,7 @@ async def join_group(call: Call) -> Values:
         {each["name"]: bytes(each["metadata"]) for each in fields["protocols"]},
     )
     if not (row.id or row.instance) and call.version >= _PROMISES_SINCE:
+        group.check_protocols(row, None, fields["protocol_type"])  # rebalances wait for the id
         promised = group.reserve_id(row.client, session_s)
         return {"error": MEMBER_ID_REQUIRED, "member": promised}
     with call.broker.context.track_long_poll(call.transport, call.caller, kind="member"):

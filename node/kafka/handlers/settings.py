@@ -44,9 +44,16 @@ _OWN: Final = 1
 _DEFAULT: Final = 5
 """Kafka's config source codes: set on the topic, or the default."""
 _TYPES: Final[Mapping[type, int]] = {bool: 1, str: 2, int: 5}
-_LIST: Final = 7
+_OTHER_TYPES: Final[Mapping[str, int]] = {
+    "max.message.bytes": 3,
+    "segment.bytes": 3,
+    "min.cleanable.dirty.ratio": 6,
+    POLICY: 7,
+}
+"""Kafka's type codes (INT, DOUBLE, LIST) for settings whose default does not imply them."""
 _EVER: Final = str(2**63 - 1)
 _HUGE: Final = re.compile("[1-9][0-9]{16,18}")
+_BILLIONS: Final = re.compile("[12][0-9]{9}")
 _COMPRESSION: Final = "compression.type"
 _AS_SENT: Final = "producer"
 _LISTS: Final = ("follower.replication.throttled.replicas", "leader.replication.throttled.replicas")
@@ -114,11 +121,12 @@ def _parse_config(
     own = {}
     fixed = {**_AT_DEFAULT, **{name: (value,) for name, value in _fixed_settings(voters).items()}}
     fixed["min.insync.replicas"] = tuple(map(str, range(voters // 2 + 1, 0, -1)))
-    for name, value in given.items():
-        if value is None or name in _IGNORED:
+    for name, text in given.items():
+        if text is None or name in _IGNORED:
             continue  # as if it were not given
+        value = text.strip()
         if name in fixed:
-            if value.strip().lower() not in map(str.lower, fixed[name]):
+            if value.lower() not in map(str.lower, fixed[name]):
                 raise Refusal(INVALID_CONFIG, f"{name} is fixed at {fixed[name][0]}, got {value}")
         elif (name, value) == (_COMPRESSION, _AS_SENT):
             own[name] = "none"
@@ -135,6 +143,8 @@ def _parse_config(
 def _without_limit(name: str, value: str) -> str:
     """Translate a number that Kafka's users set to mean no limit, such as the largest `long`."""
     parse = STREAM_SETTINGS[name].parse if name in STREAM_SETTINGS else None
+    if isinstance(parse, Number) and name == "segment.bytes" and _BILLIONS.fullmatch(value):
+        return str(min(int(value), parse.high))
     if not (isinstance(parse, Number) and _HUGE.fullmatch(value)):
         return value
     if parse.low < 0:
@@ -155,7 +165,7 @@ def describe_settings(config: StreamConfig, voters: int) -> list[Values]:
             "name": name,
             "value": _format_value(name, config[name]),
             "source": _DEFAULT if config[name] == setting.default else _OWN,
-            "type": _LIST if name == POLICY else _TYPES[type(setting.default)],
+            "type": _OTHER_TYPES.get(name, _TYPES[type(setting.default)]),
             "help": setting.help,
         }
         for name, setting in STREAM_SETTINGS.items()

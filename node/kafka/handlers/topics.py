@@ -108,8 +108,10 @@ def check_count(count: int) -> None:
 
 async def _delete(call: Call, topic: Values) -> Values:
     call.check("admin", stream=topic["name"])
-    await call.broker.topics.delete(topic["name"], call.timeout_s)
-    return {}
+    topics, name = call.broker.topics, topic["name"]
+    topic_id = topics.id_of(name) if topics.count(name) else NO_ID
+    await topics.delete(name, call.timeout_s)
+    return {"id": topic_id}
 
 
 async def _add_partitions(call: Call, topic: Values) -> Values:
