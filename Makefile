@@ -25,7 +25,7 @@ ALIASES := memory catchup backup archive disaster compaction millions streams or
 
 .PHONY: help up test test-slow test-fast test-all lint docs site dist load $(ALIASES) figures \
 	bench bench-peers peers-installed growth profile screenshots hours model chaos mutations \
-	contract fuzz properties saturation overload constraints clean
+	contract fuzz kafka properties saturation overload constraints clean
 
 help:
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-11s %s\n", $$1, $$2 }' Makefile
@@ -127,6 +127,9 @@ overload: $(STAMP)
 
 model: $(STAMP)  ## check the whole product against a model, for ten minutes
 	$(MODULE) model $(BENCH)
+
+kafka: $(STAMP)
+	TEST_ALL=1 $(BIN)/pytest -raP tests/campaigns/kafka $(BENCH)
 
 chaos: $(STAMP)
 	$(MODULE) campaigns.chaos $(BENCH)

@@ -1,4 +1,4 @@
-"""A PostgreSQL server for a test, in its own folder, reachable only by a Unix socket there."""
+"""A PostgreSQL server for a test, in its own folder, by default with only a Unix socket there."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import shutil
 import subprocess
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -24,7 +24,9 @@ def programs() -> Path | None:
 
 
 @contextmanager
-def postgres(binaries: Path, *, fsyncs: bool = False) -> Iterator[dict[str, str]]:
+def postgres(
+    binaries: Path, *, fsyncs: bool = False, port: int = 5432, options: Sequence[str] = ()
+) -> Iterator[dict[str, str]]:
     """Run a server, and yield the environment variables that point clients to it."""
     user = OWNER if os.geteuid() == 0 else None
     with tempfile.TemporaryDirectory(prefix="pg-") as folder:
@@ -32,7 +34,17 @@ def postgres(binaries: Path, *, fsyncs: bool = False) -> Iterator[dict[str, str]
             shutil.chown(folder, user)
         make = [binaries / "initdb", "--no-sync", "--auth=trust", f"--username={OWNER}", folder]
         subprocess.run(make, user=user, cwd=folder, check=True, stdout=subprocess.DEVNULL)
-        command = [binaries / "postgres", "-D", folder, "-k", folder, "-h", ""]
+        command = [
+            binaries / "postgres",
+            "-D",
+            folder,
+            "-k",
+            folder,
+            "-h",
+            "",
+            f"-p{port}",
+            *options,
+        ]
         command += [] if fsyncs else ["-F"]
         with (
             open(f"{folder}/log", "wb") as log,
@@ -40,11 +52,11 @@ def postgres(binaries: Path, *, fsyncs: bool = False) -> Iterator[dict[str, str]
         ):
             try:
                 deadline = time.monotonic() + START_TIMEOUT_S
-                ready = [binaries / "pg_isready", "--quiet", "--host", folder]
+                ready = [binaries / "pg_isready", "--quiet", "--host", folder, f"-p{port}"]
                 while subprocess.run(ready, check=False).returncode != 0:
                     assert server.poll() is None, Path(folder, "log").read_text()
                     assert time.monotonic() < deadline
                     time.sleep(0.01)
-                yield {"PGHOST": folder, "PGUSER": OWNER, "PGDATABASE": OWNER}
+                yield {"PGHOST": folder, "PGPORT": str(port), "PGUSER": OWNER, "PGDATABASE": OWNER}
             finally:
                 server.kill()

@@ -15,6 +15,7 @@ SLOW: Final = (
     "model/",
     "cluster/",
     "node/ui/",
+    "campaigns/kafka/",
     "node/test_unfit_nodes.py",
     "node/test_lagging_nodes.py",
     "node/kafka/test_cut_off_node.py",

@@ -1,8 +1,8 @@
-"""Run real Kafka clients that produce, copy and consume records while leaders are killed.
+"""Run real Kafka clients that produce, copy and consume records while nodes fail.
 
 Each client is a program `with_NAME` in this folder. It does the following concurrently:
 
-- It sends the numbers from standard input to a topic as an idempotent producer, and prints
+- It sends the numbers from standard input to a topic, and prints
   `sent N` once N is acknowledged.
 - It copies them to a second topic in transactions, unless it runs without transactions.
 - It consumes the last of these topics in a group, prints `seen N`, and commits.
@@ -29,8 +29,11 @@ from typing import Final
 
 from benchmarks.tools import report
 from benchmarks.tools.trial import Trial
+from campaigns.kafka import java
+from campaigns.kafka.brokers import servers_of
 from cute_logger import Client
 from cute_logger.testing import CuteCluster
+from support.waiting import until_blocking
 
 FOLDER: Final = Path(__file__).parent
 CLIENTS: Final[Mapping[str, Sequence[str]]] = {
@@ -44,17 +47,23 @@ CLIENTS: Final[Mapping[str, Sequence[str]]] = {
     "kcat": ("sh", "with_kcat.sh"),
     "Java": ("java", "with_java.java", "copies"),
     "Java-848": ("java", "with_java.java", "copies"),
+    "franz-go": ("go", "with_go"),
+    "sarama": ("go", "with_go"),
+    "kafka-go": ("go", "with_go"),
 }
 """Each client's interpreter, script and, if it uses transactions, the topic that it copies to.
 
 Names that end in -848 use Kafka's new consumer group protocol (KIP-848).
 """
-NEEDED: Final[Mapping[str, str]] = {"kafkajs": "npm", "kcat": "kcat"}
-"""External programs that clients need, which are not installed with the Python packages."""
+NEEDED: Final[Mapping[str, str]] = {"node": "npm", "sh": "kcat", "java": "mvn", "go": "go"}
+"""The external program that the clients of each interpreter need."""
+NOT_IDEMPOTENT: Final = ("sarama", "kafka-go")
+"""Clients whose producers may repeat and reorder records with their default settings."""
+FAULTS: Final = ("kill", "cut-off", "restart", "hosts-off")
+OUTAGE_S: Final = 25.0
+"""Duration of the fault `hosts-off`; below the clients' request timeouts."""
 MUST_BE_0: Final = ("topics with one lost, doubled or moved", "never seen")
 NODE_MODULES: Final = report.BUILD / "node_modules"
-PAUSE_S: Final = 0.01
-"""Delay between sending two numbers."""
 BACKLOG_MAX: Final = 1000
 """Stop feeding a client while this many numbers are unconsumed, so that a slow one catches up."""
 START_S: Final = 300.0
@@ -83,12 +92,13 @@ class Told:
 class Work:
     """Runs one client program until `close`, feeding it numbers and collecting its output."""
 
-    def __init__(self, name: str, cluster: CuteCluster, every_s: float) -> None:
-        program, script, *others = CLIENTS[name]
+    def __init__(self, name: str, cluster: CuteCluster, every_s: float, rate: int) -> None:
+        _, _, *others = CLIENTS[name]
+        self._is_idempotent, self._pause_s = name not in NOT_IDEMPOTENT, 1 / rate
+        self.has_exited = False
         self.topics = [f"{name}-{topic}" for topic in ("numbers", *others)]
         for topic in self.topics:
             cluster.client().create_stream(topic)
-        nodes = ",".join(url.removeprefix("http://") for url in cluster.urls)
         self.sent, self.read, self.seen, self.joined = Told(), Told(), Told(), Told()
         self.troubles: list[str] = []
         """Output lines other than progress reports, such as errors."""
@@ -97,7 +107,7 @@ class Work:
         protocol = "consumer" if name.endswith("-848") else "classic"
         settings = {"NODES_DIE_OFTEN": often, "GROUP_PROTOCOL": protocol}
         self._process = subprocess.Popen(
-            [program, str(FOLDER / script), nodes, *self.topics],
+            [*_command_of(name), servers_of(cluster.urls), *self.topics],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
@@ -113,7 +123,7 @@ class Work:
     def _feed(self) -> None:
         assert self._process.stdin is not None
         with suppress(BrokenPipeError), self._process.stdin as numbers:
-            while not self._is_over.wait(PAUSE_S):
+            while not self._is_over.wait(self._pause_s):
                 # Until its consumer has joined, a few numbers are enough.
                 if self.count - len(self.seen.numbers) >= (
                     BACKLOG_MAX if self.seen.numbers else 100
@@ -132,6 +142,7 @@ class Work:
                     getattr(self, word).hear(int(rest))
                 else:
                     self.troubles.append(line.strip())
+        self.has_exited = not self._is_over.is_set()
 
     def stop_feeding(self) -> None:
         self._is_over.set()
@@ -157,16 +168,22 @@ class Work:
 
     def judge(self, log: Client) -> dict[str, float]:
         """Compare the topics with the numbers sent; return the client's row of the report."""
-        wrong = 0
+        wrong = lost = repeated = 0
         for topic in self.topics:
             records = log.read_iter(topic, consistency="linearizable")
             values = [int(record.value or b"") for record in records]
-            wrong += values != [*range(self.count)]
+            stored = set(values)
+            lost += len(self.sent.numbers.keys() - stored)
+            repeated += len(values) - len(stored)
+            wrong += (values if self._is_idempotent else sorted(stored)) != [*range(self.count)]
         gap_s = round(self.read.longest_gap_s, 2)
         read = {"longest without one read, s": gap_s} if self.read.numbers else {}
         return {
             "numbers": self.count,
             "topics with one lost, doubled or moved": wrong,
+            "acknowledged but missing": lost,
+            "stored again": repeated,
+            "exited": int(self.has_exited),
             "never seen": self.count - len(self.seen.numbers),
             "seen again": self.seen.numbers.total() - len(self.seen.numbers),
             "joined again": max(0, self.joined.numbers.total() - 1),
@@ -176,14 +193,31 @@ class Work:
         } | read
 
 
-def available() -> list[str]:
+def _command_of(name: str) -> list[str]:
+    """Return the command of a client, after downloading and compiling what it needs."""
+    program, script, *_ = CLIENTS[name]
+    if program == "java":
+        return java.command(FOLDER / script)
+    if program == "go":
+        build = ["go", "build", "-gcflags=all=-N -l", "-o", report.BUILD / script]  # unoptimized
+        subprocess.run(
+            build, cwd=FOLDER / script, env=os.environ | {"CGO_ENABLED": "0"}, check=True
+        )
+        return [str(report.BUILD / script), name]
+    return [program, str(FOLDER / script)]
+
+
+def available(*, compiled: bool = False) -> list[str]:
     """Return the names of the clients that can run here, and install kafkajs if it is one.
 
-    kafkajs needs npm, kcat must be on the PATH, and Java needs the kafka-clients jar in CLASSPATH.
+    `compiled` includes those in Java and Go, whose first start takes a minute.
     """
-    names = [name for name in CLIENTS if name not in NEEDED or shutil.which(NEEDED[name])]
-    if "kafka-clients" not in os.environ.get("CLASSPATH", ""):
-        names = [name for name in names if not name.startswith("Java")]
+    names = [
+        name
+        for name, (program, *_) in CLIENTS.items()
+        if shutil.which(NEEDED.get(program, program))
+        and (compiled or program not in ("java", "go"))
+    ]
     if "kafkajs" in names:
         _install_kafkajs()
     return names
@@ -197,20 +231,49 @@ def _install_kafkajs() -> None:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not (NODE_MODULES / "kafkajs").exists():
             options = ["--silent", "--no-audit", "--no-fund", "--prefix", str(report.BUILD)]
-            subprocess.run(["npm", "install", *options, "kafkajs@2"], check=True)
+            subprocess.run(["npm", "install", *options, "kafkajs@2.2.4"], check=True)
+
+
+def _inject(cluster: CuteCluster, fault: str, works: Mapping[str, Work]) -> None:
+    """Inject one of `FAULTS`, and undo it."""
+    leader = cluster.leader
+    if fault == "kill":
+        cluster.restart(cluster.kill_leader())
+    elif fault == "restart":
+        for node in cluster.nodes:
+            cluster.restart(node)
+    elif fault == "cut-off":
+        cluster.partition([leader])
+        # kafka-go asks random nodes for the leader, and backs off for long after a wrong one.
+        due = {work: work.count + 1 for name, work in works.items() if name != "kafka-go"}
+        until_blocking(lambda: all(number in work.seen.numbers for work, number in due.items()))
+        cluster.heal()
+    else:
+        for node in set(cluster.nodes) - {leader}:
+            cluster.pause(node)
+        time.sleep(OUTAGE_S)
+        cluster.heal()
 
 
 def survive(
-    cluster: CuteCluster, names: Sequence[str], *, kills: int, every_s: float
+    cluster: CuteCluster,
+    names: Sequence[str],
+    *,
+    kills: int,
+    every_s: float,
+    fault: str = "kill",
+    rate: int = 100,
 ) -> dict[str, Work]:
-    """Run the clients concurrently while the leader is killed `kills` times. Each killed node is
-    restarted before the next kill."""
+    """Run the clients concurrently, each with `rate` numbers a second, through `kills` faults."""
+    assert fault in FAULTS, f"expected one of {FAULTS}, got {fault}"
     with ExitStack() as stack:
-        works = {name: stack.enter_context(closing(Work(name, cluster, every_s))) for name in names}
+        works = {
+            name: stack.enter_context(closing(Work(name, cluster, every_s, rate))) for name in names
+        }
         until_seen(works.values())
         for _ in range(kills):
             due = time.monotonic() + every_s
-            cluster.restart(cluster.kill_leader())
+            _inject(cluster, fault, works)
             time.sleep(max(0.0, due - time.monotonic()))
         for work in works.values():
             work.stop_feeding()
@@ -226,16 +289,24 @@ def until_seen(works: Iterable[Work]) -> None:
         time.sleep(0.05)
 
 
-def kafka_clients(trial: Trial, kills: int = 6, every_s: float = 5.0, only: str = "") -> None:
-    """Run Kafka clients concurrently while leaders are killed with `kill -9`.
+def kafka_clients(
+    trial: Trial,
+    kills: int = 6,
+    every_s: float = 5.0,
+    only: str = "",
+    fault: str = "kill",
+    rate: int = 100,
+) -> None:
+    """Run Kafka clients concurrently while nodes fail.
 
-    Each sends 100 numbers a second, copies them in transactions if it supports them, and consumes
-    them in a group. No number may be lost, duplicated or reordered in a topic, and each must be
-    consumed.
+    `fault` is `kill` or `cut-off` for the leader, a rolling `restart`, or `hosts-off`, which
+    freezes both followers. Each client sends `rate` numbers a second, copies them in transactions
+    if it can, and consumes them in a group. Each number must be stored and consumed, and those of
+    idempotent producers must be stored once and in order.
     """
-    names = only.split(",") if only else available()
+    names = only.split(",") if only else available(compiled=True)
     with CuteCluster(trial.folder / "cluster") as cluster:
-        works = survive(cluster, names, kills=kills, every_s=every_s)
+        works = survive(cluster, names, kills=kills, every_s=every_s, fault=fault, rate=rate)
         judged = {name: work.judge(cluster.client()) for name, work in works.items()}
     for name, found in judged.items():
         print(*works[name].troubles, sep="\n", file=sys.stderr)

@@ -15,7 +15,7 @@ from aiokafka import (
 from aiokafka.errors import KafkaError
 
 _, NODES, NUMBERS, COPIES = sys.argv
-AT = {"bootstrap_servers": NODES.split(",")}
+AT = {"bootstrap_servers": NODES.split(","), "client_id": "shop"}
 GROUP = {"auto_offset_reset": "earliest", "enable_auto_commit": False}
 
 

@@ -10,7 +10,7 @@ from threading import Thread
 from confluent_kafka import Consumer, KafkaException, Message, Producer
 
 _, NODES, NUMBERS, COPIES = sys.argv
-AT = {"bootstrap.servers": NODES}
+AT = {"bootstrap.servers": NODES, "client.id": "shop"}
 if os.environ["NODES_DIE_OFTEN"]:  # docs/reference/kafka.md says what these are for
     AT |= {"reconnect.backoff.max.ms": "500", "metadata.recovery.strategy": "none"}
 GROUP = AT | {"auto.offset.reset": "earliest", "enable.auto.commit": "false"}

@@ -1,5 +1,5 @@
 // `java with_java.java NODES NUMBERS COPIES`: see `clients.py`.
-// CLASSPATH names the jars kafka-clients and slf4j-api. All timings are the client's defaults.
+// All timings are the client's defaults.
 
 import java.io.BufferedReader;
 import java.io.InputStreamReader;
@@ -25,6 +25,10 @@ class WithJava {
         numbers = arguments[1];
         copies = arguments[2];
         // No error is caught: a failover must not end a program that handles none.
+        Thread.setDefaultUncaughtExceptionHandler((thread, error) -> {
+            error.printStackTrace();
+            System.exit(1);
+        });
         new Thread(WithJava::copy).start();
         new Thread(WithJava::consume).start();
         new Thread(WithJava::read).start();
@@ -34,6 +38,7 @@ class WithJava {
     static KafkaProducer<String, String> producer(Map<String, Object> more) {
         var settings = new HashMap<>(more);
         settings.put("bootstrap.servers", nodes);
+        settings.put("client.id", more.isEmpty() ? "shop" : "copier");
         return new KafkaProducer<>(settings, new StringSerializer(), new StringSerializer());
     }
 
@@ -41,7 +46,7 @@ class WithJava {
         Map<String, Object> settings = Map.of(
             "bootstrap.servers", nodes, "group.id", group, "isolation.level", "read_committed",
             "auto.offset.reset", "earliest", "enable.auto.commit", "false",
-            "group.protocol", System.getenv("GROUP_PROTOCOL"));
+            "client.id", group, "group.protocol", System.getenv("GROUP_PROTOCOL"));
         return new KafkaConsumer<>(settings, new StringDeserializer(), new StringDeserializer());
     }
 

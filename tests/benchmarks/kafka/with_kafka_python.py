@@ -10,7 +10,7 @@ from kafka import ConsumerRebalanceListener, KafkaConsumer, KafkaProducer
 from kafka.errors import KafkaError
 
 _, NODES, NUMBERS = sys.argv
-AT = {"bootstrap_servers": NODES.split(",")}
+AT = {"bootstrap_servers": NODES.split(","), "client_id": "shop"}
 GROUP = {"auto_offset_reset": "earliest", "enable_auto_commit": False}
 
 

@@ -6,6 +6,7 @@ const { Kafka, logLevel } = require("kafkajs");
 const [, , nodes, NUMBERS, COPIES] = process.argv;
 const kafka = new Kafka({
   brokers: nodes.split(","),
+  clientId: "shop",
   logLevel: logLevel.NOTHING,
   retry: { initialRetryTime: 20, maxRetryTime: 500, retries: 1000 }, // else it waits for up to 30 s
 });
