@@ -54,7 +54,7 @@ class Selection(NamedTuple):
         if not isinstance(self.error, str | None):
             raise TypeError(f"error: expected a str, got {type(self.error).__name__}")
         if self.error == "":  # probably an unset variable, which must not select everything
-            raise ValueError("error: expected some text, got an empty string")
+            raise ValueError("expected some text of the error, got an empty string")
 
 
 class DeadLetterCalls(ReadCalls):

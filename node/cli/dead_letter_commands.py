@@ -68,7 +68,8 @@ async def dead_letters(
     selection = _checked(Selection(stream, error, group, until, state))
     async with connected_client(server) as client:
         if not await _list(client, selection, count or sys.maxsize, as_json=as_json):
-            await _explain_no_match(client, selection)
+            hint = f". Failed jobs go to a stream of their own, such as {stream}.dead"
+            await _explain_no_match(client, selection, "" if "dead" in stream else hint)
 
 
 @click.command(epilog="Example: cute group resend jobs.dead --error Timeout --dry-run")
@@ -160,10 +161,11 @@ def _checked(selection: Selection, offsets: Sequence[int] = ()) -> Selection:
 
 
 async def _resend_open(client: DeadLetterCalls, selection: Selection, *, as_json: bool) -> None:
-    """Resend the open letters, and also print where the recently resent ones are."""
+    """Resend the open letters. Without a filter, also print where the recently resent ones are."""
     stream, is_empty = selection.stream, True
     refusal: Refused | None = None
-    async for offset, outcome in client._resend_each(selection._replace(state="all")):
+    shown = Selection(stream, state="all") if selection == Selection(stream) else selection
+    async for offset, outcome in client._resend_each(shown):
         is_empty = False
         if isinstance(outcome, Refused):
             refusal = refusal or outcome
@@ -203,11 +205,12 @@ async def _list(client: DeadLetterCalls, selection: Selection, limit: int, *, as
     return count
 
 
-async def _explain_no_match(client: DeadLetterCalls, selection: Selection) -> None:
+async def _explain_no_match(client: DeadLetterCalls, selection: Selection, hint: str = "") -> None:
+    """Say why nothing was selected; add `hint` if the stream has no letters in any state."""
     stream, kind = selection.stream, ""
     if await client.dead_letters(stream, state="all", limit=1):
         kind = "open " if selection == Selection(stream) else "matching "
-    print(f"{stream} has no {kind}dead letters", file=sys.stderr)
+    print(f"{stream} has no {kind}dead letters{'' if kind else hint}", file=sys.stderr)
 
 
 def _print_letters(letters: Sequence[DeadLetter], *, as_json: bool) -> None:

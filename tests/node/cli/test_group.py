@@ -103,6 +103,10 @@ async def test_dead_letters_are_sent_again(url: str) -> None:
         assert (await cute_here("group", "resend", "dead", *server)).stdout == (
             b"dead 0 is at offset 3 of s\ndead 1 is at offset 2 of s, where it was already\n"
         )
+        filtered = await cute_here("group", "resend", "dead", "--error=no", *server)
+        assert (filtered.stdout, filtered.stderr) == (b"", "dead has no matching dead letters\n")
+        mistaken = await cute_here("group", "dead-letters", "s", *server)
+        assert "such as s.dead" in mistaken.stderr
 
 
 async def test_missing_or_invalid_arguments_are_usage_errors() -> None:
