@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 from .protocol.fields import Values
@@ -20,6 +20,10 @@ class Quirks:
 
     adds_to_unknown_offset: bool = False
     """Adds a record's position even to the base offset -1, and reports false offsets."""
+    asks_only_for_brokers: bool = False
+    """Sends Metadata without topics even as a consumer; other clients do to find the controller."""
+    consumer_ends_when_closed: bool = False
+    """Its consumer exits or raises if it loses its only connection."""
     fails_at_late_reset: bool = False
     """Tries another broker after a reset at ApiVersions, but reports a later one to its user."""
     fails_at_lost_transaction: bool = False
@@ -47,6 +51,14 @@ class Quirks:
 
 
 NO_QUIRKS: Final = Quirks()
+_LIBRDKAFKA_QUIRKS: Final = Quirks(
+    adds_to_unknown_offset=True,
+    asks_only_for_brokers=True,
+    fails_at_late_reset=True,
+    hangs_if_referred_at_start=True,
+    loses_group_coordinator=True,
+    miscounts_down_brokers=True,
+)
 LIBRARIES: Final[Mapping[str, Quirks]] = {
     # 0.12 and 0.15
     "aiokafka": Quirks(
@@ -56,6 +68,7 @@ LIBRARIES: Final[Mapping[str, Quirks]] = {
     "apache-kafka-java": Quirks(fails_at_lost_transaction=True, reads_only_from_replicas=True),
     # 3.0
     "kafka-python": Quirks(
+        consumer_ends_when_closed=True,
         ignores_follower_errors=True,
         keeps_epoch_at_abort=True,
         reads_only_from_replicas=True,
@@ -63,16 +76,12 @@ LIBRARIES: Final[Mapping[str, Quirks]] = {
     ),
     # 2.2
     "kafkajs": Quirks(reconnects_to_same_broker=True),
+    # 1.7, and any other program that keeps librdkafka's default name
+    "kcat": replace(_LIBRDKAFKA_QUIRKS, consumer_ends_when_closed=True),
     # franz-go 1.21
     "kgo": NO_QUIRKS,
     # 2.0 and 2.16
-    "librdkafka": Quirks(
-        adds_to_unknown_offset=True,
-        fails_at_late_reset=True,
-        hangs_if_referred_at_start=True,
-        loses_group_coordinator=True,
-        miscounts_down_brokers=True,
-    ),
+    "librdkafka": _LIBRDKAFKA_QUIRKS,
     # 1.50
     "sarama": Quirks(adds_to_unknown_offset=True),
 }
@@ -96,6 +105,8 @@ def software_of(version: int, fields: Values) -> str | None:
     if version == 0:
         return _UNNAMED_V0
     name = fields.get("software")
+    if name == "librdkafka":
+        return "kcat"
     # Wrappers such as Karafka have their own name, and mention librdkafka in their version.
     return "librdkafka" if _LIBRDKAFKA.search(f"{name} {fields.get('software_version')}") else name
 

@@ -24,8 +24,8 @@ PERIOD_S: Final = 60.0
 REFERRING_S: Final = 12.0
 """Part of each period in which a connection gets referrals to silent voters.
 
-A client that still asks cannot reach them either. Its attempts to connect would only delay its
-recovery once there is a leader.
+More referrals would delay a client's recovery if those voters are down. But they may yet elect a
+leader without this node, so the connection is then closed, unless that would end a consumer.
 """
 _EACH_S: Final = 0.7
 """Time for which the same voter is named.
@@ -41,6 +41,7 @@ class Referrals:
     def __init__(self, broker: Broker) -> None:
         self._has_worked = False
         """Whether the client has proved to be a producer or consumer, not a health check."""
+        self._ends_when_closed = False
         self._broker = broker
         self._began = -math.inf
         """Start of the current period."""
@@ -54,10 +55,14 @@ class Referrals:
             )
         elif name in ("Produce", "Fetch"):
             self._has_worked = True
+        if name in ("FindCoordinator", "Fetch"):
+            self._ends_when_closed = quirks.consumer_ends_when_closed
 
-    @property
-    def are_possible(self) -> bool:
-        return self._has_worked and bool(self._broker.better_nodes())
+    def keep_connection(self) -> bool:
+        """Return whether the client gets a referral now, or must wait here for the next period."""
+        if self._ends_when_closed:
+            return self._has_worked and bool(self._broker.better_nodes())
+        return self.choose() is not None
 
     def choose(self, *, from_fewest: bool = False) -> Node | None:
         """Return the voter that the client should try now, if any.
@@ -80,7 +85,8 @@ class Referrals:
         """Point a response without a leader to another node; return False if that needs a close."""
         topics = response["topics"]
         partitions = [each for topic in topics for each in topic.get("partitions", ())]
-        if self.are_possible and not is_listing and (partitions or not topics):
+        can_refer = partitions if topics else quirks.asks_only_for_brokers
+        if can_refer and not is_listing and self.keep_connection():
             if partitions and (node := self.choose(from_fewest=quirks.miscounts_down_brokers)):
                 for partition in partitions:
                     partition.update(error=NONE, leader=node.id)

@@ -223,17 +223,39 @@ async def test_only_producers_and_consumers_get_referrals(alone: Node, monkeypat
             await end.ask(name, version, **fields)
             assert await leader_at(end) in others
             assert (await end.ask("FindCoordinator", 3, name="g"))["id"] in others
-            await end.ask("Metadata", 7, topics=[])
             assert one((await end.ask("Metadata", 7, topics=None))["topics"])["leader"] == -1
             await end.until_closed()  # a consumer of a pattern would stay forever
 
     monkeypatch.setattr(referrals, "REFERRING_S", 0)
-    async with kafka(address) as end:
+    async with kafka(address, "kafka-python") as end:
         assert (await end.ask("FindCoordinator", 3, name="g"))["id"] == -1
         assert [await leader_at(end), await leader_at(end)] == [-1, -1]
         missing = await end.ask("Metadata", 7, topics=[{"name": "new"}], may_create=True)
         assert missing["topics"][0]["error"] == LEADER_NOT_AVAILABLE
         await end.until_closed()
+
+
+async def test_admin_client_that_seeks_the_controller_is_closed(alone: Node) -> None:
+    async with kafka(alone.config.http, "kafka-python") as end:
+        await end.ask("FindCoordinator", 3, name="g")
+        assert (await end.ask("Metadata", 7, topics=[]))["controller"] == -1
+        assert await is_closed_at(end, "Metadata", 7, {"topics": []})
+
+
+async def test_connection_closes_after_its_referrals_unless_that_ends_a_consumer(
+    alone: Node, monkeypatch: Any
+) -> None:
+    """The other voters may elect a leader later, and the client would keep asking this node."""
+    monkeypatch.setattr(referrals, "REFERRING_S", 0)
+    for software, work, asked, closes in (
+        ("confluent-kafka-python", ("Fetch", 4, FETCH), REQUESTS[0], True),
+        ("confluent-kafka-python", ("Fetch", 4, FETCH), REQUESTS[1], True),
+        ("librdkafka", ("Produce", 7, PRODUCE), REQUESTS[0], True),
+        ("librdkafka", ("Fetch", 4, FETCH), REQUESTS[0], False),
+    ):
+        async with kafka(alone.config.http, software) as end:
+            assert not await is_closed_at(end, *work)
+            assert (await is_closed_at(end, *asked) or await is_closed_at(end, *asked)) == closes
 
 
 async def test_referrals_allow_for_quirks(alone: Node, monkeypatch: Any) -> None:
@@ -249,6 +271,7 @@ async def test_referrals_allow_for_quirks(alone: Node, monkeypatch: Any) -> None
         await until(names_another)
     async with kafka(alone.config.http, "librdkafka") as end:
         await end.ask("Fetch", 4, **FETCH)
+        await end.ask("Metadata", 7, topics=[])
         (only,) = {await leader_at(end) for _ in range(6)}
         assert only > 0
     async with kafka(alone.config.http, "librdkafka") as end:
