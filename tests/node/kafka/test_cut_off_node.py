@@ -89,10 +89,17 @@ async def test_request_that_gets_no_referral_ends_the_connection(
         await until(lambda: is_closed_at(end, *asked))
 
 
-def test_clients_that_know_only_the_cut_off_node_find_the_leader(cut_off: URL) -> None:
+@pytest.mark.parametrize(
+    "refresh_ms", [5_000, pytest.param(300_000, marks=pytest.mark.beyond_sample)]
+)
+def test_clients_that_know_only_the_cut_off_node_find_the_leader(
+    cut_off: URL, refresh_ms: int
+) -> None:
+    """With librdkafka's default, a consumer in a hundred stalls: see docs/reference/kafka.md."""
+
     def consume(number: int) -> None:
         group = settings(cut_off, group_id=f"g{number}", auto_offset_reset="earliest")
-        group["topic.metadata.refresh.interval.ms"] = 5000  # see docs/reference/kafka.md
+        group["topic.metadata.refresh.interval.ms"] = refresh_ms
         with closing(confluent_kafka.Consumer(group)) as consumer:
             consumer.subscribe(["s"])
             assert consumer.poll(DEADLINE_S).value() == b"first"
