@@ -507,7 +507,7 @@ async def _tail_pages(
     filters: Filters,
     on_gap: OnGap,
     *,
-    append_time: bool,
+    append_time: bool = False,
 ) -> AsyncGenerator[Page, None]:
     """Yield the pages from the start of `part` on; `since` leaves out its older records.
 
