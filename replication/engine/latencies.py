@@ -17,6 +17,8 @@ from .link_load import LinkLoad
 SUSTAINED_COUNT = 3
 """Number of slow samples that rule out a single stall, which can span two."""
 PROBE_S = 1.0
+PHASE_STEP = (math.sqrt(5) - 1) / 2
+"""Share of PROBE_S by which the probe timer moves each time; this ratio spreads it evenly."""
 SAMPLES = 5
 """Number of round trips and CPU times that are kept; each is measured once a second."""
 STREAMS_SAMPLES = 8
@@ -46,6 +48,7 @@ class Latencies:
         self._probing_since: float | None = None
         self._probed_s = 0.0
         self._streams_waits = deque([0.0], maxlen=STREAMS_SAMPLES)
+        self._timer_phase = 0.0
         self._timer_delays: list[float] = []
         self._late_seconds = deque([(0.0, 0.0)], maxlen=SUSTAINED_COUNT)
         """For each of the last seconds, a delay that several timers had, and the longest one."""
@@ -73,8 +76,9 @@ class Latencies:
         self._cpu.append((now, clock.cpu_s()))
         self.flushes.end_second(now)
         delays, self._timer_delays = self._timer_delays, []
-        if delays:  # a follower's timer fires only once in an election timeout
+        if delays:
             self._late_seconds.append((_reached(delays, SUSTAINED_COUNT), _reached(delays, 1)))
+        self._set_probe_timer(now, jobs)
         since = self._probing_since
         wait_s = self._probed_s if since is None else now - since
         self._streams_waits.append(max(wait_s, self._reloaded_s))
@@ -83,6 +87,16 @@ class Latencies:
         if since is None:
             self._probing_since = now
             jobs.run(WorkerThread.STREAMS, lambda: None, self._on_probed)
+
+    def _set_probe_timer(self, now: float, jobs: Jobs) -> None:
+        """Measure the delay of one timer, at a different point of each second.
+
+        A follower's only other timer has a fixed interval. Under a CPU quota, which has a fixed
+        period too, it can fall due every time while the process is allowed to run.
+        """
+        self._timer_phase = (self._timer_phase + PHASE_STEP) % 1
+        due_at = now + self._timer_phase * PROBE_S
+        jobs.call_at(due_at, lambda: self.add_timer_delay(clock.now() - due_at))
 
     def _on_probed(self, _: Future[None]) -> None:
         assert self._probing_since is not None

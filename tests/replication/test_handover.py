@@ -94,6 +94,9 @@ class Node:
     def run(self, thread: Any, job: Any, done: Any) -> None:
         self.after(self.streams_s, partial(done, None))
 
+    def call_at(self, when: float, step: Callable[[], None]) -> None:
+        self.after(when - self.cluster.now, step)
+
     def after(self, delay_s: float, step: Callable[[], None]) -> None:
         at = max(self.cluster.now + delay_s, self.frozen_until)
         heapq.heappush(self.cluster.events, (at, next(self.cluster.numbers), step))
