@@ -19,7 +19,17 @@ from cute_logger.replication.raft.elections import Fatal
 from cute_logger.replication.raft.gate import PROMISES
 from cute_logger.replication.raft.members import Members
 from cute_logger.replication.raft.messages import Message
-from cute_logger.replication.state.commands import AppendBatch, Command, HoldBatch, Transact
+from cute_logger.replication.state.commands import (
+    AlterStream,
+    AppendBatch,
+    Command,
+    DeleteGroup,
+    DeleteStream,
+    DropIndex,
+    HoldBatch,
+    Transact,
+    TrimStream,
+)
 from cute_logger.replication.transport.links import Inbox
 from cute_logger.storage.errors import Damaged, DamagedBatch, Poisoned
 
@@ -352,7 +362,7 @@ class SimNode(Machine):
         def on_resolved(outcome: Any) -> None:
             if self.process is None or life != self.life:
                 self._world.checks.violate("answers after its end", f"{self.id}: {outcome!r}")
-            if isinstance(outcome, DiskFull) and not size:
+            if isinstance(outcome, DiskFull) and not (size or _may_lack_space(process, command)):
                 self._world.checks.violate("what makes room was refused", f"{self.id}: {command}")
             on_outcome(outcome)
 
@@ -379,3 +389,10 @@ def _raise_if_interrupted(error: BaseException) -> None:
     """Raise Ctrl-C or a test's time limit, which a node caught: neither is a fault of the node."""
     if not isinstance(error, (Exception, Fatal, Stopped)):
         raise error
+
+
+def _may_lack_space(process: Process, command: Command) -> bool:
+    """Return whether the disk is so full that it may refuse this command, which has no records."""
+    if isinstance(command, TrimStream | DeleteStream | AlterStream | DropIndex | DeleteGroup):
+        return False
+    return process.engine.background.capacity.is_critical()
