@@ -81,12 +81,16 @@ class Referrals:
             return None
         return nodes[(self._first + int(elapsed_s / _EACH_S)) % len(nodes)]
 
-    def amend_metadata(self, response: Values, quirks: Quirks, *, is_listing: bool) -> bool:
+    def amend_metadata(
+        self, request: Values, response: Values, quirks: Quirks, *, is_listing: bool
+    ) -> bool:
         """Point a response without a leader to another node; return False if that needs a close."""
         topics = response["topics"]
         partitions = [each for topic in topics for each in topic.get("partitions", ())]
         can_refer = partitions if topics else quirks.asks_only_for_brokers
-        if can_refer and not is_listing and self.keep_connection():
+        # A consumer of a pattern lists all topics. Only admin clients ask for their operations.
+        is_consumer = self._ends_when_closed and not request.get("wants_operations")
+        if can_refer and (is_consumer or not is_listing) and self.keep_connection():
             if partitions and (node := self.choose(from_fewest=quirks.miscounts_down_brokers)):
                 for partition in partitions:
                     partition.update(error=NONE, leader=node.id)

@@ -104,8 +104,9 @@ async def metadata(call: Call) -> Values | None:
         "topics": topics,
     }
     if cluster.leader < 0 and broker.may_have_better_node:
-        may_stay = call.referrals.amend_metadata(response, call.quirks, is_listing=is_listing)
-        call.needs_other_node = not may_stay
+        call.needs_other_node = not call.referrals.amend_metadata(
+            call.fields, response, call.quirks, is_listing=is_listing
+        )
     elif pending and cluster.leader >= 0:  # this node cannot reach the leader's client port
         call.needs_other_node = True
     return response

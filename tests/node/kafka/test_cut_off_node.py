@@ -242,6 +242,24 @@ async def test_only_producers_and_consumers_get_referrals(alone: Node, monkeypat
         await end.until_closed()
 
 
+async def test_pattern_consumer_that_a_close_would_end_is_referred(
+    alone: Node, monkeypatch: Any
+) -> None:
+    async def listed_leader(*, as_admin: bool = False) -> int:
+        wants = {"wants_cluster_operations": as_admin, "wants_operations": as_admin}
+        return one((await end.ask("Metadata", 8, topics=None, **wants))["topics"])["leader"]
+
+    monkeypatch.setattr(referrals, "REFERRING_S", referrals.PERIOD_S)
+    for software in "kafka-python", "librdkafka":
+        async with kafka(alone.config.http, software) as end:
+            assert await listed_leader() == -1
+        async with kafka(alone.config.http, software) as end:
+            await end.ask("Fetch", 4, **FETCH)
+            assert await listed_leader() > 0
+            assert await listed_leader(as_admin=True) == -1
+            await end.until_closed()
+
+
 async def test_admin_client_that_seeks_the_controller_is_closed(alone: Node) -> None:
     async with kafka(alone.config.http, "kafka-python") as end:
         await end.ask("FindCoordinator", 3, name="g")
