@@ -129,7 +129,7 @@ model: $(STAMP)  ## check the whole product against a model, for ten minutes
 	$(MODULE) model $(BENCH)
 
 kafka: $(STAMP)
-	TEST_ALL=1 $(BIN)/pytest -raP tests/campaigns/kafka $(BENCH)
+	TEST_ALL=1 $(BIN)/pytest -raP --no-skips tests/campaigns/kafka $(BENCH)
 
 chaos: $(STAMP)
 	$(MODULE) campaigns.chaos $(BENCH)

@@ -1,5 +1,6 @@
-"""The Makefile's set-up of the virtual environment."""
+"""The Makefile's set-up of the virtual environment, and its exit codes."""
 
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -17,3 +18,13 @@ def test_reinstall_keeps_the_python_of_the_environment(tmp_path):
     )
     assert done.returncode == 0, done.stderr
     assert (tmp_path / ".venv/.installed").exists()
+
+
+def test_kafka_campaign_fails_without_java(tmp_path):
+    installed = [f"VENV={sys.prefix}", "STAMP="]
+    words = [shutil.which("make"), "kafka", *installed, "BENCH=-k differential"]
+    done = subprocess.run(
+        ["env", "MAKEFLAGS=", f"PATH={tmp_path}", *words], cwd=ROOT, capture_output=True, text=True
+    )
+    assert done.returncode != 0
+    assert "not run: needs Java" in done.stdout, done.stderr
