@@ -30,9 +30,9 @@ async def until(
         raise AssertionError(f"not within {deadline_s} s: {what}") from None
 
 
-def until_blocking(condition: Callable[[], object]) -> None:
+def until_blocking(condition: Callable[[], object], deadline_s: float = DEADLINE_S) -> None:
     """Like `until`, for tests without an event loop."""
-    deadline = time.monotonic() + DEADLINE_S
+    deadline = time.monotonic() + deadline_s
     while not condition():
-        assert time.monotonic() < deadline, f"not within {DEADLINE_S} s: the condition"
+        assert time.monotonic() < deadline, f"not within {deadline_s} s: the condition"
         time.sleep(0.02)

@@ -23,6 +23,8 @@ class CountWithStreams {
             .toStream()
             .mapValues(count -> count.toString())
             .to("counts");
-        new KafkaStreams(builder.build(), settings).start();
+        var streams = new KafkaStreams(builder.build(), settings);
+        Runtime.getRuntime().addShutdownHook(new Thread(streams::close));
+        streams.start();
     }
 }

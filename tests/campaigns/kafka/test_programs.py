@@ -1,17 +1,19 @@
-"""Kafka Streams, Spring Kafka and Kafka's tools work through a killed leader."""
+"""Kafka Streams, Spring Kafka, Kafka's tools and MirrorMaker work through a killed leader."""
 
 from __future__ import annotations
 
 import re
 import subprocess
 import time
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 
 import pytest
+from confluent_kafka import Consumer, Producer, TopicPartition
+from confluent_kafka.admin import AdminClient, NewTopic
 
 from campaigns.kafka import java
-from campaigns.kafka.brokers import servers_of
+from campaigns.kafka.brokers import apache_kafka, servers_of
 from cute_logger import Client, Record, UnknownStream
 from cute_logger.testing import CuteCluster
 from support.waiting import DEADLINE_S, until_blocking
@@ -22,6 +24,8 @@ pytestmark = [
 ]
 FOLDER = Path(__file__).parent
 WORDS = [b"%d" % (number % 10) for number in range(100)]
+PATIENCE_S = 400.0
+"""On a busy machine MirrorMaker starts for minutes, and it takes two more to move a group."""
 
 
 def wait_for(log: Client, stream: str, count: int) -> list[Record]:
@@ -33,7 +37,7 @@ def wait_for(log: Client, stream: str, count: int) -> list[Record]:
             return log.stream(stream).high_watermark >= count
         return False
 
-    until_blocking(has_enough)
+    until_blocking(has_enough, PATIENCE_S)
     return list(log.read_iter(stream, consistency="linearizable"))
 
 
@@ -52,16 +56,19 @@ def feed_through_failover(cluster: CuteCluster, output: str, before: int = 0) ->
 
 
 def test_streams_counts_exactly_once(cute_cluster: CuteCluster, tmp_path: Path) -> None:
-    """The second run starts on the state of a killed one, and the third without any."""
+    """Later runs start on the state of a clean stop, on that of a crash, and without any."""
     for stream in "words", "counts":
         cute_cluster.client().create_stream(stream, partitions=2 if stream == "words" else 1)
     counts: list[Record] = []
-    for state in "kept", "kept", "new":
+    for run, state in enumerate(("kept", "kept", "kept", "new")):
         words = java.command(FOLDER / "CountWithStreams.java", servers_of(cute_cluster.urls), state)
-        with java.running(words, tmp_path / "streams.log"):
+        with java.running(words, tmp_path / "streams.log") as streams:
             counts = feed_through_failover(cute_cluster, "counts", len(counts))
+            if run == 0:
+                streams.terminate()
+                streams.wait(DEADLINE_S)
     for word in set(WORDS):
-        assert [int(each.value) for each in counts if each.key == word] == [*range(1, 31)]
+        assert [int(each.value) for each in counts if each.key == word] == [*range(1, 41)]
 
 
 def test_spring_copies_exactly_once(cute_cluster: CuteCluster, tmp_path: Path) -> None:
@@ -97,6 +104,8 @@ def test_tools_manage_topics_groups_and_settings(cute_cluster: CuteCluster) -> N
     assert run(groups, "--list").split() == ["g"]
     assert "successful" in run(groups, "--delete --group g")
     assert "does not support DESCRIBE_ACLS" in run("AclCommand", "--list", is_supported=False)
+    run("TopicCommand", "--delete --topic t")
+    assert "t" not in run("TopicCommand", "--list").split()
 
 
 def test_share_consumer_logs_that_it_is_unsupported(
@@ -106,3 +115,61 @@ def test_share_consumer_logs_that_it_is_unsupported(
     words = java.command(tool, "--bootstrap-server", servers_of(cute_cluster.urls), "--topic", "t")
     with java.running(words, log):
         until_blocking(lambda: "does not support the share group protocol" in log.read_text())
+
+
+def send_orders(producer: Producer, numbers: range, *, commits: bool = True) -> None:
+    producer.begin_transaction()
+    for number in numbers:
+        producer.produce(
+            "orders", "x", str(number), partition=1, headers={"till": "7"}, timestamp=1 + number
+        )
+    producer.flush(DEADLINE_S)
+    (producer.commit_transaction if commits else producer.abort_transaction)(DEADLINE_S)
+
+
+def billing_at(servers: str) -> closing[Consumer]:
+    return closing(Consumer({"bootstrap.servers": servers, "group.id": "billing", "log_level": 0}))
+
+
+def committed_by(consumer: Consumer) -> int:
+    time.sleep(1)
+    return consumer.committed([TopicPartition("orders", 1)], DEADLINE_S)[0].offset
+
+
+def test_mirror_maker_recipe_moves_a_topic_and_a_group(
+    cute_cluster: CuteCluster, tmp_path: Path
+) -> None:
+    page = (FOLDER.parents[2] / "docs/kafka.md").read_text()
+    (recipe,) = re.findall(r"(?ms)^```properties\n(.*?)^```$", page)
+    log, ours = cute_cluster.client(), servers_of(cute_cluster.urls)
+    with apache_kafka(tmp_path / "kafka", 3) as old, billing_at(old.servers) as old_group:
+        at = {"bootstrap.servers": old.servers, "log_level": 0}
+        admin, producer = AdminClient(at), Producer(at | {"transactional.id": "till"})
+        topic = NewTopic("orders", 2, 3, config={"cleanup.policy": "compact"})
+        admin.create_topics([topic])["orders"].result(DEADLINE_S)
+        producer.init_transactions(DEADLINE_S)
+        send_orders(producer, range(500))
+        send_orders(producer, range(9000, 9200), commits=False)
+        old_group.commit(offsets=[TopicPartition("orders", 1, 1)], asynchronous=False)
+
+        recipe = recipe.replace("kafka-1:9092", old.servers)
+        (tmp_path / "mirror.properties").write_text(recipe.replace("n1:8101,n2:8101,n3:8101", ours))
+        words = java.command("org.apache.kafka.connect.mirror.MirrorMaker", "mirror.properties")
+        with java.running(words, tmp_path / "mirror.log"), billing_at(ours) as new_group:
+            wait_for(log, "orders@1", 500)
+            for first in range(500, 1000, 50):
+                send_orders(producer, range(first, first + 50))
+                if first == 700:
+                    cute_cluster.kill_leader()
+            wait_for(log, "orders@1", 1000)
+            _, end = old_group.get_watermark_offsets(TopicPartition("orders", 1), DEADLINE_S)
+            order_990 = TopicPartition("orders", 1, end - 11)  # the last offset is a commit marker
+            old_group.commit(offsets=[order_990], asynchronous=False)
+            until_blocking(lambda: committed_by(new_group) >= 890, PATIENCE_S)
+            assert committed_by(new_group) <= 990
+            new_group.assign([TopicPartition("orders", 1, 0)])
+            copies = new_group.consume(log.stream("orders@1").high_watermark, DEADLINE_S)
+    assert log.stream("orders").config["cleanup.policy"] == "compact"
+    assert [(int(each.key()), each.headers(), each.timestamp()[1]) for each in copies] == [
+        (number, [("till", b"7")], 1 + number) for number in range(1000)
+    ]
