@@ -14,7 +14,8 @@ from pathlib import Path
 import pytest
 from kafka.admin import KafkaAdminClient
 
-from benchmarks.kafka.clients import NODE_MODULES, available
+from benchmarks.kafka.clients import CLIENTS, FOLDER, KAFKAJS_VERSION, NODE_MODULES, available
+from campaigns.kafka.java import POM
 from cute_logger.node.kafka.protocol.messages import MESSAGES
 from cute_logger.testing import CuteCluster
 
@@ -130,3 +131,22 @@ def test_moving_guide_moves_a_group_to_the_end(cute_cluster: CuteCluster) -> Non
     subprocess.run([sys.executable, "-P", "-c", program], timeout=DEADLINE_S, check=True)
     offsets = {each.stream: each.offset for each in log.group("moved").streams}
     assert offsets == {"orders": 2, "orders@1": 1}
+
+
+def test_tested_clients_are_those_of_the_campaign() -> None:
+    section = (DOCS / "reference/kafka.md").read_text().split("\n## ")[1]
+    listed = dict(re.findall(r"([\w-]+)\s(\d+\.\d+\.\d+)", section))
+    maven = dict(re.findall(r"<([\w-]+)\.version>(\d+\.\d+\.\d+)", POM.read_text()))
+    pins = {
+        **dict(re.findall(r"(\S+)==(\S+)", (DOCS.parent / "constraints.txt").read_text())),
+        **dict(re.findall(r"/([\w-]+) v(\S+)", (FOLDER / "with_go/go.mod").read_text())),
+        "java": maven["kafka"],
+        "kafkajs": KAFKAJS_VERSION,
+        "kcat": listed["kcat"],  # the operating system's
+    }
+    libraries = {re.sub("-(848|defaults)$", "", name) for name in CLIENTS}
+    assert listed == {name: pins[name.lower()] for name in libraries} | {
+        "tools": maven["kafka"],
+        "spring-kafka": maven["spring-kafka"],
+        "Debezium": maven["debezium"],
+    }

@@ -43,6 +43,7 @@ CLIENTS: Final[Mapping[str, Sequence[str]]] = {
     "aiokafka": (sys.executable, "with_aiokafka.py", "copies"),
     "kafka-python": (sys.executable, "with_kafka_python.py"),
     "kafkajs": ("node", "with_kafkajs.js", "copies"),
+    "kafkajs-defaults": ("node", "with_kafkajs_defaults.js"),
     "FastStream": (sys.executable, "with_faststream.py"),
     "kcat": ("sh", "with_kcat.sh"),
     "Java": ("java", "with_java.java", "copies"),
@@ -57,13 +58,14 @@ Names that end in -848 use Kafka's new consumer group protocol (KIP-848).
 """
 NEEDED: Final[Mapping[str, str]] = {"node": "npm", "sh": "kcat", "java": "mvn", "go": "go"}
 """The external program that the clients of each interpreter need."""
-NOT_IDEMPOTENT: Final = ("sarama", "kafka-go")
+NOT_IDEMPOTENT: Final = ("kafkajs-defaults", "sarama", "kafka-go")
 """Clients whose producers may repeat and reorder records with their default settings."""
 FAULTS: Final = ("kill", "cut-off", "restart", "hosts-off")
 OUTAGE_S: Final = 25.0
 """Duration of the fault `hosts-off`; below the clients' request timeouts."""
 MUST_BE_0: Final = ("topics with one lost, doubled or moved", "never seen")
 NODE_MODULES: Final = report.BUILD / "node_modules"
+KAFKAJS_VERSION: Final = "2.2.4"
 BACKLOG_MAX: Final = 1000
 """Stop feeding a client while this many numbers are unconsumed, so that a slow one catches up."""
 START_S: Final = 300.0
@@ -207,16 +209,17 @@ def _command_of(name: str) -> list[str]:
     return [program, str(FOLDER / script)]
 
 
-def available(*, compiled: bool = False) -> list[str]:
+def available(*, slow: bool = False) -> list[str]:
     """Return the names of the clients that can run here, and install kafkajs if it is one.
 
-    `compiled` includes those in Java and Go, whose first start takes a minute.
+    `slow` includes those in Java and Go, whose first start takes a minute, and kafkajs with its
+    defaults, whose failover does.
     """
     names = [
         name
         for name, (program, *_) in CLIENTS.items()
         if shutil.which(NEEDED.get(program, program))
-        and (compiled or program not in ("java", "go"))
+        and (slow or not (program in ("java", "go") or name == "kafkajs-defaults"))
     ]
     if "kafkajs" in names:
         _install_kafkajs()
@@ -231,7 +234,7 @@ def _install_kafkajs() -> None:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not (NODE_MODULES / "kafkajs").exists():
             options = ["--silent", "--no-audit", "--no-fund", "--prefix", str(report.BUILD)]
-            subprocess.run(["npm", "install", *options, "kafkajs@2.2.4"], check=True)
+            subprocess.run(["npm", "install", *options, f"kafkajs@{KAFKAJS_VERSION}"], check=True)
 
 
 def _inject(cluster: CuteCluster, fault: str, works: Mapping[str, Work]) -> None:
@@ -304,7 +307,7 @@ def kafka_clients(
     if it can, and consumes them in a group. Each number must be stored and consumed, and those of
     idempotent producers must be stored once and in order.
     """
-    names = only.split(",") if only else available(compiled=True)
+    names = only.split(",") if only else available(slow=True)
     with CuteCluster(trial.folder / "cluster") as cluster:
         works = survive(cluster, names, kills=kills, every_s=every_s, fault=fault, rate=rate)
         judged = {name: work.judge(cluster.client()) for name, work in works.items()}

@@ -20,7 +20,7 @@ from cute_logger.testing import CuteCluster
 @pytest.mark.parametrize("fault", FAULTS)
 def test_clients_survive(cute_cluster: CuteCluster, fault: str) -> None:
     works = survive(
-        cute_cluster, available(compiled=True), kills=1, every_s=SELDOM_S, fault=fault, rate=5
+        cute_cluster, available(slow=True), kills=1, every_s=SELDOM_S, fault=fault, rate=5
     )
     results = {name: work.judge(cute_cluster.client()) for name, work in works.items()}
     columns = list(results["kafka-python"])
