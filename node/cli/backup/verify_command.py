@@ -76,6 +76,7 @@ async def _report_to_cluster(
     from cute_logger.client.api.backups import BackupCalls
     from cute_logger.client.api.base import Calls
     from cute_logger.client.transport.endpoints import split_urls
+    from cute_logger.replication.levels import NEWEST_LEVEL
 
     from ...backup.verify import report_verification
 
@@ -85,6 +86,13 @@ async def _report_to_cluster(
             info = await client.cluster(timeout=FIRST_CONTACT_S if is_named else LOCAL_CONTACT_S)
             if owners and info.cluster_id not in owners:
                 return []
+            if found.damages and (info.feature_level or 0) > NEWEST_LEVEL:
+                click.echo(
+                    f"warning: the cluster has feature level {info.feature_level}, but this command"
+                    f" supports only {NEWEST_LEVEL}, so the files may be undamaged:"
+                    " upgrade cute and verify again before you delete any",
+                    err=True,
+                )
             warning = await report_verification(
                 BackupCalls(client), info.cluster_id, location, found
             )
