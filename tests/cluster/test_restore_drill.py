@@ -49,6 +49,7 @@ async def test_restore_drill_and_recovery_of_a_deleted_stream(
         book.here["TIME"] = (await book.do(code=1)).partition("--until ")[2].split()[0]
         await book.do()
         assert "billing\torders\t2\t1\n" in told
+        assert (await client.stream("orders")).config["immutable"]
         assert await client.committed_offset("billing", "orders") == 2
         wanted = {
             "orders": [b"one", b"two", b"three"],
