@@ -48,6 +48,8 @@ class Quirks:
     """Repeats a refused ListOffsets at the same broker; looks for the leader after a close."""
     retries_epoch_errors: bool = False
     """Retries a commit forever after FENCED_LEADER_EPOCH or UNKNOWN_LEADER_EPOCH."""
+    rewinds_after_stale_fetch: bool = False
+    """Infers a truncation, and reads records again, if they arrive before it knows their epoch."""
 
 
 NO_QUIRKS: Final = Quirks()
@@ -58,6 +60,7 @@ _LIBRDKAFKA_QUIRKS: Final = Quirks(
     hangs_if_referred_at_start=True,
     loses_group_coordinator=True,
     miscounts_down_brokers=True,
+    rewinds_after_stale_fetch=True,
 )
 LIBRARIES: Final[Mapping[str, Quirks]] = {
     # 0.12 and 0.15

@@ -13,7 +13,8 @@ from kafka import KafkaProducer
 
 from cute_logger.node.kafka import connection
 from cute_logger.node.kafka.clients import LIBRARIES, NO_QUIRKS, Quirks, quirks_of, software_of
-from support.kafka import DEADLINE_S
+from cute_logger.node.kafka.protocol.errors import FENCED_LEADER_EPOCH
+from support.kafka import DEADLINE_S, kafka, of, one
 
 KARAFKA = {"client.software.name": "karafka", "client.software.version": "v2.5-librdkafka-v2.8.0"}
 
@@ -56,3 +57,19 @@ def test_unnamed_library_is_recognized_by_versions(
     api_versions: int, name: str, version: int, expected: Quirks
 ) -> None:
     assert quirks_of(software_of(api_versions, {}), "shop", name, version) == expected
+
+
+async def test_librdkafka_must_know_the_current_epoch_to_fetch(node: Any) -> None:
+    async def fetch(epoch: int) -> dict[str, Any]:
+        topics = of("s", leader_epoch=epoch, offset=0, log_start_offset=-1, bytes_max=1000)
+        limits = {"replica": -1, "wait_ms": 0, "bytes_min": 1, "bytes_max": 1000, "isolation": 0}
+        session = {"session": 0, "session_epoch": -1, "forgotten": []}
+        async with kafka(node.config.http, "confluent-kafka-python") as end:
+            return one((await end.ask("Fetch", 10, topics=topics, **limits, **session))["topics"])
+
+    await node.create("s")
+    await node.restart()
+    await node.append("s", "x")
+    current = int.from_bytes((await fetch(-1))["records"][12:16], "big")
+    assert (await fetch(current - 1))["error"] == FENCED_LEADER_EPOCH
+    assert (await fetch(current))["records"]
