@@ -35,11 +35,18 @@ async function produce() {
 }
 
 async function transactional() {
-  const producer = kafka.producer({
-    transactionalId: NUMBERS, idempotent: true, maxInFlightRequests: 1,
-  });
-  await producer.connect();
-  return producer;
+  for (;;) {
+    const producer = kafka.producer({
+      transactionalId: NUMBERS, idempotent: true, maxInFlightRequests: 1,
+    });
+    try {
+      await producer.connect();
+      return producer;
+    } catch (error) {
+      if (!error.retriable) throw error;
+      console.log(`again ${error}`); // kafkajs does not retry InitProducerId on a lost connection
+    }
+  }
 }
 
 async function copy() {
