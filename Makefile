@@ -6,7 +6,8 @@ BIN    := $(VENV)/bin
 STAMP  := $(VENV)/.installed
 PYTEST  = $(BIN)/pytest -n 4 --dist loadfile --no-loadscope-reorder
 MODULE  = PYTHONPATH=$(CURDIR)/tests $(BIN)/python -m
-INSTALL = PIP_CONSTRAINT=$(CONSTRAINTS) PIP_BUILD_CONSTRAINT=$(CONSTRAINTS) \
+# PIP_USE_PEP517: an old pip would otherwise record no list of pysyncobj's files, which tests need.
+INSTALL = PIP_USE_PEP517=1 PIP_CONSTRAINT=$(CONSTRAINTS) PIP_BUILD_CONSTRAINT=$(CONSTRAINTS) \
 	$(BIN)/pip install --quiet --quiet --disable-pip-version-check
 SUITE   = quick
 # Pinned versions; in a new environment, `make CONSTRAINTS=` installs the newest that pyproject.toml allows.
