@@ -87,6 +87,9 @@ LOADS = {
     "far-learner": Load("benchmarks.loads.far_learner", "--rounds 1 --seconds 3 --mb-per-s 1"),
     "second-site": Load("campaigns.drills.second_site", "--mib 16 --steady-s 2 --cut-s 7"),
     "simulation": Load("benchmarks.loads.simulation", "--seeds 2 --again 1 --only shop"),
+    "kafka-brokers": Load(
+        "benchmarks.kafka.brokers", "--rounds 1 --warm-ups 0 --seconds 0.3 --kills 1 --write 0"
+    ),
     "kafka-clients": Load("benchmarks.kafka.clients", "--kills 1 --only aiokafka"),
     "kafka-cpu": Load("benchmarks.kafka.cpu", "--rounds 1 --seconds 0.2"),
     "kafka-speed": Load("benchmarks.kafka.speed", "--rounds 1 --megabytes 1 --seconds 0.5"),
