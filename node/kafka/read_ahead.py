@@ -44,6 +44,8 @@ class ReadAhead:
         self._expected: tuple[int, int] | None = None
         """The stream id and offset at which the next Fetch should begin."""
         self._task: asyncio.Task[None] | None = None
+        self._reading: dict[tuple[int, int], asyncio.Event] = {}
+        """The end of the one read in progress, by its stream id and offset."""
 
     def close(self) -> None:
         if self._task is not None:
@@ -51,8 +53,8 @@ class ReadAhead:
 
     async def wait(self, stream: Stream, offset: int) -> None:
         """Wait if this position is being read ahead, so that it is not read twice."""
-        if self._task is not None and self._expected == (stream.id, offset):
-            await asyncio.wait([self._task])
+        if (done := self._reading.get((stream.id, offset))) is not None:
+            await done.wait()
 
     def after_fetch(self, reads: Reads, fetched: Sequence[PartitionRead], bytes_max: int) -> None:
         """Guess what follows a large response, and start to read up to `bytes_max` of it."""
@@ -72,7 +74,11 @@ class ReadAhead:
         try:
             with suppress(ReplicationError, StorageError, OSError):  # the Fetch will report it
                 for stream, _, offset, bytes_max in partitions:
-                    batches = await reads.batches(stream, offset, min(room, bytes_max))
+                    self._reading[stream.id, offset] = asyncio.Event()
+                    try:
+                        batches = await reads.batches(stream, offset, min(room, bytes_max))
+                    finally:
+                        self._reading.pop((stream.id, offset)).set()
                     if room <= bytes_max:
                         return
                     room -= size_of(batches)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import AsyncIterator
 from typing import Any
 
@@ -109,3 +110,43 @@ async def test_trimmed_records_are_not_served_after_they_were_read_ahead(
     await node.until(lambda: ("a", positions["a"]) in file_reads)
     await end.ask("DeleteRecords", topics=of("a", offset=positions["a"] + 1), timeout_ms=60_000)
     assert await fetch(end, positions) == OFFSET_OUT_OF_RANGE
+
+
+async def test_stalled_read_ahead_delays_no_fetch_from_memory(
+    node: Any, end: KafkaEnd, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for first in RECORDS, RECORDS + 70:
+        await node.append("c", *(value_at(at).decode() for at in range(first, first + 70)))
+    positions, read, is_responding = {"a": 0}, StreamFiles.read, threading.Event()
+    assert await fetch(end, positions) == 0
+    stalls_after = positions["a"]
+
+    def stall(files: StreamFiles, stream_id: int, offset: int, bytes_max: int) -> Any:
+        if offset > stalls_after:
+            is_responding.wait()
+        return read(files, stream_id, offset, bytes_max)
+
+    monkeypatch.setattr(StreamFiles, "read", stall)
+    try:
+        assert await fetch(end, positions) == 0
+        async with kafka(node.config.http) as other:
+            newest = {"c": RECORDS}
+            while newest["c"] < RECORDS + 140:
+                assert await fetch(other, newest) == 0
+    finally:
+        is_responding.set()
+
+
+async def test_quiet_partition_is_served_behind_a_backlog(node: Any, end: KafkaEnd) -> None:
+    """Not every client moves a partition that got nothing to the front of its next Fetch."""
+    await node.create("quiet")
+    topics = of("quiet", records=[batch(value_at(0))])
+    await end.ask("Produce", 4, acks=-1, timeout_ms=60_000, topics=topics)
+    await node.create("busy")
+    for first in range(0, 90, 3):
+        topics = of("busy", records=[batch(*map(value_at, range(first, first + 3)))])
+        await end.ask("Produce", 4, acks=-1, timeout_ms=60_000, topics=topics)
+    for name, offset in ("quiet", 0), ("a", RECORDS - 1):  # in memory, and in a file
+        positions = {"busy": 0, name: offset}
+        assert await fetch(end, positions, 310_000) == 0
+        assert positions == {"busy": 75, name: offset + 1}
