@@ -21,6 +21,11 @@ from ...storage.errors import StorageError
 
 RESPONSE_BYTES_MIN: Final = 256 * KiB
 """Size of a response from which reading ahead gains more than it costs."""
+SPARE_SHARE: Final = 1 / 16
+"""Share of a response that stays unused rather than go to a partition with a backlog.
+
+That saves a read, and the partition keeps its place at the front of the client's next Fetch.
+"""
 
 
 class PartitionRead(NamedTuple):
@@ -71,9 +76,12 @@ class ReadAhead:
             self._task = asyncio.create_task(self._read(reads, behind, bytes_max))
 
     async def _read(self, reads: Reads, partitions: Sequence[PartitionRead], room: int) -> None:
+        spare = room * SPARE_SHARE
         try:
             with suppress(ReplicationError, StorageError, OSError):  # the Fetch will report it
                 for stream, _, offset, bytes_max in partitions:
+                    if room <= spare:
+                        return
                     self._reading[stream.id, offset] = asyncio.Event()
                     try:
                         batches = await reads.batches(stream, offset, min(room, bytes_max))

@@ -61,9 +61,15 @@ def value_at(offset: int) -> bytes:
     return (b"%d" % offset).ljust(VALUE_BYTES)
 
 
-async def fetch(end: KafkaEnd, positions: dict[str, int], bytes_max: int = FETCH_BYTES) -> int:
-    """Fetch once, advance and reorder `positions` as Java does, and return the first error code."""
-    topics = [of(name, offset=at, bytes_max=bytes_max)[0] for name, at in positions.items()]
+async def fetch(
+    end: KafkaEnd, positions: dict[str, int], bytes_max: int = FETCH_BYTES, shares: int = 1
+) -> int:
+    """Fetch once, advance and reorder `positions` as Java does, and return the first error code.
+
+    Each partition may fill one of the `shares` equal parts of the response.
+    """
+    limit = bytes_max // shares
+    topics = [of(name, offset=at, bytes_max=limit)[0] for name, at in positions.items()]
     fields = {"replica": -1, "wait_ms": 0, "bytes_min": 1, "bytes_max": bytes_max, "isolation": 0}
     for topic in (await end.ask("Fetch", 4, topics=topics, **fields))["topics"]:
         partition = one([topic])
@@ -150,3 +156,12 @@ async def test_quiet_partition_is_served_behind_a_backlog(node: Any, end: KafkaE
         positions = {"busy": 0, name: offset}
         assert await fetch(end, positions, 310_000) == 0
         assert positions == {"busy": 75, name: offset + 1}
+
+
+async def test_partitions_with_a_backlog_advance_equally(end: KafkaEnd, file_reads: list) -> None:
+    """A partition that got only the last bytes of a response would lose its turn in the next."""
+    positions = dict.fromkeys("abc", 0)
+    for _ in range(6):
+        assert await fetch(end, positions, 280 * KiB, shares=2) == 0
+    assert positions["a"] == positions["b"] == positions["c"] > 0
+    assert len(file_reads) == len(set(file_reads))
