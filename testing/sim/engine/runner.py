@@ -13,7 +13,7 @@ from typing import Protocol
 from cute_logger.replication.engine.forced_recovery import EVENTS
 from cute_logger.replication.levels import NEWEST_LEVEL
 from cute_logger.storage.batches.batch import Batch
-from cute_logger.storage.errors import StorageError
+from cute_logger.storage.errors import CorruptBatch, StorageError
 
 from .checks.checks import Violation
 from .checks.history import History
@@ -88,7 +88,10 @@ def simulate(mode: str | Mode, seed: int, *, lines_max: int | None = LINES_KEPT)
             listening,
             gc_disabled(),
         ):
-            simulation.run()
+            try:
+                simulation.run()
+            except CorruptBatch as error:  # a node gave a client records that do not decode
+                world.checks.violate("unreadable", repr(error))
     return simulation.result()
 
 

@@ -10,8 +10,10 @@ from __future__ import annotations
 import pytest
 
 from cute_logger.replication.engine.engine import Engine
+from cute_logger.storage.batches.record import decode_rows
 from cute_logger.storage.wal.segment import WalWriter
 from cute_logger.storage.wal.wal import Wal
+from cute_logger.testing.sim.engine.clients.order_readers import OrderReader
 from cute_logger.testing.sim.engine.runner import simulate
 from support.extent import sampled
 from support.mutations import every  # noqa: F401
@@ -65,6 +67,14 @@ def test_simulator_notices_the_injected_bug(name: str) -> None:
 def test_every_mutation_can_be_injected(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Bugs replace functions by name, so a rename fails here, even for bugs that are not run."""
     MUTATIONS[name].break_it(monkeypatch)
+
+
+def test_records_that_do_not_decode_are_a_violation(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def read_garbage(*_: object, **__: object) -> None:
+        decode_rows(b"garbage")
+
+    monkeypatch.setattr(OrderReader, "_read_page", read_garbage)
+    assert [each.kind for each in simulate("rot", 0).violations] == ["unreadable"]
 
 
 @pytest.mark.parametrize(
