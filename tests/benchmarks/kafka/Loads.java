@@ -36,7 +36,8 @@ public record Loads(String servers, String topic, int partitions, byte[] value, 
             int partitions = Integer.parseInt(words[3]);
             var loads = new Loads(words[1], words[2], partitions, value, Double.parseDouble(words[5]));
             System.out.println(switch (words[0]) {
-                case "batches" -> loads.batches();
+                case "batches" -> loads.batches(Map.of());
+                case "large-batches" -> loads.batches(Map.of("batch.size", 256 * 1024));
                 case "single" -> loads.singleRecords(1);
                 case "writers" -> loads.singleRecords(WRITERS);
                 case "transactions" -> loads.transactions();
@@ -49,8 +50,8 @@ public record Loads(String servers, String topic, int partitions, byte[] value, 
     }
 
     /** Returns the records per second of a producer that never waits for a response. */
-    double batches() throws Exception {
-        try (var producer = connected(Map.of())) {
+    double batches(Map<String, Object> settings) throws Exception {
+        try (var producer = connected(settings)) {
             var failure = new AtomicReference<Exception>();
             var record = record(null);
             double began = start();

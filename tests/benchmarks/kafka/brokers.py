@@ -21,7 +21,7 @@ from confluent_kafka.admin import (
     NewTopic,
 )
 
-from benchmarks.figures import OURS, ROOT, check_idle, table_of, with_blocks
+from benchmarks.figures import OURS, ROOT, Rounds, check_idle, table_of, with_blocks
 from benchmarks.tools import machine, report
 from benchmarks.tools.processes import rss_mib_of
 from benchmarks.tools.trial import Trial
@@ -43,6 +43,7 @@ ROWS = {
     "batches of 100 B records to 12 partitions, records/s": Load("batches", 100, 12),
     "batches of 1 KB records, records/s": Load("batches", 1000),
     "batches of 1 KB records to 12 partitions, records/s": Load("batches", 1000, 12),
+    "batches of 1 KB records, 256 KiB each, records/s": Load("large-batches", 1000),
     "one 1 KB record at a time, records/s": Load("single", 1000),
     "16 such writers, records/s": Load("writers", 1000),
     "16 such writers to 12 partitions, records/s": Load("writers", 1000, 12),
@@ -154,7 +155,7 @@ def kafka_brokers(
 
         @cache
         def filled_topic(servers: str, load: Load) -> str:
-            topic = stack.enter_context(new_topic(servers, load.partitions, None))
+            topic = create_topic(servers, load.partitions, None)
             client.run(load._replace(kind="fill"), servers, topic)
             return topic
 
@@ -162,7 +163,7 @@ def kafka_brokers(
             servers = systems[name].servers
             if load.kind == "read":
                 return client.run(load, servers, filled_topic(servers, load), seconds)
-            with new_topic(servers, load.partitions, FLUSH_MESSAGES[name]) as topic:
+            with temporary_topic(servers, load.partitions, FLUSH_MESSAGES[name]) as topic:
                 return client.run(load, servers, topic, seconds)
 
         warm_up = Trial(trial.folder)
@@ -179,15 +180,19 @@ def kafka_brokers(
             }
             trial.note("pause in writes after `kill -9` of the leader, s", pauses)
     if write:
-        date, described = time.strftime("%Y-%m-%d"), report.described(machine.description())
-        text = f"{table_of(trial.rounds)}\nMeasured on {date}: {described}.\n"
-        page = ROOT / "docs/figures.md"
-        page.write_text(with_blocks(page.read_text(), {"kafka": text}))
+        publish(trial.rounds)
+
+
+def publish(rounds: Rounds) -> None:
+    date, described = time.strftime("%Y-%m-%d"), report.described(machine.description())
+    text = f"{table_of(rounds)}\nMeasured on {date}: {described}.\n"
+    page = ROOT / "docs/figures.md"
+    page.write_text(with_blocks(page.read_text(), {"kafka": text}))
 
 
 def pause_s(client: JavaClient, system: Nodes | Kafka, flush_messages: int | None) -> float:
     with (
-        new_topic(system.servers, 1, flush_messages) as topic,
+        temporary_topic(system.servers, 1, flush_messages) as topic,
         system.killing_leader(topic) as kill,
     ):
         client.start(Load("pause", 1000), system.servers, topic, seconds=3)
@@ -200,9 +205,8 @@ def admin_of(servers: str) -> AdminClient:
     return AdminClient({"bootstrap.servers": servers, "log_level": 0})
 
 
-@contextmanager
-def new_topic(servers: str, partitions: int, flush_messages: int | None) -> Iterator[str]:
-    """Yield a temporary topic. Kafka's log of transactions gets the same `flush.messages`."""
+def create_topic(servers: str, partitions: int, flush_messages: int | None) -> str:
+    """Return a new topic's name. Kafka's log of transactions gets the same `flush.messages`."""
     admin, topic = admin_of(servers), f"load-{time.time_ns()}"
     config = {"flush.messages": str(flush_messages)} if flush_messages else {}
     admin.create_topics([NewTopic(topic, partitions, 3, config=config)])[topic].result()
@@ -213,8 +217,13 @@ def new_topic(servers: str, partitions: int, flush_messages: int | None) -> Iter
         ]
         resource = ConfigResource("topic", TRANSACTION_LOG, incremental_configs=entries)
         admin.incremental_alter_configs([resource])[resource].result()
-    yield topic
-    admin = admin_of(servers)  # the first one may still look for a killed controller
+    return topic
+
+
+@contextmanager
+def temporary_topic(servers: str, partitions: int, flush_messages: int | None) -> Iterator[str]:
+    yield (topic := create_topic(servers, partitions, flush_messages))
+    admin = admin_of(servers)
     admin.delete_topics([topic])[topic].result()
 
 
