@@ -57,13 +57,15 @@ class BatchCache:
         self._bytes_max = bytes_max
         self._evict()
 
-    def add(self, stream_id: int, *batches: Batch) -> None:
-        """Cache a stream's next batches; they are evicted together."""
-        size = size_of(batches) + OBJECTS_BYTES * len(batches)
+    def add(self, stream_id: int, *batches: Batch) -> int:
+        """Cache a stream's next batches, which are evicted together; return their stored size."""
+        stored_bytes = size_of(batches)
+        size = stored_bytes + OBJECTS_BYTES * len(batches)
         self._streams.setdefault(stream_id, deque()).extend(batches)
         self._order.append((stream_id, batches[-1].next_offset, size))
         self._bytes += size
         self._evict()
+        return stored_bytes
 
     def mark_written(self, stream_id: int, end_offset: int) -> None:
         """Record that the batches below `end_offset` are written, so that they may be evicted."""

@@ -6,7 +6,7 @@ from collections import defaultdict, deque
 from collections.abc import Callable
 from typing import TypeAlias
 
-from ...storage.batches.batch import Batch, size_of
+from ...storage.batches.batch import Batch
 from .batch_cache import BatchCache
 from .compacted_run import CompactedRun
 from .stream import Stream
@@ -89,8 +89,8 @@ class DiskBacklog:
 
     def add(self, stream: Stream, batches: list[Batch], *, begins_segment: bool) -> None:
         """Queue batches of one segment; until they are written, readers get them from the cache."""
-        self._cache.add(stream.id, *batches)
-        unwritten, size = self.unwritten[stream.id], size_of(batches)
+        size = self._cache.add(stream.id, *batches)
+        unwritten = self.unwritten[stream.id]
         if begins_segment:
             unwritten.runs.append([])
             if batches[0].base_offset > stream.log_start_offset:
