@@ -178,7 +178,7 @@ def kafka_brokers(
             pauses = {
                 name: pause_s(client, systems[name], FLUSH_MESSAGES[name]) for name in systems
             }
-            trial.note("pause in writes after `kill -9` of the leader, s", pauses)
+            trial.note("producer's pause after `kill -9` of the leader, s", pauses)
     if write:
         publish(trial.rounds)
 
