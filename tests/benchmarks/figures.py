@@ -125,10 +125,7 @@ async def figures(
     trial.expect(not (write and missing), "the page needs every peer and client")
     if write and not trial.has_failed:
         blocks = {name: table_of(table) for name, table in tables.items()}
-        blocks["machine"] = (
-            f"Measured on {time.strftime('%Y-%m-%d')}: {report.described(machine.description())};"
-            f" an fsync takes {shown([fsync_ms], 2)} ms.\n"
-        )
+        blocks["machine"] = f"{_measured_on()}; an fsync takes {shown([fsync_ms], 2)} ms.\n"
         _publish(blocks, trial.rounds)
 
 
@@ -282,6 +279,16 @@ def with_headline(readme: str, rate: str, gap: str) -> str:
     updated, count = re.subn(pattern, rf"three nodes take {rate}\g<1>{gap} s", readme)
     assert count == 1, "the README's sentence with the headline figures has changed"
     return updated
+
+
+def publish_table(name: str, table: str) -> None:
+    """Write the table of a separate run to docs/figures.md, with its date and machine."""
+    page = ROOT / "docs/figures.md"
+    page.write_text(with_blocks(page.read_text(), {name: f"{table}\n{_measured_on()}.\n"}))
+
+
+def _measured_on() -> str:
+    return f"Measured on {time.strftime('%Y-%m-%d')}: {report.described(machine.description())}"
 
 
 def _publish(blocks: Mapping[str, str], rounds: Rounds) -> None:

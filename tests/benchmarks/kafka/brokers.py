@@ -21,8 +21,7 @@ from confluent_kafka.admin import (
     NewTopic,
 )
 
-from benchmarks.figures import OURS, ROOT, Rounds, check_idle, table_of, with_blocks
-from benchmarks.tools import machine, report
+from benchmarks.figures import OURS, check_idle, publish_table, table_of
 from benchmarks.tools.processes import rss_mib_of
 from benchmarks.tools.trial import Trial
 from campaigns.kafka import java
@@ -180,14 +179,7 @@ def kafka_brokers(
             }
             trial.note("producer's pause after `kill -9` of the leader, s", pauses)
     if write:
-        publish(trial.rounds)
-
-
-def publish(rounds: Rounds) -> None:
-    date, described = time.strftime("%Y-%m-%d"), report.described(machine.description())
-    text = f"{table_of(rounds)}\nMeasured on {date}: {described}.\n"
-    page = ROOT / "docs/figures.md"
-    page.write_text(with_blocks(page.read_text(), {"kafka": text}))
+        publish_table("kafka", table_of(trial.rounds))
 
 
 def pause_s(client: JavaClient, system: Nodes | Kafka, flush_messages: int | None) -> float:

@@ -19,7 +19,7 @@ from typing import Any
 
 import aiohttp
 
-from benchmarks.figures import OURS, ROOT, check_idle, shown, with_blocks
+from benchmarks.figures import OURS, check_idle, publish_table, shown
 from benchmarks.loads.many import (
     NATS,
     RESPONSE_S,
@@ -29,7 +29,7 @@ from benchmarks.loads.many import (
     repeat,
     start_nats,
 )
-from benchmarks.tools import machine, report
+from benchmarks.tools import report
 from benchmarks.tools.processes import cpu_s_of
 from benchmarks.tools.systems import System
 from benchmarks.tools.trial import Trial
@@ -115,11 +115,7 @@ def publish(rounds: dict[str, dict[str, list[float]]]) -> None:
             [row, *(shown(each[name]) if each else "" for name in COLUMNS for each in both)]
         )
     text = report.table(["", OURS, "NATS", f"{OURS}, CPU µs", "NATS, CPU µs"], rows)
-    text += (
-        f"\nMeasured on {time.strftime('%Y-%m-%d')}: {report.described(machine.description())}.\n"
-    )
-    page = ROOT / "docs/figures.md"
-    page.write_text(with_blocks(page.read_text(), {"paths": text}))
+    publish_table("paths", text)
 
 
 def _log_line(number: int) -> bytes:
