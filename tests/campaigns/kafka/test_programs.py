@@ -28,7 +28,7 @@ PATIENCE_S = 400.0
 """On a busy machine MirrorMaker starts for minutes, and it takes two more to move a group."""
 
 
-def wait_for(log: Client, stream: str, count: int) -> list[Record]:
+def wait_for(log: Client, stream: str, count: int, deadline_s: float = DEADLINE_S) -> list[Record]:
     """Return the records of a stream once it has `count` of them."""
 
     def has_enough() -> bool:
@@ -37,7 +37,7 @@ def wait_for(log: Client, stream: str, count: int) -> list[Record]:
             return log.stream(stream).high_watermark >= count
         return False
 
-    until_blocking(has_enough, PATIENCE_S)
+    until_blocking(has_enough, deadline_s)
     return list(log.read_iter(stream, consistency="linearizable"))
 
 
@@ -156,12 +156,12 @@ def test_mirror_maker_recipe_moves_a_topic_and_a_group(
         (tmp_path / "mirror.properties").write_text(recipe.replace("n1:8101,n2:8101,n3:8101", ours))
         words = java.command("org.apache.kafka.connect.mirror.MirrorMaker", "mirror.properties")
         with java.running(words, tmp_path / "mirror.log"), billing_at(ours) as new_group:
-            wait_for(log, "orders@1", 500)
+            wait_for(log, "orders@1", 500, PATIENCE_S)
             for first in range(500, 1000, 50):
                 send_orders(producer, range(first, first + 50))
                 if first == 700:
                     cute_cluster.kill_leader()
-            wait_for(log, "orders@1", 1000)
+            wait_for(log, "orders@1", 1000, PATIENCE_S)
             _, end = old_group.get_watermark_offsets(TopicPartition("orders", 1), DEADLINE_S)
             order_990 = TopicPartition("orders", 1, end - 11)  # the last offset is a commit marker
             old_group.commit(offsets=[order_990], asynchronous=False)

@@ -25,8 +25,11 @@ from cute_logger.replication.state.commands import (
     Command,
     DeleteGroup,
     DeleteStream,
+    DeleteToken,
     DropIndex,
+    EndTransaction,
     HoldBatch,
+    RefuseParts,
     Transact,
     TrimStream,
 )
@@ -394,5 +397,7 @@ def _raise_if_interrupted(error: BaseException) -> None:
 def _may_lack_space(process: Process, command: Command) -> bool:
     """Return whether the disk is so full that it may refuse this command, which has no records."""
     if isinstance(command, TrimStream | DeleteStream | AlterStream | DropIndex | DeleteGroup):
-        return False
+        return False  # they free space
+    if isinstance(command, EndTransaction | RefuseParts | DeleteToken):
+        return False  # they end a transaction or an access
     return process.engine.background.capacity.is_critical()
