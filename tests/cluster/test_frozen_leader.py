@@ -9,6 +9,7 @@ import pytest
 
 from cute_logger.client import AsyncClient, Client
 from cute_logger.client.transport import caller
+from cute_logger.node.http.relay.messages import APPEND_BYTES_MAX
 from cute_logger.testing.cluster import ProcessCluster
 from support.extent import beyond_sample
 from support.processes import http
@@ -46,27 +47,33 @@ async def test_client_fails_over_from_a_frozen_leader(
     assert sorted(kept) == sorted([b"before", *values])
 
 
-async def test_follower_does_not_wait_for_a_frozen_leader(cluster: ProcessCluster) -> None:
+@pytest.mark.parametrize("size", [1, APPEND_BYTES_MAX + 1], ids=["relay", "http"])
+async def test_follower_does_not_wait_for_a_frozen_leader(
+    cluster: ProcessCluster, size: int
+) -> None:
     frozen = await cluster.leader()
     other = next(name for name in cluster.http if name != frozen)
     stream = f"{cluster.url(other)}/v1/streams/s"
     await http("PUT", stream, json={})
-    cluster.signal(signal.SIGSTOP, frozen)
 
-    async def append() -> int:
-        key, body = {"Idempotency-Key": "k"}, {"records": [{"value": "a"}]}
+    async def append(key: str) -> int:
+        headers, body = {"Idempotency-Key": key}, {"records": [{"value": "a" * size}]}
         path = f"{stream}/records?timeout_ms={WAITS_S * 1000}"
-        return (await http("POST", path, json=body, headers=key))[0]
+        return (await http("POST", path, json=body, headers=headers))[0]
 
-    asking = asyncio.create_task(append())
+    # This opens the relay. Otherwise the next append is never sent, and goes to the new leader.
+    assert (await http("GET", f"{stream}/records?consistency=linearizable"))[0] == 200
+    assert await append("before") == 200
+    cluster.signal(signal.SIGSTOP, frozen)
+    asking = asyncio.create_task(append("k"))
     await until_another_leads(cluster, frozen, other)
     async with asyncio.timeout(SOON_S):
         assert await asking == 504
-    assert await append() == 200
+    assert await append("k") == 200
     cluster.signal(signal.SIGCONT, frozen)
     await cluster.leader()
     _, page, _ = await http("GET", f"{stream}/records?consistency=linearizable")
-    assert page["high_watermark"] == 1
+    assert page["high_watermark"] == 2
 
 
 @pytest.mark.parametrize("fault", [signal.SIGSTOP, beyond_sample(signal.SIGKILL)])
