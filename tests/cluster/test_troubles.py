@@ -8,6 +8,7 @@ import contextlib
 import re
 import shutil
 import signal
+import time
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
@@ -75,7 +76,22 @@ async def ward(_ward: Ward) -> Ward:
     await _ward.leader()
     async with _ward.client() as client:
         await client.transfer_leadership("n1")
+    # Doctor goes by the leader. The other nodes report the previous test's fault a little longer.
+    deadline = time.monotonic() + DEADLINE_S
+    while faults := reported_faults(await scrape(_ward)):
+        assert time.monotonic() < deadline, faults
+        await asyncio.sleep(0.1)
     return _ward
+
+
+def reported_faults(metrics: Scrape) -> list[str]:
+    """Return the series that report a fault. A slow disk is remembered for a minute."""
+    return [
+        name
+        for name, value in metrics.items()
+        if (name.startswith("cute_finding") and not re.search('"(note|slow_disk)"', name))
+        or (name.startswith("cute_ready") and not value)
+    ]
 
 
 async def scraped(ward: Ward, metric: str, wanted: Callable[[float], bool]) -> Scrape:

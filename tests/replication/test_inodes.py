@@ -87,6 +87,12 @@ async def create_until_refused(node: Replica, writers: int = 1) -> list[str]:
     return created
 
 
+def has_recovered(node: Replica) -> bool:
+    """The leader decides whether to accept appends at its next poll after a measurement."""
+    is_refusing = any(each.refuses_appends for each in node.status.cluster().nodes)
+    return not is_refusing and not findings_of(node)
+
+
 def findings_of(node: Replica) -> list[str]:
     info = cluster_from(msgspec.to_builtins(asdict(node.status.cluster())))
     return [each.reason for each in diagnose(Survey({"n1": info}, {})) if "inodes" in each.reason]
@@ -112,7 +118,7 @@ async def test_streams_are_refused_until_some_are_deleted(start: Start, writers:
     assert not (await node.writes.create_stream(created[0], {}, timeout_s=60))[1]
     for name in created:
         await node.writes.delete_stream(name, timeout_s=60)
-    await until(lambda: not findings_of(node), "free inodes")
+    await until(lambda: has_recovered(node), "free inodes")
     await node.writes.create_stream("more", {}, timeout_s=60)
     await append(node, "more")
 
@@ -154,7 +160,7 @@ async def test_small_segments_do_not_use_up_the_inodes(start: Start, is_stalled:
     finally:
         resume.set()
     await node.writes.trim("s", node.reads.stream("s").high_watermark, timeout_s=60)
-    await until(lambda: not findings_of(node), "free inodes")
+    await until(lambda: has_recovered(node), "free inodes")
 
 
 async def test_partitions_that_would_crash_one_follower_are_refused(start: Start) -> None:
