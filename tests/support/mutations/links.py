@@ -13,6 +13,7 @@ from cute_logger.replication.state.machine import StateMachine
 from cute_logger.replication.state.segment_table import Segments
 from cute_logger.replication.state.stream import Stream
 from cute_logger.replication.streams.disk import stream_files
+from cute_logger.storage.compaction import planner
 from support.mutations.registry import mutation
 
 
@@ -47,6 +48,7 @@ def _(patch: pytest.MonkeyPatch) -> None:
 @mutation("compaction goes beyond a link", "Stream.materialized_until", "calm", is_rare=True)
 def _(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Stream, "materialized_until", property(lambda self: self.next_offset))
+    patch.setattr(planner, "is_reference", lambda batch: False)  # or the scan abandons the pass
 
 
 @mutation(

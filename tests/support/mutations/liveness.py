@@ -14,6 +14,7 @@ from cute_logger.replication.engine.link_load import LinkLoad
 from cute_logger.replication.raft.elections import Elections
 from cute_logger.replication.raft.gate import Gate
 from cute_logger.replication.raft.leading import LeaderRole
+from cute_logger.testing.sim.engine import liveness
 from support.mutations.registry import mutation
 
 
@@ -59,11 +60,17 @@ def slow_votes_expire(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Gate, "holds_vote", False)
 
 
+def _majority_needs_a_slow_link(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(liveness, "PROGRESS_SHARE", 1)
+    patch.setattr(liveness, "SLOW", ("slow_links",))
+
+
 @mutation(
     "an election does not wait for a slow link",
     "Elections._on_pre_vote_reply",
     "liveness",
     is_rare=True,
+    provoke=_majority_needs_a_slow_link,
 )
 def late_pre_votes_are_ignored(patch: pytest.MonkeyPatch) -> None:
     never = property(lambda self: False, lambda self, value: None)

@@ -25,6 +25,8 @@ class Mutation:
     mode: str | Mode
     is_rare: bool
     """Whether detection takes over about four seconds; if so, `test_mutations.py` skips it."""
+    provoke: Break | None = None
+    """Makes a situation frequent that the bug needs, and that `SEEDS` seeds may not contain."""
 
     @property
     def mode_name(self) -> str:
@@ -41,10 +43,10 @@ MUTATIONS: dict[str, Mutation] = {}
 
 
 def mutation(
-    name: str, breaks: str, mode: str | Mode, *, is_rare: bool = False
+    name: str, breaks: str, mode: str | Mode, *, is_rare: bool = False, provoke: Break | None = None
 ) -> Callable[[Break], Break]:
     def register(break_it: Break) -> Break:
-        MUTATIONS[name] = Mutation(name, breaks, break_it, mode, is_rare)
+        MUTATIONS[name] = Mutation(name, breaks, break_it, mode, is_rare, provoke)
         return break_it
 
     return register
@@ -52,6 +54,17 @@ def mutation(
 
 def play(mutation: Mutation, seeds: int = SEEDS) -> Noticed | None:
     """Inject the bug, and run seeds until one detects it; return None if none of `seeds` does."""
+    if mutation.provoke is None:
+        return _first_violation(mutation, seeds)
+    with pytest.MonkeyPatch.context() as patch:
+        mutation.provoke(patch)
+        if noticed := _first_violation(mutation, seeds):
+            without_bug = simulate(mutation.mode, FIRST_SEED + noticed.seeds - 1)
+            assert not without_bug.violations, "the seed also fails without the bug"
+        return noticed
+
+
+def _first_violation(mutation: Mutation, seeds: int) -> Noticed | None:
     with pytest.MonkeyPatch.context() as patch:
         mutation.break_it(patch)
         for number in range(seeds):
