@@ -3,8 +3,11 @@ from __future__ import annotations
 import asyncio
 import io
 import json
+from contextlib import closing
 
 import msgspec
+
+from cute_logger.node.http.relay.messages import PREAMBLE
 
 RECORDS = "/v1/streams/orders/records"
 ONE = {"records": [{"value": "a"}]}
@@ -108,14 +111,21 @@ async def test_a_leader_that_cannot_be_reached_means_refused(cluster) -> None:
     assert leader.replica.reads.stream("orders").high_watermark == 0
 
 
+async def read_head(reader: asyncio.StreamReader) -> bytes | None:
+    """Return the head of an HTTP request, or None if the follower tries to open its relay."""
+    first = await reader.readexactly(len(PREAMBLE))
+    return None if first == PREAMBLE else first + await reader.readuntil(b"\r\n\r\n")
+
+
 async def test_lost_response_is_an_unknown_outcome_and_is_not_resent(cluster) -> None:
     leader, follower, _ = cluster
     await leader.server.close()
     heard: list[bytes] = []
 
     async def hang_up(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        heard.append(await reader.readuntil(b"\r\n\r\n"))
-        writer.close()
+        with closing(writer):
+            if head := await read_head(reader):
+                heard.append(head)
 
     server = await asyncio.start_server(hang_up, *leader.config.http)
     async with server:
@@ -133,10 +143,10 @@ async def test_a_leader_that_hangs_is_waited_for_until_another_leads(cluster) ->
     heard = asyncio.Event()
 
     async def hang(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        await reader.readuntil(b"\r\n\r\n")
-        heard.set()
-        await reader.read()
-        writer.close()
+        with closing(writer):
+            if await read_head(reader):
+                heard.set()
+                await reader.read()
 
     async with await asyncio.start_server(hang, *leader.config.http):
         path = f"{RECORDS}?timeout_ms=60000"
