@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import json
 import re
+import time
 from collections.abc import Iterator
 from http.client import HTTPResponse
 from pathlib import Path
@@ -16,6 +17,8 @@ from string import Template
 from typing import Any, Final
 from urllib.error import HTTPError
 from urllib.request import Request, urlopen
+
+from support.waiting import DEADLINE_S
 
 OPEN: Final = ("config", "facts", "headers", "settings")
 """Response fields whose keys are not recorded: they are user-defined, or listed separately."""
@@ -33,6 +36,8 @@ def http_facts(url: str, spare: str) -> Iterator[tuple[str, object]]:
     known = {"spare": spare}
     for line in REQUESTS.read_text().splitlines():
         route = line.split(" {")[0].split("?")[0]
+        if route == "POST /v1/cluster/members":
+            _wait_for_connection_faults(url)
         with _answer(url, Template(line).safe_substitute(known)) as answer:
             kind = answer.headers.get_content_type()
             body = json.loads(answer.read() or "null") if kind in JSON else None
@@ -48,6 +53,22 @@ def http_facts(url: str, spare: str) -> Iterator[tuple[str, object]]:
         if route != "GET /v1/openapi.json" and isinstance(body, dict):
             yield from ((f"{route} answers {field}", "field") for field in _fields(body))
             known |= {name: str(each) for name, each in body.items() if isinstance(each, int | str)}
+
+
+def _wait_for_connection_faults(url: str) -> None:
+    """Wait until the node knows why it cannot reach each absent member, if its build reports that.
+
+    Adding a member can finish before the first attempt to connect to it. So that request is listed
+    twice, and its second response has the fault.
+    """
+    deadline = time.monotonic() + DEADLINE_S
+    while True:
+        with _answer(url, "GET /v1/cluster") as response:
+            nodes = json.load(response)["nodes"]
+        if all(node.get("connection_fault", True) for node in nodes if node["id"] != "n1"):
+            return
+        assert time.monotonic() < deadline, nodes
+        time.sleep(0.05)
 
 
 def _answer(url: str, line: str) -> HTTPResponse | HTTPError:
