@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import json
 import re
-import time
 from collections.abc import Iterator
 from http.client import HTTPResponse
 from pathlib import Path
@@ -18,7 +17,7 @@ from typing import Any, Final
 from urllib.error import HTTPError
 from urllib.request import Request, urlopen
 
-from support.waiting import DEADLINE_S
+from support.waiting import until_blocking
 
 OPEN: Final = ("config", "facts", "headers", "settings")
 """Response fields whose keys are not recorded: they are user-defined, or listed separately."""
@@ -37,7 +36,7 @@ def http_facts(url: str, spare: str) -> Iterator[tuple[str, object]]:
     for line in REQUESTS.read_text().splitlines():
         route = line.split(" {")[0].split("?")[0]
         if route == "POST /v1/cluster/members":
-            _wait_for_connection_faults(url)
+            until_blocking(lambda: _knows_connection_faults(url))
         with _answer(url, Template(line).safe_substitute(known)) as answer:
             kind = answer.headers.get_content_type()
             body = json.loads(answer.read() or "null") if kind in JSON else None
@@ -55,20 +54,15 @@ def http_facts(url: str, spare: str) -> Iterator[tuple[str, object]]:
             known |= {name: str(each) for name, each in body.items() if isinstance(each, int | str)}
 
 
-def _wait_for_connection_faults(url: str) -> None:
-    """Wait until the node knows why it cannot reach each absent member, if its build reports that.
+def _knows_connection_faults(url: str) -> bool:
+    """Return whether the node knows why each member is absent; True if its build never says.
 
     Adding a member can finish before the first attempt to connect to it. So that request is listed
     twice, and its second response has the fault.
     """
-    deadline = time.monotonic() + DEADLINE_S
-    while True:
-        with _answer(url, "GET /v1/cluster") as response:
-            nodes = json.load(response)["nodes"]
-        if all(node.get("connection_fault", True) for node in nodes if node["id"] != "n1"):
-            return
-        assert time.monotonic() < deadline, nodes
-        time.sleep(0.05)
+    with _answer(url, "GET /v1/cluster") as response:
+        nodes = json.load(response)["nodes"]
+    return all(node.get("connection_fault", True) for node in nodes if node["id"] != "n1")
 
 
 def _answer(url: str, line: str) -> HTTPResponse | HTTPError:
