@@ -305,7 +305,7 @@ class Reports:
             self._led_at = max(self._led_at, now - self._core.silence_s())
             self._core.members.is_leaderless = self._led_at < now - LEADERLESS_S
             before = now - (CAUGHT_UP_S if self.is_lagging else LAG_S)
-            voters = self._heard.keys() & self._core.members.newest.voters()
+            voters = sorted(self._heard.keys() & self._core.members.newest.voters())
             self.is_lagging = any(self._is_behind(peer, before) for peer in voters)
             for peer in sorted(self._heard):
                 self.send_report(peer)
