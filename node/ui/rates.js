@@ -5,6 +5,8 @@ import { usePolled } from "./store.js";
 
 const PERIOD_MS = 2_000;
 const LOOKS = 40;
+/** Minimum time between samples: the polls of two views can return at the same instant. */
+const GAP_MS = PERIOD_MS / 4;
 
 /** Earlier samples of each stream, by its id: it may have been deleted and recreated. */
 const looks = new Map();
@@ -32,7 +34,9 @@ export function useStreams() {
 
 function withRates(stream) {
   const look = { at: performance.now(), end: stream.high_watermark };
-  const all = [...(looks.get(stream.id) ?? []), look].slice(-LOOKS);
+  const earlier = looks.get(stream.id) ?? [];
+  const isTooSoon = earlier.length > 0 && look.at - earlier.at(-1).at < GAP_MS;
+  const all = isTooSoon ? earlier : [...earlier, look].slice(-LOOKS);
   looks.set(stream.id, all);
   const rates = all.slice(1).map((each, place) => rateBetween(all[place], each));
   const count = stream.high_watermark - stream.log_start_offset;

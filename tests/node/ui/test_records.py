@@ -316,3 +316,21 @@ async def test_backdated_record_shows_its_append_time(
     tab = await visit(f"{shared_cluster.url('n1')}/#/streams/backdated/0")
     appended = await tab.locator("dt:text-is('Appended') + dd small").inner_text()
     assert round(datetime.fromisoformat(appended).timestamp() * 1000) == receipt.timestamp
+
+
+async def test_polls_at_the_same_instant_give_no_rate(
+    shared_cluster: ProcessCluster, visit
+) -> None:
+    await shared_cluster.leader()
+    tab = await visit("about:blank")
+    await tab.add_init_script("window.instant = 0; performance.now = () => window.instant")
+    row = tab.get_by_role("row").filter(has_text="simultaneous")
+    async with AsyncClient(shared_cluster.url("n1")) as log:
+        await log.create_stream("simultaneous")
+        await tab.goto(f"{shared_cluster.url('n1')}/#/streams")
+        await row.wait_for()
+        await log.produce("simultaneous", ["x"] * 70)
+    await row.get_by_text("70", exact=True).wait_for()
+    assert await row.locator("polyline").get_attribute("points") == ""
+    await tab.evaluate("window.instant = 2000")
+    await row.get_by_text("35/s").wait_for()
