@@ -18,7 +18,7 @@ from msgspec import Meta
 
 FIRST_LEVEL: Final = 1
 """The feature level assumed for clusters and nodes that do not report one."""
-NEWEST_LEVEL: Final = 8
+NEWEST_LEVEL: Final = 9
 """The newest level that this build supports."""
 Level: TypeAlias = Annotated[int, Meta(ge=FIRST_LEVEL, le=NEWEST_LEVEL)]
 """A feature level stored in an entry or checkpoint; decoding rejects an unsupported level."""
