@@ -5,8 +5,11 @@ from __future__ import annotations
 import gzip
 import json
 import random
+import subprocess
+import sys
 from datetime import datetime
 from itertools import product
+from pathlib import Path
 from typing import Any
 from zoneinfo import ZoneInfo
 
@@ -265,6 +268,57 @@ def test_an_uncaught_exception_is_an_error_of_its_own(before: str, crash: str) -
     for step in (7, 1000):
         *others, last = read(f"{before}\n{crash}\n", step)
         assert (others, last["message"], last["level"]) == (read(before), crash, "ERROR")
+
+
+PROGRAM = """
+import logging, sys
+logging.basicConfig(level="DEBUG", format="%(asctime)s %(levelname)s %(message)s")
+def fetch(): raise TimeoutError("slow")
+def convert():
+    try: fetch()
+    except TimeoutError as error: raise KeyError("pear") from error
+def gather(): raise ExceptionGroup("several", [KeyError("pear")])
+def poll(step, log=logging.info):
+    try: step()
+    except Exception: log("retrying", exc_info=True)
+def in_thread(step):
+    from threading import Thread
+    Thread(target=step).start()
+def in_greenlet(step):
+    import gevent
+    gevent.spawn(step).join()
+"""
+
+
+@pytest.mark.parametrize(
+    ("code", "levels"),
+    [
+        ("poll(fetch); logging.info('done')", ["INFO", "INFO"]),
+        ("poll(fetch, logging.debug)", ["DEBUG"]),
+        ("poll(convert)", ["INFO"]),
+        ("poll(gather)", ["INFO"]),
+        ("poll(lambda: __import__('absent'))", ["INFO"]),
+        ("in_thread(lambda: poll(fetch))", ["INFO"]),
+        ("logging.info('started'); fetch()", ["INFO", "ERROR"]),
+        ("logging.info('started'); convert()", ["INFO", "ERROR"]),
+        ("logging.info('started'); gather()", ["INFO", "ERROR"]),
+        ("logging.info('started'); in_thread(fetch)", ["INFO", "ERROR"]),
+        ("logging.info('started'); in_greenlet(fetch)", ["INFO", "ERROR"]),
+        ("poll(convert); convert()", ["INFO", "ERROR"]),
+        ("poll(fetch, logging.warning); fetch()", ["WARNING", "ERROR"]),
+    ],
+)
+@pytest.mark.parametrize("words", [["app.py"], ["-m", "app"]], ids=["script", "module"])
+def test_only_an_uncaught_traceback_of_a_real_program_is_an_error(
+    code: str, levels: list[str], words: list[str], tmp_path: Path
+) -> None:
+    (tmp_path / "app.py").write_text(PROGRAM + code)
+    command = [sys.executable, "-E", *words]
+    output = subprocess.run(command, cwd=tmp_path, capture_output=True, check=False).stderr
+    for step in (7, 10_000):
+        records = read(output, step)
+        assert [each["level"] for each in records if "level" in each] == levels
+        assert ("Traceback" in records[0]["message"]) == ("poll" in code)
 
 
 def test_a_crash_keeps_the_time_of_the_line_before() -> None:

@@ -20,7 +20,11 @@ from support.waiting import DEADLINE_S, until_blocking
 
 pytestmark = pytest.mark.skipif(not WRITER, reason="needs systemd-journal-remote")
 
-TRACEBACK = ["Traceback (most recent call last):", '  File "a.py", line 7, in pay', "KeyError: 7"]
+TRACEBACK = [
+    "Traceback (most recent call last):",
+    '  File "a.py", line 7, in <module>',
+    "KeyError: 7",
+]
 
 
 @pytest.fixture
