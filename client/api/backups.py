@@ -22,12 +22,16 @@ RENEW_S = 5.0
 """Interval between renewals of a hold; a node ends it after a minute without one."""
 RELEASE_S = 2.0
 """Longest wait for the release of a hold, which otherwise expires."""
+LOWEST_LEVEL = 9
+"""The first feature level whose commands send their level; no caller of this module is older."""
 
 
 class BackupCalls(Calls):
     """Backup calls that share the connections and the session of another client."""
 
-    def __init__(self, client: Calls) -> None:
+    def __init__(self, client: Calls, level: int = LOWEST_LEVEL) -> None:
+        """`level` is the highest feature level that the calling command supports."""
+        self._headers = {wire.LEVEL_HEADER: str(level)}
         self._caller = client._caller
         self._timeout = client._timeout
         self._holder: Affinity | None = None
@@ -40,7 +44,7 @@ class BackupCalls(Calls):
     async def _fetch_checkpoint(self, hold: str | None, holder: Affinity | None) -> bytes:
         path = wire.build_path("v1", "backup", "checkpoint")
         query = {"consistency": "linearizable", "hold": hold}
-        call = Call("GET", path, query, wait_s=CHECKPOINT_S, affinity=holder)
+        call = Call("GET", path, query, self._headers, wait_s=CHECKPOINT_S, affinity=holder)
         return await self._caller.call(call, self._new_attempts(None, CHECKPOINT_S), bytes)
 
     @asynccontextmanager
@@ -135,13 +139,18 @@ class BackupCalls(Calls):
         call = Call("POST", wire.build_path("v1", "backup", "archive"), body=body, writes=True)
         await self._caller.call(call, self._new_attempts(None), lambda _: None)
 
-    async def note_verification(self, *, url: str, name: str, index: int, is_sound: bool) -> None:
+    async def note_verification(
+        self, *, url: str, name: str, index: int, is_sound: bool, is_checked: bool = True
+    ) -> None:
         """Record in the cluster the result of verifying a backup.
 
         Raises Refused with code `not_found` if a node before 0.5.0 responds or leads.
         """
-        body = wire.json_body({"name": name, "url": url, "index": index, "is_sound": is_sound})
-        call = Call("POST", wire.build_path("v1", "backup", "verification"), body=body, writes=True)
+        facts = {"name": name, "url": url, "index": index, "is_sound": is_sound}
+        if not is_checked:  # nodes before 0.8.0 refuse the field
+            facts["is_checked"] = False
+        path = wire.build_path("v1", "backup", "verification")
+        call = Call("POST", path, headers=self._headers, body=wire.json_body(facts), writes=True)
         await self._caller.call(call, self._new_attempts(None), lambda _: None)
 
     async def forget_archive(self) -> None:

@@ -113,9 +113,17 @@ def _backup_findings(status: ClusterInfo, now_ms: int) -> Iterator[Finding]:
 
 
 def _verification_findings(status: ClusterInfo, now_ms: int) -> Iterator[Finding]:
-    if status.verify_failed_at is not None and status.verify_failed_at >= (status.verified_at or 0):
-        age = approx_duration(max(0, now_ms - status.verify_failed_at))
+    failed_at, unconfirmed_at = status.verify_failed_at, status.verify_unconfirmed_at
+    if failed_at is not None and failed_at >= (status.verified_at or 0):
+        age = approx_duration(max(0, now_ms - failed_at))
         yield Finding("backup_damaged", f"`cute backup verify` found damage {age} ago", "backups")
+    elif unconfirmed_at is not None and unconfirmed_at >= (status.verified_at or 0):
+        age = approx_duration(max(0, now_ms - unconfirmed_at))
+        reason = (
+            f"`cute backup verify` failed {age} ago, but that is unconfirmed, because the command"
+            " is older than the cluster: delete nothing, and verify with a newer `cute`"
+        )
+        yield Finding("verification_unconfirmed", reason, "backups")
     elif status.verified_at is not None and now_ms - status.verified_at > VERIFIED_OLD_MS:
         yield Finding(
             "verification_old", _last_verified_text(now_ms - status.verified_at), "backups"

@@ -220,6 +220,9 @@ class ClusterInfo:
     """Disk space by stream; None until the responding node has caught up and measured it."""
     dead_letters: dict[str, int] = field(default_factory=dict)
     """Number of open dead letters by stream, for the 20 streams that have the most."""
+    verify_unconfirmed_at: int | None = None
+    """Time at which a command that is too old to judge the backups last failed to verify them, ms
+    since the epoch; None if never."""
 
     def __post_init__(self) -> None:
         if isinstance(self.feature_level, list):  # in 0.1.0, `nodes` was the seventh field

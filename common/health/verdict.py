@@ -23,7 +23,7 @@ CODES: Final = (
     *("not_a_member", "disk_short", "node_down", "joining", "catching_up", "wrong_address"),
     *("clients_cut_off", "cannot_forward", "address_failed", "link_down"),
     *("certificate_files", "certificate", "certificate_chain", "token_expires"),
-    *("backup_old", "no_backup", "backup_damaged", "verification_old"),
+    *("backup_old", "no_backup", "backup_damaged", "verification_unconfirmed", "verification_old"),
     *("archive_behind", "archive_gap", "limit", "jobs_removed", "old_copy", "damage"),
     *("apply_paused", "transaction_waits", "disk_soon", "few_inodes", "clock_off", "behind"),
     *("hung_disk", "slow_disk", "slow_network", "files_used", "few_files"),

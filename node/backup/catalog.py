@@ -35,9 +35,11 @@ import xxhash
 from msgspec import Meta
 
 from cute_logger.common.moments import to_ms
+from cute_logger.replication.levels import NEWEST_LEVEL
 from cute_logger.replication.state.batch_cache import BatchCache
+from cute_logger.replication.state.envelope import unwrap
 from cute_logger.replication.state.machine import StateMachine
-from cute_logger.replication.state.sections import restore
+from cute_logger.replication.state.sections import known_sections, level_in, restore
 from cute_logger.storage.batches.batch import Batch
 from cute_logger.storage.batches.segment_reference import is_reference, resolve_batches, source_of
 from cute_logger.storage.errors import StorageError
@@ -62,6 +64,10 @@ UNUSED_S = 86_400.0
 
 class BadBackup(StorageError):
     """A backup cannot be used; the message says which file, and why."""
+
+
+class NewerBackup(BadBackup):
+    """A file has the right checksum, but only a newer version can read it."""
 
 
 class Backup(msgspec.Struct, forbid_unknown_fields=True):
@@ -282,7 +288,7 @@ def _has_later_append(location: BackupLocation, name: str, other: str) -> bool:
 
 @lru_cache(maxsize=256)
 def _last_append_ms(location: BackupLocation, name: str) -> int:
-    return last_append_ms(load_state(location, load_manifest(location, name)).machine)
+    return last_append_ms(load_known_state(location, load_manifest(location, name)).machine)
 
 
 def last_append_ms(machine: StateMachine) -> int:
@@ -413,7 +419,18 @@ class BackupState(NamedTuple):
 
 
 def load_state(location: BackupLocation, backup: Backup) -> BackupState:
-    """Load a backup's checkpoint. Raises BadBackup."""
+    """Load a backup's whole checkpoint. Raises BadBackup, which may be a NewerBackup."""
+    state = load_known_state(location, backup)
+    if (level := state.machine.feature_level) > NEWEST_LEVEL:
+        raise NewerBackup(
+            f"{location.url}/{backup.checkpoint} requires a newer version of cute: it has feature"
+            f" level {level}, and this version supports up to {NEWEST_LEVEL}"
+        )
+    return state
+
+
+def load_known_state(location: BackupLocation, backup: Backup) -> BackupState:
+    """Load a checkpoint of any feature level, as `parse_state` does. Raises BadBackup."""
     name = backup.checkpoint
     data = read_checked(location, name)
     try:
@@ -423,6 +440,13 @@ def load_state(location: BackupLocation, backup: Backup) -> BackupState:
 
 
 def parse_state(data: bytes, name: str) -> BackupState:
-    """Parse a checkpoint, called `name` in errors. Raises StorageError."""
-    sections, machine = checkpoint.parse(data, name), StateMachine(BatchCache(0), 0)
+    """Parse what this build knows of a checkpoint, called `name` in errors. Raises StorageError.
+
+    At any feature level, that is enough to copy and to compare backups.
+    """
+    sections = [unwrap(each) for each in checkpoint.parse(data, name)]
+    machine, level = StateMachine(BatchCache(0), 0), level_in(sections)
+    if level > NEWEST_LEVEL:
+        sections = known_sections(sections)
+        machine.set_feature_level(level)
     return BackupState(sections, machine, restore(sections, machine))

@@ -29,6 +29,22 @@ def check(
         pass
 
 
+def check_digests(
+    location: BackupLocation, backup: Backup, progress: Progress, intact: set[str]
+) -> None:
+    """Check only the checksums of a backup's pieces, which works at any feature level.
+
+    Pieces in `intact` are skipped, and the others are added to it. Raises BadBackup.
+    """
+    pieces = {name: SegmentPiece.parse(name) for name in backup.pieces if name not in intact}
+    sizes = {name: piece.size if piece else 0 for name, piece in pieces.items()}
+    progress.begin(sum(sizes.values()))
+    data_of = read_ahead(partial(read_checked, location), sizes, sizes.__getitem__)
+    for name, data in zip(sizes, data_of, strict=True):
+        intact.add(name)
+        progress.advance(len(data))
+
+
 def read_segments(
     location: BackupLocation,
     backup: Backup,

@@ -29,8 +29,8 @@ from .catalog import (
     BadBackup,
     SegmentPiece,
     has_digest,
+    load_known_state,
     load_manifest,
-    load_state,
     owner_of,
     parse_state,
 )
@@ -89,7 +89,7 @@ async def _has_records_of(calls: BackupCalls, archive: Archive, file: BackupFile
     """
     try:
         backup = await asyncio.to_thread(load_manifest, archive.location, file.name)
-        old = await asyncio.to_thread(load_state, archive.location, backup)
+        old = await asyncio.to_thread(load_known_state, archive.location, backup)
     except BadBackup:
         return False
     new = await asyncio.to_thread(parse_state, await calls.checkpoint(), "the node's checkpoint")

@@ -14,7 +14,7 @@ from cute_logger.replication.model.partitions import base_stream_name
 from cute_logger.replication.raft.members import Config
 from cute_logger.storage.errors import StorageError
 
-from .catalog import BadBackup, load_manifest, load_state, manifest_names, owner_of, time_text
+from .catalog import BadBackup, load_known_state, load_manifest, manifest_names, owner_of, time_text
 from .location import BackupLocation
 
 if TYPE_CHECKING:
@@ -84,7 +84,7 @@ def _describe_cluster(location: BackupLocation, names: list[str]) -> str:
     for name in reversed(names):
         with suppress(BadBackup):
             newest = load_manifest(location, name)
-            members = load_state(location, newest).machine.members or Config(())
+            members = load_known_state(location, newest).machine.members or Config(())
             nodes = ", ".join(f"{each.id} {each.host}:{each.port}" for each in members.members)
             streams = sorted({base_stream_name(each) for each in newest.streams if each[0] != "_"})
             told = ", ".join(streams[:_STREAMS_TOLD])

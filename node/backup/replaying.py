@@ -30,7 +30,7 @@ from cute_logger.replication.streams.inspection.survey import replay
 from cute_logger.storage.wal.wal import Entry
 
 from .archive import Archive
-from .catalog import BackupFile, BadBackup, load_manifest, load_state, time_text
+from .catalog import BackupFile, BadBackup, NewerBackup, load_manifest, load_state, time_text
 from .fallback import substitute_backup
 from .progress import Progress
 from .restore_plan import RestorePlan
@@ -201,8 +201,8 @@ def _update_files(recovered: Recovered) -> None:
         raise BadBackup(str(error)) from None
 
 
-def _unsupported_error(entry: Entry, error: BadEntry) -> BadBackup:
-    return BadBackup(f"archived entry {entry.index} requires a newer version of cute: {error}")
+def _unsupported_error(entry: Entry, error: BadEntry) -> NewerBackup:
+    return NewerBackup(f"archived entry {entry.index} requires a newer version of cute: {error}")
 
 
 def replay_in_memory(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from itertools import zip_longest
-from typing import NamedTuple
+from typing import NamedTuple, TypeAlias
 
 from msgspec.structs import replace
 
@@ -18,13 +18,15 @@ from .catalog import (
     BackupFile,
     BackupState,
     BadBackup,
+    NewerBackup,
     backups_in,
+    load_known_state,
     load_manifest,
     load_state,
     owner_of,
 )
 from .chain import ChainLink
-from .contents import check
+from .contents import check, check_digests
 from .history import compare, last_recorded
 from .location import BackupLocation
 from .progress import Progress
@@ -37,12 +39,26 @@ class Damage(NamedTuple):
     reason: str
 
 
+class NotChecked(NamedTuple):
+    """Files that have the right checksums, but need a newer version to be checked further."""
+
+    backup: str
+    """The manifest of the newer backup, or of the one that the newer entries follow."""
+    reason: str
+
+
+Failure: TypeAlias = Damage | NotChecked
+
+
 class ArchiveCheck(NamedTuple):
     """The result of checking one history's archive."""
 
     cluster_id: str
     entries: int
     is_sound: bool
+    """False if it is damaged."""
+    is_checked: bool
+    """False if it has entries that this version cannot replay."""
 
 
 class Verification(NamedTuple):
@@ -51,51 +67,73 @@ class Verification(NamedTuple):
     sound: int
     """The number of those that can be restored."""
     failed: int
+    newer: int
+    """The number of those that only a newer version can check."""
     archives: list[ArchiveCheck]
     damages: list[Damage]
+    not_checked: list[NotChecked]
 
 
 def verify(
     location: BackupLocation,
     cluster_ids: Sequence[str],
     progress: Progress,
-    on_damage: Callable[[Damage], None],
+    on_failure: Callable[[Failure], None],
 ) -> Verification:
     """Read all backups of these clusters, or of all, as a restore would, and replay the archives.
 
     Blocks; raises what the location raises.
     """
     backups, known = backups_in(location, *cluster_ids), dict[str, tuple[ChainLink, ChainLink]]()
-    archives, damages = list[ArchiveCheck](), list[Damage]()
+    archives, damages, not_checked = list[ArchiveCheck](), list[Damage](), list[NotChecked]()
 
-    def record_damage(damage: Damage) -> None:
+    def record(failure: Failure) -> None:
         # Else it was pruned meanwhile. Only a listing tells that from a refusal to read it.
-        if damage.backup in location.files("backups"):
-            damages.append(damage)
-            on_damage(damage)
+        if failure.backup in location.files("backups"):
+            if isinstance(failure, Damage):
+                damages.append(failure)
+            else:
+                not_checked.append(failure)
+            on_failure(failure)
 
-    sound = 0
+    sound, intact = 0, set[str]()
     for file in reversed(backups):
-        try:
-            check(location, load_manifest(location, file.name), progress, known)
+        if (failure := _check_backup(location, file, progress, known, intact)) is None:
             sound += 1
-        except BadBackup as error:
-            record_damage(Damage(file.name, str(error)))
-    failed = len(damages)
+        else:
+            record(failure)
+    failed, newer = len(damages), len(not_checked)
     for owner, file in {owner_of(each.name): each for each in backups}.items():
         if owner and (lost := Archive(location, owner).describe_lost_history()):
-            record_damage(Damage(file.name, lost))
+            record(Damage(file.name, lost))
     for archive in archives_in(location, [each.name for each in backups]):
-        before = len(damages)
-        count, found = check_archive(archive, progress)
-        if found:  # pieces may have expired since the listing
-            for again in Archive(location, archive.cluster_id).histories():
-                if again.history == archive.history and set(archive.pieces) - set(again.pieces):
-                    count, found = check_archive(again, progress)
-        for damage in found:
-            record_damage(damage)
-        archives.append(ArchiveCheck(archive.cluster_id, count, len(damages) == before))
-    return Verification(backups, sound, failed, archives, damages)
+        damages_before, not_checked_before = len(damages), len(not_checked)
+        count, found = _check_current_archive(archive, progress)
+        for failure in found:
+            record(failure)
+        is_sound = len(damages) == damages_before
+        is_checked = len(not_checked) == not_checked_before
+        archives.append(ArchiveCheck(archive.cluster_id, count, is_sound, is_checked))
+    return Verification(backups, sound, failed, newer, archives, damages, not_checked)
+
+
+def _check_backup(
+    location: BackupLocation,
+    file: BackupFile,
+    progress: Progress,
+    known: dict[str, tuple[ChainLink, ChainLink]],
+    intact: set[str],
+) -> Failure | None:
+    try:
+        backup = load_manifest(location, file.name)
+        try:
+            check(location, backup, progress, known)
+        except NewerBackup as error:
+            check_digests(location, backup, progress, intact)
+            return NotChecked(file.name, str(error))
+    except BadBackup as error:
+        return Damage(file.name, str(error))
+    return None
 
 
 async def report_verification(
@@ -127,27 +165,58 @@ async def report_verification(
     damaged = [each.backup for each in found.damages if owner_of(f"{each.backup}.") == cluster_id]
     if not (own or damaged):
         return f"the result is not recorded in the cluster: {cluster_id} has no backup there"
-    name, index = (damaged or [own[-1].name])[0], own[-1].raft_index if own else 0
-    await calls.note_verification(url=location.url, name=name, index=index, is_sound=not damaged)
+    newer = [each.backup for each in found.not_checked if owner_of(each.backup) == cluster_id]
+    await calls.note_verification(
+        url=location.url,
+        name=(damaged or newer or [own[-1].name])[0],
+        index=own[-1].raft_index if own else 0,
+        is_sound=not (damaged or newer),
+        is_checked=bool(damaged or not newer),
+    )
     return warning
 
 
-def check_archive(archive: Archive, progress: Progress) -> tuple[int, list[Damage]]:
+def _check_current_archive(archive: Archive, progress: Progress) -> tuple[int, list[Failure]]:
+    """Like `check_archive`; after a failure, check again if pieces expired since the listing."""
+    count, failures = check_archive(archive, progress)
+    if failures:
+        for again in Archive(archive.location, archive.cluster_id).histories():
+            if again.history == archive.history and set(archive.pieces) - set(again.pieces):
+                return check_archive(again, progress)
+    return count, failures
+
+
+def check_archive(archive: Archive, progress: Progress) -> tuple[int, list[Failure]]:
     """Replay from each backup to the next one, and compare with it.
 
-    Return the number of entries replayed, and each damage with the backup that it follows.
+    Return the number of entries replayed, and each failure with the backup that it follows.
     """
-    count, damages = 0, []
+    count, failures = 0, list[Failure]()
     progress.restart("replaying", sum(each.size for each in archive.pieces))
     for base, later in zip_longest(archive.backups, archive.backups[1:]):
         try:
-            count += _check_replay(archive, base, later, progress)
+            try:
+                count += _check_replay(archive, base, later, progress)
+            except NewerBackup as error:
+                _read_entries(archive, base, later, progress)
+                failures.append(NotChecked(base.name, str(error)))
         except BadBackup as error:
-            damages.append(_archive_damage(archive, base, str(error)))
+            failures.append(_archive_damage(archive, base, str(error)))
     for first, last in archive.missing_ranges():
         base = max(each for each in archive.backups if each.raft_index < first)
-        damages.append(_archive_damage(archive, base, archive.describe_hole(first, last)))
-    return count, damages
+        failures.append(_archive_damage(archive, base, archive.describe_hole(first, last)))
+    return count, failures
+
+
+def _read_entries(
+    archive: Archive, base: BackupFile, later: BackupFile | None, progress: Progress
+) -> None:
+    """Check the checksums and the order of the entries between two backups. Raises BadBackup."""
+    location = archive.location
+    term = load_known_state(location, load_manifest(location, base.name)).machine.applied_term
+    for entry in archive.entries(base.raft_index, term, progress):
+        if later is not None and entry.index >= later.raft_index:
+            return
 
 
 def _archive_damage(archive: Archive, base: BackupFile, reason: str) -> Damage:

@@ -10,7 +10,7 @@ results of verifications are recorded in the same way.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Iterator
 from contextlib import suppress
 from functools import partial
 
@@ -20,8 +20,10 @@ from ...storage.folder import checkpoint
 from ...storage.segments.names import SegmentName
 from ...storage.wal.wal import Entry
 from ..errors import NotReady, UnknownStream
+from ..levels import NEWEST_LEVEL
 from ..model.raft_entries import RaftEntries, entry_digest
 from ..model.types import Receipt, StreamConfig
+from ..state.envelope import RELEASED_LEVEL, wrap
 from ..streams.snapshots.source import DamagedRead, OutdatedRead
 from .batch_reads import REPAIR_S, BatchReads
 from .writes import Writes
@@ -33,6 +35,8 @@ ARCHIVE_GAPS = "_backups.gaps"
 VERIFIED = "_backups.verified"
 """The stream of verifications that found a backup sound."""
 VERIFY_FAILURES = "_backups.failures"
+UNCONFIRMED = "_backups.unconfirmed"
+"""The stream of verifications by a command that was too old to judge the backups."""
 _VERIFICATIONS: StreamConfig = {"retention.records": 1000, "segment.bytes": 64 << 10}
 """Retention by count, not by age: the newest result must stay, however old it is."""
 _REPORTS_KEPT_MS = 7 * 86_400_000
@@ -47,16 +51,16 @@ class Backups(BatchReads):
         self._disk = files
 
     async def checkpoint(
-        self, *, timeout_s: float, hold: str | None = None
+        self, *, timeout_s: float, hold: str | None = None, command_level: int = NEWEST_LEVEL
     ) -> AsyncGenerator[bytes, None]:
         """Return the pieces of a checkpoint that covers everything applied here so far.
 
-        With `hold`, its segments are held under that id. Raises NotReady if none can be
-        written in time.
+        With `hold`, its segments are held under that id. A backup command of `command_level` can
+        copy it. Raises NotReady if none can be written in time.
         """
         await self._wait_for_checkpoint(self._machine.applied_index, timeout_s)
         if hold is None:
-            return self._read_pieces(await self.run(self._open_checkpoint), None)
+            return self._read_pieces(await self.run(self._open_checkpoint), None, command_level)
         try:
             pinned = await self.run(partial(self._files.held.begin, hold))
         except Damaged as damage:
@@ -64,7 +68,11 @@ class Backups(BatchReads):
             raise NotReady(f"the checkpoint is damaged: {damage}", reason="damaged") from None
         if pinned is None:
             raise NotReady("this node has no checkpoint yet")
-        return self._read_pieces(pinned.file, hold)
+        return self._read_pieces(pinned.file, hold, command_level)
+
+    def _misreads_cluster(self, command_level: int) -> bool:
+        """Return whether a backup command takes this cluster's newer data for damage."""
+        return command_level <= RELEASED_LEVEL < self._machine.feature_level
 
     def renew_hold(self, hold: str) -> bool:
         """Extend a hold; return False if this node does not have it."""
@@ -85,12 +93,13 @@ class Backups(BatchReads):
     def _open_checkpoint(self) -> File:
         return self._disk.open(checkpoint.path_in(self._engine.recovered.folder.path))
 
-    async def _read_pieces(self, file: File, hold: str | None) -> AsyncGenerator[bytes, None]:
-        position = 0
+    async def _read_pieces(
+        self, file: File, hold: str | None, command_level: int
+    ) -> AsyncGenerator[bytes, None]:
+        pieces = _wrapped(file) if self._misreads_cluster(command_level) else _as_stored(file)
         try:
-            while data := await self.run(partial(file.read_at, position, PIECE_BYTES)):
+            while data := await self.run(partial(next, pieces, b"")):
                 yield data
-                position += len(data)
                 if hold is not None:
                     self.renew_hold(hold)
         finally:
@@ -161,9 +170,20 @@ class Backups(BatchReads):
             ARCHIVE, text, config=config, timeout_s=timeout_s
         )
 
-    async def note_verification(self, text: bytes, *, is_sound: bool, timeout_s: float) -> Receipt:
+    async def note_verification(
+        self,
+        text: bytes,
+        *,
+        is_sound: bool,
+        timeout_s: float,
+        is_checked: bool = True,
+        command_level: int = NEWEST_LEVEL,
+    ) -> Receipt:
         """Append the result of a verification to its stream; on the leader."""
-        stream = VERIFIED if is_sound else VERIFY_FAILURES
+        if not is_checked or (not is_sound and self._misreads_cluster(command_level)):
+            stream = UNCONFIRMED
+        else:
+            stream = VERIFIED if is_sound else VERIFY_FAILURES
         return await self._writes.append_system_record(
             stream, text, config=_VERIFICATIONS, timeout_s=timeout_s
         )
@@ -177,3 +197,21 @@ class Backups(BatchReads):
     async def record_backup(self, text: bytes, *, timeout_s: float) -> Receipt:
         """Append `text` to the stream `_backups`; on the leader."""
         return await self._writes.append_system_record(BACKUPS, text, timeout_s=timeout_s)
+
+
+def _as_stored(file: File) -> Iterator[bytes]:
+    position = 0
+    while data := file.read_at(position, PIECE_BYTES):
+        yield data
+        position += len(data)
+
+
+def _wrapped(file: File) -> Iterator[bytes]:
+    """Yield a checkpoint with envelopes, about `PIECE_BYTES` at a time. Raises Damaged."""
+    waiting = bytearray()
+    for piece in checkpoint.encode(wrap(checkpoint.sections_of(file, "the checkpoint"))):
+        if len(waiting) >= PIECE_BYTES:
+            yield bytes(waiting)
+            waiting.clear()
+        waiting += piece
+    yield bytes(waiting)

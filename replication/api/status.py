@@ -21,7 +21,7 @@ from ..raft.fence import why_fenced
 from ..raft.members import Member
 from ..runtime import clock
 from ..transport.peers import Peers
-from .backups import ARCHIVE, ARCHIVE_GAPS, BACKUPS, VERIFIED, VERIFY_FAILURES
+from .backups import ARCHIVE, ARCHIVE_GAPS, BACKUPS, UNCONFIRMED, VERIFIED, VERIFY_FAILURES
 from .limits import limit_usage
 from .reads import lag_ms
 
@@ -264,6 +264,7 @@ class Status:
             archive_gap_at=self._last_record_ms(ARCHIVE_GAPS),
             verified_at=self._own_last_record_ms(VERIFIED),
             verify_failed_at=self._own_last_record_ms(VERIFY_FAILURES),
+            verify_unconfirmed_at=self._own_last_record_ms(UNCONFIRMED),
             is_member=self.is_member,
             is_bootstrapping=self.is_bootstrapping,
             forward_fault=fault if is_current else None,

@@ -104,8 +104,20 @@ def read(files: FileSystem, path: str) -> list[bytes]:
 def read_lazily(files: FileSystem, path: str) -> Iterator[bytes]:
     """Like `read`, but one section at a time. The file is known to be intact only at its end."""
     with closing(files.open(path)) as file:
-        for _, section in _read(file, path):
-            yield section
+        yield from sections_of(file, path)
+
+
+def sections_of(file: File, path: str) -> Iterator[bytes]:
+    """Like `read_lazily`, for a file that is open; `path` is for messages."""
+    return (section for _, section in _read(file, path))
+
+
+def encode(sections: Iterable[bytes]) -> Iterator[bytes]:
+    """Yield the bytes of a checkpoint file that has these sections, in pieces."""
+    yield _MAGIC
+    for head, body in _frames(sections):
+        yield head
+        yield body
 
 
 def parse(data: bytes, path: str) -> list[bytes]:
@@ -133,19 +145,27 @@ def _write(file: File, sections: Iterable[bytes | Pieces]) -> None:
     file.write_at(0, [_MAGIC])
     waiting, position = bytearray(), len(_MAGIC)
     waiting_max = _WRITE_BYTES if isinstance(sections, list) else 0
-    crc = count = 0
-    for section in map(joined, sections):
-        crc = _next_crc(crc, _LENGTH.pack(len(section)), section)
-        waiting += _SECTION.pack(len(section), crc)
-        if len(waiting) + len(section) < waiting_max:
-            waiting += section
+    for head, body in _frames(map(joined, sections)):
+        waiting += head
+        if len(waiting) + len(body) < waiting_max:
+            waiting += body
         else:
-            file.write_at(position, [waiting, section])
-            waiting, position = bytearray(), position + len(waiting) + len(section)
+            file.write_at(position, [waiting, body])
+            waiting, position = bytearray(), position + len(waiting) + len(body)
+    if waiting:
+        file.write_at(position, [waiting])
+
+
+def _frames(sections: Iterable[bytes]) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the header and the bytes of each section, and then of the trailer."""
+    crc = count = 0
+    for section in sections:
+        crc = _next_crc(crc, _LENGTH.pack(len(section)), section)
+        yield _SECTION.pack(len(section), crc), section
         count += 1
     number = _COUNT.pack(count)
     crc = _next_crc(crc, _LENGTH.pack(_TRAILER_LENGTH), number)
-    file.write_at(position, [waiting, _SECTION.pack(_TRAILER_LENGTH, crc), number])
+    yield _SECTION.pack(_TRAILER_LENGTH, crc), number
 
 
 def _read(file: _Readable, path: str) -> Iterator[tuple[int, bytes]]:

@@ -24,7 +24,7 @@ from typing import Any, Final
 
 from cute_logger.client import AsyncClient, Record
 from cute_logger.testing.cluster import ProcessCluster, Site
-from support.builds import command_of
+from support.builds import command_of, variables_of
 from support.command import cute
 from support.data_folders import commit
 from support.parquet import rows_in
@@ -55,8 +55,7 @@ async def records_of(client: AsyncClient, partition: str, offset: int = 0) -> li
 
 async def run_cute(prefix: tuple[str, ...], *words: object, code: int = 0) -> Any:
     """Run `cute` with a prefix from `command_of`, or an empty one; return its JSON output."""
-    variables = dict(each.split("=", 1) for each in prefix[1:])
-    done = await cute(*map(str, words), "--json", **variables)
+    done = await cute(*map(str, words), "--json", **variables_of(prefix))
     assert done.code == code, done.stderr
     return json.loads(done.stdout)
 

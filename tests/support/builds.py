@@ -74,6 +74,21 @@ def held_at_level(level: int, folder: Path) -> tuple[str, ...]:
     return "env", f"PYTHONPATH={folder}"
 
 
+def next_release(folder: Path) -> tuple[str, ...]:
+    """Return a command prefix that runs this checkout with one more feature level.
+
+    From that level on, its checkpoints have a section of a new type. Creates `folder`.
+    """
+    folder.mkdir()
+    (folder / "sitecustomize.py").write_bytes((_BUILDS / "next_release.py").read_bytes())
+    return "env", f"PYTHONPATH={folder}"
+
+
+def variables_of(prefix: tuple[str, ...]) -> dict[str, str]:
+    """Return the environment variables that a command prefix sets; none for an empty one."""
+    return dict(each.split("=", 1) for each in prefix[1:])
+
+
 def _unpack(build: Path, folder: Path) -> None:
     extract(build, folder)
     _join_kafka_writes(folder)

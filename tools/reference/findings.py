@@ -116,6 +116,11 @@ KINDS: Final = {
         f"There is no backup, and records are over {approx_duration(maintenance.UNSAVED_MS)} old.",
     ),
     "backup_damaged": Kind("attention", "backups", "The last verification found damage."),
+    "verification_unconfirmed": Kind(
+        "attention",
+        "backups",
+        "The last verification failed, but its command is too old to judge the backups.",
+    ),
     "verification_old": Kind(
         "attention",
         "backups",

@@ -16,6 +16,7 @@ from msgspec import UnsetType, inspect
 
 from cute_logger.node.http.bodies import BATCHES, JSON, JSON_LINES, MSGPACK, TEXT, BodyTypes
 from cute_logger.node.http.handlers import events, health
+from cute_logger.node.http.handlers.backups import get_checkpoint, note_verification
 from cute_logger.node.http.handlers.global_order.events import LogHeartbeat
 from cute_logger.node.http.handlers.global_order.forms import LOG
 from cute_logger.node.http.handlers.global_order.log import read_log
@@ -174,6 +175,8 @@ def _request_headers(route: Route) -> Iterator[str]:
         yield "Content-Encoding"
     if route.handler in (read_records, read_log):
         yield "Last-Event-ID"
+    if route.handler in (get_checkpoint, note_verification):
+        yield "Cute-Level"
     if route.query is not None:
         if issubclass(route.query, StreamQuery):
             yield "Cute-Stream-Id"

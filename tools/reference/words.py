@@ -166,6 +166,7 @@ IN_PATH: Final = {
 REQUEST_HEADERS: Final = {
     "Cute-Request-Id": "An id for this request, used in responses and logs. Generated if missing.",
     "Cute-Cluster": "The expected cluster id. Nodes of another cluster refuse the request.",
+    "Cute-Level": "The highest feature level that the calling command supports; 8 by default.",
     "Cute-Stream": "The stream that gets the logs; `logs` by default.",
     "Content-Encoding": "`gzip`, `deflate` or `zstd`. Size limits apply to the decompressed body.",
     "Cute-Stream-Id": "The same as the parameter `stream_id`.",

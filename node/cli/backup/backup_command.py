@@ -98,6 +98,7 @@ async def create(
     Several clusters can share one URL.
     """
     from cute_logger.client.api.backups import BackupCalls
+    from cute_logger.replication.levels import NEWEST_LEVEL
 
     from ...backup.create import create_backup, preferred_nodes, remove_older
 
@@ -110,7 +111,8 @@ async def create(
         async with connected_client(",".join(urls)) as client:
             await check_predecessors(client, predecessors)
             with byte_progress("copying") as bar:
-                taken = await create_backup(BackupCalls(client), location, bar, info)
+                calls = BackupCalls(client, NEWEST_LEVEL)
+                taken = await create_backup(calls, location, bar, info)
     made, removed, failure = taken.backup, list[str](), None
     for warning in taken.warnings:
         _warn(warning)
@@ -181,6 +183,7 @@ async def follow(url: str, keep: int, every: int, server: str | None) -> None:
     """
     from cute_logger.client.api.backups import BackupCalls
     from cute_logger.client.api.base import Calls
+    from cute_logger.replication.levels import NEWEST_LEVEL
 
     from ...backup.archiver import Archiver
 
@@ -188,8 +191,8 @@ async def follow(url: str, keep: int, every: int, server: str | None) -> None:
         location = parse_location(url)
         async with create_client(Calls, server) as reads, create_client(Calls, server) as reports:
             archiver = Archiver(
-                BackupCalls(reads),
-                BackupCalls(reports),
+                BackupCalls(reads, NEWEST_LEVEL),
+                BackupCalls(reports, NEWEST_LEVEL),
                 location,
                 every_s=every / 1000,
                 keep_s=keep / 1000,

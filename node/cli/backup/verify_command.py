@@ -18,7 +18,7 @@ from .options import report_errors, url_argument
 from .owners import known_owner, owner_option
 
 if TYPE_CHECKING:
-    from ...backup.verify import Damage, Verification
+    from ...backup.verify import Damage, Failure, Verification
 
 LOCAL_CONTACT_S = 0.5
 """Time limit for reaching the nodes of `cute up`, which usually do not run."""
@@ -36,7 +36,8 @@ def verify(url: str, cluster_id: str | None, server: str | None, as_json: bool) 
     No cluster is needed. If the backups' cluster responds, it records the result for `cute doctor`
     and the metrics, and URL must end with a state of that cluster, and have its last backup.
 
-    Exit status 1 if anything is damaged, or if there is no backup.
+    Exit status 1 if anything is damaged, if there is no backup, or if files are "not checked":
+    they have the right checksums, but need a newer version of this command.
     """
     from ...backup import verify as library
 
@@ -44,25 +45,34 @@ def verify(url: str, cluster_id: str | None, server: str | None, as_json: bool) 
         location = parse_location(url)
         owners = [known_owner(location, cluster_id)] if cluster_id else []
         with byte_progress("verifying") as bar:
-            show = partial(_print_damage, None if as_json else bar)
+            show = partial(_print_failure, None if as_json else bar)
             found = library.verify(location, owners, bar, show)
         for damage in asyncio.run(_report_to_cluster(server, location, owners, found)):
             show(damage)
     damages = [each._asdict() for each in found.damages]
     facts: dict[str, Any] = {"sound": found.sound, "damages": damages}
     text = f"{count_text(found.sound, 'backup')} can be restored, {found.failed} cannot"
+    if found.newer:
+        text += f", {found.newer} not checked"
     for archive in found.archives:
         facts["replayed"] = facts.get("replayed", 0) + archive.entries
-        state = "is sound" if archive.is_sound else "is damaged"
+        state = "is sound" if archive.is_checked else "is not checked"
+        state = state if archive.is_sound else "is damaged"
         text += f"\nthe archive of {archive.cluster_id} {state}: {archive.entries} entries replayed"
+    if found.not_checked:
+        facts["not_checked"] = [each._asdict() for each in found.not_checked]
+        text += "\ndelete nothing that is not checked: upgrade cute and verify again"
     print_result(facts, text, as_json=as_json)
-    if damages or not found.sound:
+    if damages or found.not_checked or not found.sound:
         raise click.exceptions.Exit(1)
 
 
-def _print_damage(bar: ByteBar | None, damage: Damage) -> None:
+def _print_failure(bar: ByteBar | None, failure: Failure) -> None:
+    from ...backup.verify import Damage
+
     if bar is not None:
-        bar.print(f"damage\t{damage.backup}\t{damage.reason}")
+        kind = "damage" if isinstance(failure, Damage) else "not checked"
+        bar.print(f"{kind}\t{failure.backup}\t{failure.reason}")
 
 
 async def _report_to_cluster(
@@ -86,15 +96,8 @@ async def _report_to_cluster(
             info = await client.cluster(timeout=FIRST_CONTACT_S if is_named else LOCAL_CONTACT_S)
             if owners and info.cluster_id not in owners:
                 return []
-            if found.damages and (info.feature_level or 0) > NEWEST_LEVEL:
-                click.echo(
-                    f"warning: the cluster has feature level {info.feature_level}, but this command"
-                    f" supports only {NEWEST_LEVEL}, so the files may be undamaged:"
-                    " upgrade cute and verify again before you delete any",
-                    err=True,
-                )
             warning = await report_verification(
-                BackupCalls(client), info.cluster_id, location, found
+                BackupCalls(client, NEWEST_LEVEL), info.cluster_id, location, found
             )
     except (CuteError, OSError, click.UsageError) as error:
         warning = f"the result is not recorded in the cluster: {error}"

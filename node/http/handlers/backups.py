@@ -12,9 +12,10 @@ import msgspec
 from aiohttp import web
 from msgspec import Meta
 
+from cute_logger.replication.state.envelope import RELEASED_LEVEL
 from cute_logger.storage.segments.names import SegmentName
 
-from ...requests.problems import Problem
+from ...requests.problems import Problem, invalid
 from ...requests.queries import Count, LevelQuery, Query, WriteQuery
 from ..request import Request, wait_for_consistency
 from ..responses import begin_stream, respond, write_timeout
@@ -79,7 +80,7 @@ class BackupBody(msgspec.Struct, forbid_unknown_fields=True):
     """Size of all its files, in bytes."""
 
 
-class VerificationBody(msgspec.Struct, forbid_unknown_fields=True):
+class VerificationBody(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):
     """The result of `cute backup verify`."""
 
     name: Annotated[str, Meta(max_length=200)]
@@ -90,6 +91,16 @@ class VerificationBody(msgspec.Struct, forbid_unknown_fields=True):
     """Raft index up to which the backup is complete."""
     is_sound: bool
     """True if the backup can be restored."""
+    is_checked: bool = True
+    """False if the command found no damage, but is too old to check all files."""
+
+
+def _command_level(request: Request) -> int:
+    """Return the feature level of the calling command. Raises Problem `invalid_request`."""
+    text = request.headers.get("Cute-Level", str(RELEASED_LEVEL))
+    if not (text.isascii() and text.isdigit() and len(text) < 10):
+        raise invalid("Cute-Level", f"expected a feature level such as 9, got {text!r:.40}")
+    return int(text)
 
 
 async def get_checkpoint(request: Request, query: CheckpointQuery) -> web.StreamResponse:
@@ -98,10 +109,12 @@ async def get_checkpoint(request: Request, query: CheckpointQuery) -> web.Stream
     It is written for this request, so it covers all that the node has applied.
     `storage/folder/checkpoint.py` has the format. With `hold`, this node keeps serving its segments
     after deletions, trims and compaction: for at most an hour, and as far as disk space allows.
+    Without `Cute-Level`, what 0.7.0 cannot read is wrapped (`replication/state/envelope.py`).
     """
+    level = _command_level(request)
     await wait_for_consistency(request, query)
     backups = request.context.live_replica().backups
-    pieces = await backups.checkpoint(timeout_s=CHECKPOINT_S, hold=query.hold)
+    pieces = await backups.checkpoint(timeout_s=CHECKPOINT_S, hold=query.hold, command_level=level)
     response = web.StreamResponse(headers={"Content-Type": BYTES})
     await begin_stream(request, response)
     async with aclosing(pieces):
@@ -182,9 +195,15 @@ async def note_verification(
     """Record that a backup was verified.
 
     The record goes into `_backups.verified` or `_backups.failures`, so every node can report when.
+    It goes into `_backups.unconfirmed` if not all files were checked, and above feature level 8 if
+    it reports a failure without `Cute-Level`: such a command takes newer files for damaged ones.
     """
     receipt = await request.context.live_replica().backups.note_verification(
-        msgspec.json.encode(body), is_sound=body.is_sound, timeout_s=query.timeout_ms / 1000
+        msgspec.json.encode(body),
+        is_sound=body.is_sound,
+        is_checked=body.is_checked,
+        command_level=_command_level(request),
+        timeout_s=query.timeout_ms / 1000,
     )
     return respond(request, receipt)
 

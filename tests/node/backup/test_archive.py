@@ -270,19 +270,6 @@ async def test_entry_of_a_newer_feature_level_is_reported(site: Site) -> None:
     assert "requires a newer version of cute" in await site.cute("verify", code=1)
 
 
-async def test_failed_verify_warns_if_the_cluster_is_newer_than_the_command(
-    site: Site, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async with site.following():
-        await site.produce("a")
-    with monkeypatch.context() as older:
-        older.setattr("cute_logger.replication.levels.NEWEST_LEVEL", NEWEST_LEVEL - 1)
-        assert "warning" not in await site.cute("verify")
-        add_entry(site, RaiseLevel(NEWEST_LEVEL + 1, 1))
-        assert "upgrade cute and verify again" in await site.cute("verify", code=1)
-    assert "upgrade cute" not in await site.cute("verify", code=1)
-
-
 @pytest.mark.parametrize("is_pending", [False, True], ids=["in the archive", "in the backup"])
 async def test_compaction_is_replayed_with_another_compression_library(
     open_site: Callable, monkeypatch: pytest.MonkeyPatch, is_pending: bool
