@@ -8,7 +8,16 @@ import sys
 from pathlib import Path
 
 from cute_logger.testing.cluster import ProcessCluster
-from support.builds import LEVEL_1, LEVEL_5, LEVEL_6, LEVEL_7, RELEASE_0_5, RELEASE_0_6, command_of
+from support.builds import (
+    LEVEL_1,
+    LEVEL_5,
+    LEVEL_6,
+    LEVEL_7,
+    RELEASE_0_5,
+    RELEASE_0_6,
+    RELEASE_0_7,
+    command_of,
+)
 from support.extent import extent
 
 PROGRAM = Path(__file__).parents[1] / "builds" / "use.py"
@@ -19,7 +28,8 @@ def test_earlier_clients_are_served(tmp_path: Path) -> None:
     node.start()
     try:
         asyncio.run(node.leader())
-        for build in (LEVEL_1, *extent((), (LEVEL_5, LEVEL_6, RELEASE_0_5)), LEVEL_7, RELEASE_0_6):
+        between = extent((), (LEVEL_5, LEVEL_6, RELEASE_0_5, RELEASE_0_6))
+        for build in (LEVEL_1, *between, LEVEL_7, RELEASE_0_7):
             name = build.name.removesuffix(".tar.xz")
             command = [*command_of(build), sys.executable, "-P", str(PROGRAM)]
             done = subprocess.run([*command, node.urls[0], name], capture_output=True, check=False)

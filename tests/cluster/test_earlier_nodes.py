@@ -11,7 +11,16 @@ import pytest
 
 from cute_logger import Client, ConditionFailed, NoMatch, Record, Refused, TxAppend, TxCommit
 from cute_logger.testing.cluster import ProcessCluster, Site
-from support.builds import LEVEL_1, LEVEL_5, LEVEL_6, LEVEL_7, RELEASE_0_5, RELEASE_0_6, command_of
+from support.builds import (
+    LEVEL_1,
+    LEVEL_5,
+    LEVEL_6,
+    LEVEL_7,
+    RELEASE_0_5,
+    RELEASE_0_6,
+    RELEASE_0_7,
+    command_of,
+)
 from support.extent import beyond_sample
 
 
@@ -30,8 +39,16 @@ def log(build: Path, tmp_path: Path) -> Iterator[Client]:
 
 @pytest.mark.parametrize(
     "build",
-    [LEVEL_1, beyond_sample(LEVEL_5), LEVEL_6, LEVEL_7, beyond_sample(RELEASE_0_5), RELEASE_0_6],
-    ids=["0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0"],
+    [
+        LEVEL_1,
+        beyond_sample(LEVEL_5),
+        LEVEL_6,
+        LEVEL_7,
+        beyond_sample(RELEASE_0_5),
+        beyond_sample(RELEASE_0_6),
+        RELEASE_0_7,
+    ],
+    ids=["0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0"],
 )
 def test_client_decodes_responses_of_released_nodes(log: Client, build: Path) -> None:
     assert [node.id for node in log.cluster().nodes] == ["n1"]
@@ -46,7 +63,7 @@ def test_client_decodes_responses_of_released_nodes(log: Client, build: Path) ->
 
     for call in (log.read, log.query, log.count, partial(log.search_page, index="keys", eq="k")):
         for filters in ({"where": "a=b"}, {"level": "error", "contains": "a"}):
-            if build in (RELEASE_0_5, RELEASE_0_6):
+            if build in (RELEASE_0_5, RELEASE_0_6, RELEASE_0_7):
                 found = call("s", **filters)
                 assert not (found.total if call == log.count else getattr(found, "records", found))
                 continue

@@ -55,7 +55,7 @@ async def test_this_build_continues_the_history_of_a_release(version: str, tmp_p
 
 
 async def test_newest_release_continues_the_history_of_this_build(tmp_path: Path) -> None:
-    kept, facts = await make(tmp_path, held_at_level(7, tmp_path / "held"))
+    kept, facts = await make(tmp_path, held_at_level(8, tmp_path / "held"))
     await check_continues(kept, facts, command_of(BUILDS[VERSIONS[-1]]))
 
 

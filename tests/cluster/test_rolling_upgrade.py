@@ -15,7 +15,16 @@ import pytest
 from cute_logger.client import AsyncClient, ConditionFailed, NoMatch, Record, TxAppend
 from cute_logger.replication.levels import FIRST_LEVEL, NEWEST_LEVEL, build_version
 from cute_logger.testing.cluster import ProcessCluster
-from support.builds import LEVEL_1, LEVEL_5, LEVEL_6, LEVEL_7, RELEASE_0_5, RELEASE_0_6, command_of
+from support.builds import (
+    LEVEL_1,
+    LEVEL_5,
+    LEVEL_6,
+    LEVEL_7,
+    RELEASE_0_5,
+    RELEASE_0_6,
+    RELEASE_0_7,
+    command_of,
+)
 from support.extent import beyond_sample
 from support.history import load_on, served_by
 from support.kafka import batch, kafka, of, one
@@ -109,7 +118,8 @@ async def refusal_of_kafka_batch(cluster: MixedCluster, leader: str, stream: str
         beyond_sample(LEVEL_6, 6, "0.3.0"),
         beyond_sample(LEVEL_7, 7, "0.4.0"),
         beyond_sample(RELEASE_0_5, 7, "0.5.0"),
-        (RELEASE_0_6, 7, "0.6.0"),
+        beyond_sample(RELEASE_0_6, 7, "0.6.0"),
+        (RELEASE_0_7, 8, "0.7.0"),
     ],
 )
 async def test_rolling_upgrade_rollback_and_second_upgrade(
@@ -141,16 +151,21 @@ async def test_rolling_upgrade_rollback_and_second_upgrade(
 
 
 @pytest.mark.parametrize(
-    ("build", "version"),
-    [beyond_sample(LEVEL_7, "0.4.0"), beyond_sample(RELEASE_0_5, "0.5.0"), (RELEASE_0_6, "0.6.0")],
+    ("build", "level", "version"),
+    [
+        beyond_sample(LEVEL_7, 7, "0.4.0"),
+        beyond_sample(RELEASE_0_5, 7, "0.5.0"),
+        beyond_sample(RELEASE_0_6, 7, "0.6.0"),
+        (RELEASE_0_7, 8, "0.7.0"),
+    ],
 )
-async def test_rollback_while_an_older_member_holds_the_level_at_7(
-    make: Callable[..., MixedCluster], build: Path, version: str
+async def test_rollback_while_an_older_member_holds_the_level(
+    make: Callable[..., MixedCluster], build: Path, level: int, version: str
 ) -> None:
     cluster = make("n3", build=build, settings=SMALL_LOG)
     await cluster.leader()
     async with load_on(cluster) as history, AsyncClient(cluster.urls) as client:
-        await until_level(cluster, 7)
+        await until_level(cluster, level)
         await client.transfer_leadership("n1")
         first = await client.produce("once", "a", create=True, idempotency_key="k")
         for name in ("n1", "n2"):
@@ -219,8 +234,10 @@ async def test_number_like_text_stays_text_on_both_builds(
         beyond_sample(LEVEL_7, "n1", "n3"),
         beyond_sample(RELEASE_0_5, "n3", "n1"),
         beyond_sample(RELEASE_0_5, "n1", "n3"),
-        (RELEASE_0_6, "n3", "n1"),
-        (RELEASE_0_6, "n1", "n3"),
+        beyond_sample(RELEASE_0_6, "n3", "n1"),
+        beyond_sample(RELEASE_0_6, "n1", "n3"),
+        (RELEASE_0_7, "n3", "n1"),
+        (RELEASE_0_7, "n1", "n3"),
     ],
 )
 async def test_a_snapshot_is_fetched_from_the_other_build(

@@ -29,9 +29,9 @@ from support.command import cute
 from support.data_folders import commit
 from support.kafka import kafka
 
-from . import backups, busy, level_6
+from . import backups, busy, level_6, level_8
 
-VERSIONS: Final = ("0.4.0", "0.5.0", "0.6.0")
+VERSIONS: Final = ("0.4.0", "0.5.0", "0.6.0", "0.7.0")
 
 
 async def facts(client: AsyncClient) -> dict[str, Any]:
@@ -62,6 +62,7 @@ async def change(client: AsyncClient, first: int) -> None:
     await client.produce("queue", "now", idempotency_key=f"job-{first}")
     async with client.work("queue", group="workers") as worker, await anext(worker):
         pass
+    await level_8.mark_letters(client)
     await client.trim("orders", first // 2)
     await client.alter_stream("split", {"retention.bytes": 10**9 + first})
     await asyncio.sleep(3)  # `vault` is sealed and compacted

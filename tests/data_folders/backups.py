@@ -24,11 +24,19 @@ from zlib import crc32
 
 from cute_logger.client import AsyncClient, Record
 from cute_logger.testing.cluster import CUTE, ProcessCluster
-from support.builds import LEVEL_5, LEVEL_6, LEVEL_7, RELEASE_0_5, RELEASE_0_6, command_of
+from support.builds import (
+    LEVEL_5,
+    LEVEL_6,
+    LEVEL_7,
+    RELEASE_0_5,
+    RELEASE_0_6,
+    RELEASE_0_7,
+    command_of,
+)
 from support.data_folders import commit
 from support.kafka import kafka
 
-from . import busy, level_6
+from . import busy, level_6, level_8
 
 BUILDS: Final = {
     "0.2.0": LEVEL_5,
@@ -36,6 +44,7 @@ BUILDS: Final = {
     "0.4.0": LEVEL_7,
     "0.5.0": RELEASE_0_5,
     "0.6.0": RELEASE_0_6,
+    "0.7.0": RELEASE_0_7,
 }
 AGE_S: Final = 730 * 86_400
 TWO_YEARS_AGO: Final = f"""
@@ -65,7 +74,7 @@ async def records_of(client: AsyncClient, stream: str) -> list[list[Any]]:
 async def facts(client: AsyncClient) -> dict[str, Any]:
     """Return the node's reported contents, without the system streams."""
     streams = [each for each in await client.streams() if not each.name.startswith("_")]
-    return {
+    return await level_8.facts(client) | {
         "settings": {each.name: dict(each.config) for each in streams},
         "records": {each.name: await records_of(client, each.name) for each in streams},
         "groups": {
@@ -100,6 +109,7 @@ async def make(scratch: Path, version: str) -> None:
                 for number in (first, first, first + 1, first + 2):
                     await client.produce("vault", Record(b"secret", b"k%d" % number))
                 await busy.write(client, first)
+                await level_8.mark_letters(client)
                 await asyncio.sleep(5)  # `vault` is sealed and compacted, and a checkpoint taken
                 await asyncio.to_thread(subprocess.run, create, check=True)
                 said.append(await facts(client))

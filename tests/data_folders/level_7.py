@@ -3,7 +3,8 @@ stream with `delete.idle.ms`, one that this setting deleted, deletions that are 
 their prefix, a job that was assigned with its append, and a group of Kafka's consumer protocol.
 
 The node was killed, and its index files are included. `level-7.json` has its reported contents.
-`release-VERSION.tar.xz` and its JSON file have the same from 0.5.0 and 0.6.0.
+`release-VERSION.tar.xz` and its JSON file have the same from 0.5.0 on, and from 0.7.0 on also the
+data of `level_8.py`.
 
     PYTHONPATH=tests python -m data_folders.level_7 NAME
 
@@ -22,15 +23,20 @@ from typing import Any, Final
 from cute_logger.client import AsyncClient
 from cute_logger.replication.state.global_order.removals import DELETIONS_MAX
 from cute_logger.testing.cluster import ProcessCluster
-from support.builds import LEVEL_7, RELEASE_0_5, RELEASE_0_6, command_of
+from support.builds import LEVEL_7, RELEASE_0_5, RELEASE_0_6, RELEASE_0_7, command_of
 from support.consumer_protocol import Member
 from support.data_folders import commit
 from support.kafka import KafkaEnd, kafka
 from support.processes import http
 
-from . import busy, level_5, level_6
+from . import busy, level_5, level_6, level_8
 
-BUILDS: Final = {"level-7": LEVEL_7, "release-0.5.0": RELEASE_0_5, "release-0.6.0": RELEASE_0_6}
+BUILDS: Final = {
+    "level-7": LEVEL_7,
+    "release-0.5.0": RELEASE_0_5,
+    "release-0.6.0": RELEASE_0_6,
+    "release-0.7.0": RELEASE_0_7,
+}
 CENTURY_MS: Final = 100 * 365 * 86_400_000
 
 
@@ -60,12 +66,14 @@ async def change(client: AsyncClient, url: str, number: int) -> None:
     await asyncio.sleep(0.5)
     await client.produce("queue", "job")
     assert (await waiting)[0] == 200
+    await level_8.mark_letters(client)
 
 
 async def facts(client: AsyncClient) -> dict[str, Any]:
     """Return the node's reported contents."""
     pages = [await client.read_log_page(name, after=1) for name in ("chat-1", "orders")]
-    return await level_6.facts(client) | {
+    earlier = await level_6.facts(client) | await level_8.facts(client)
+    return earlier | {
         "prefix_gaps": [[[gap.stream, gap.why, gap.through] for gap in p.gaps] for p in pages],
         "queue": [[job.offset, job.state, job.attempts] for job in await client.jobs("queue", "w")],
     }
@@ -92,6 +100,9 @@ async def make(
             classic, member = await level_6.join(end), member_at(end)
             while member.indexes != [0, 1]:
                 assert await member.heartbeat() == 0
+            digest = None
+            if await level_8.is_supported(client):
+                digest = await level_8.take_digest(client, node.urls[0], prefix)
             await change(client, node.urls[0], 1)
             await asyncio.sleep(2)  # a checkpoint
             await change(client, node.urls[0], 2)
@@ -101,7 +112,7 @@ async def make(
     finally:
         node.stop()
     kept = {"said": said, "producer": producer, "member": classic, "epoch": member.epoch}
-    return node.data_of("n1"), kept
+    return node.data_of("n1"), kept | {"digest": digest}
 
 
 if __name__ == "__main__":

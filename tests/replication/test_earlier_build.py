@@ -45,7 +45,16 @@ from cute_logger.replication.state.sections import Snapshot
 from cute_logger.replication.state.tokens import Token
 from cute_logger.storage.log.log import LogState
 from support.applied import Applied
-from support.builds import LEVEL_1, LEVEL_5, LEVEL_6, LEVEL_7, RELEASE_0_5, RELEASE_0_6, command_of
+from support.builds import (
+    LEVEL_1,
+    LEVEL_5,
+    LEVEL_6,
+    LEVEL_7,
+    RELEASE_0_5,
+    RELEASE_0_6,
+    RELEASE_0_7,
+    command_of,
+)
 from support.extent import beyond_sample
 
 HOUR_MS = 3_600_000
@@ -231,7 +240,8 @@ class Life:
         (LEVEL_6, 6),
         beyond_sample(LEVEL_7, 7),
         beyond_sample(RELEASE_0_5, 7),
-        (RELEASE_0_6, 7),
+        beyond_sample(RELEASE_0_6, 7),
+        (RELEASE_0_7, 8),
     ],
 )
 def test_the_same_entries_make_the_same_state(build: Path, level: int) -> None:

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from data_folders import archives, busy
+from data_folders import archives, busy, level_8
 from data_folders.backups import BUILDS, facts, records_of
 
 from cute_logger.client import AsyncClient
@@ -230,7 +230,7 @@ async def released_backup(*words: str) -> Any:
 async def test_newest_release_restores_a_backup_and_an_archive_of_this_build(
     start_node: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(engine, "NEWEST_LEVEL", 7)
+    monkeypatch.setattr(engine, "NEWEST_LEVEL", 8)
     node = await start_node()
     url = str(tmp_path / "backups")
     async with AsyncClient([node.config.http_url]) as client:
@@ -239,6 +239,7 @@ async def test_newest_release_restores_a_backup_and_an_archive_of_this_build(
         await client.create_index("orders", "by-user", "header:user")
         for first in (0, 10):
             await busy.write(client, first)
+        await level_8.mark_letters(client)
     expected = await add_to(url, node, KEEP_ALL)
     times = [each["time"] for each in (await backup("ls", url))["backups"]]
     assert [each["time"] for each in (await released_backup("ls", url))["backups"]] == times

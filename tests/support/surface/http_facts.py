@@ -19,7 +19,7 @@ from urllib.request import Request, urlopen
 
 from support.waiting import until_blocking
 
-OPEN: Final = ("config", "facts", "headers", "settings")
+OPEN: Final = ("config", "facts", "growing", "headers", "largest", "settings", "without_retention")
 """Response fields whose keys are not recorded: they are user-defined, or listed separately."""
 
 JSON: Final = ("application/json", "application/problem+json")
@@ -49,7 +49,9 @@ def http_facts(url: str, spare: str) -> Iterator[tuple[str, object]]:
         yield from (
             (f"header {name}", "of answers") for name in answer.headers if name[:5] == "Cute-"
         )
-        if route != "GET /v1/openapi.json" and isinstance(body, dict):
+        if route == "GET /v1/openapi.json":
+            yield from _operations(body)
+        elif isinstance(body, dict):
             yield from ((f"{route} answers {field}", "field") for field in _fields(body))
             known |= {name: str(each) for name, each in body.items() if isinstance(each, int | str)}
 
@@ -88,6 +90,15 @@ def _fields(value: Any, path: str = "") -> Iterator[str]:
             yield f"{path}.{name}".lstrip(".")
             if name not in OPEN:
                 yield from _fields(each, f"{path}.{name}")
+
+
+def _operations(document: Any) -> Iterator[tuple[str, object]]:
+    """Yield each operation's tag and id, from which generated clients take their method names."""
+    for path, operations in document["paths"].items():
+        for method, operation in operations.items():
+            subject = f"openapi {method.upper()} {path}"
+            yield f"{subject} tag", " ".join(operation["tags"])
+            yield f"{subject} operationId", operation["operationId"]
 
 
 def _metrics(text: str) -> Iterator[tuple[str, object]]:
