@@ -36,6 +36,7 @@ SLOW: Final = (
     "node/backup/test_archive.py",
     "node/backup/test_histories.py",
     "node/backup/test_location_faults.py",
+    "node/backup/test_newer_cluster.py",
     "node/backup/test_object_storage.py",
     "node/backup/test_released_backups.py",
     "node/backup/test_restore_outcomes.py",
