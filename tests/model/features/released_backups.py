@@ -1,0 +1,18 @@
+"""Backups by the newest release's command, which does not know the cluster's feature level."""
+
+from __future__ import annotations
+
+from support.builds import RELEASE_0_7, command_of, variables_of
+from support.command import cute
+
+from ..model import require
+from ..run import Run, operation
+from .backups import location_of
+
+
+@operation(weight=0.2)
+async def backup_by_a_release(run: Run) -> None:
+    """Take a backup. A later `restore` verifies that it has the state that the archive leads to."""
+    variables = {"CUTE_SERVER": ",".join(run.cluster.urls), **variables_of(command_of(RELEASE_0_7))}
+    done = await cute("backup", "create", location_of(run), **variables)
+    require(done.code == 0, f"cute backup create of 0.7.0 exited with {done.code}: {done.stderr}")
