@@ -7,8 +7,8 @@ from typing import Final
 
 from ..removed_jobs import TRIMMED
 from ..units import approx_duration, approx_size
-from .model import CERTIFICATE_SOON_MS, Finding
-from .status import ClusterInfo, node_finding, own_finding
+from .model import Finding
+from .status import ClusterInfo, certificates_of, node_finding, own_finding
 
 UNSAVED_MS: Final = 86_400_000
 """Age that the oldest record must reach before a cluster without any backup is reported."""
@@ -72,14 +72,18 @@ def _certificate_findings(view: ClusterInfo, now_ms: int) -> Iterator[Finding]:
         reason = f"{view.node} keeps its old certificate, and must not be restarted"
         reason = f"{reason}: {view.certificate_fault}"
         yield own_finding(view, "certificate_files", reason, "certificates")
-    own_ms = view.certificate_expires_at
-    if own_ms is not None and own_ms - now_ms < CERTIFICATE_SOON_MS:
-        reason = f"the certificate of {view.node} {_expiry_text(own_ms - now_ms)}"
-        yield own_finding(view, "certificate", reason, "certificates")
-    for setting, end_ms in view.certificate_ends.items():
-        if end_ms - now_ms < CERTIFICATE_SOON_MS and (setting, end_ms) != ("tls_cert", own_ms):
+    first_ends: dict[tuple[str, bool], int] = {}
+    for each in sorted(certificates_of(view), key=lambda each: (not each.is_own, each.expires_at)):
+        if each.is_expiring(now_ms):
+            first_ends.setdefault((each.setting, each.is_own), each.expires_at)
+    for (setting, is_own), end_ms in first_ends.items():
+        when = _expiry_text(end_ms - now_ms)
+        if is_own:
+            reason = f"the certificate of {view.node} {when}"
+            yield own_finding(view, "certificate", reason, "certificates")
+        else:
             which = "the CA certificate" if setting == "tls_ca" else "a certificate of the chain"
-            reason = f"{which} in {setting} of {view.node} {_expiry_text(end_ms - now_ms)}"
+            reason = f"{which} in {setting} of {view.node} {when}"
             yield own_finding(view, "certificate_chain", reason, "certificates")
 
 

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 from typing import Final
 
 CERTIFICATE_SOON_MS: Final = 30 * 86_400_000
-"""Time before its expiry from which a certificate is reported."""
+"""Longest time before its expiry from which a certificate is reported."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,6 +37,28 @@ class ConnectionFault:
     peer does not connect back."""
     detail: str
     """The error, with the address."""
+
+
+@dataclass(frozen=True, slots=True)
+class CertificateValidity:
+    """The period in which a certificate of a node's chain is valid."""
+
+    setting: str
+    """The setting that names its file: `tls_cert` or `tls_ca`."""
+    is_own: bool
+    """True for the node's own certificate; False for a CA or an intermediate one."""
+    expires_at: int
+    """End of the period, ms since the epoch."""
+    valid_from: int = 0
+    """Start of the period, ms since the epoch; 0 if unknown."""
+
+    def is_expiring(self, now_ms: float) -> bool:
+        """Return whether less than 30 days and less than a quarter of the period are left.
+
+        Issuers of short-lived certificates renew them before that.
+        """
+        quarter_ms = (self.expires_at - self.valid_from) / 4 if self.valid_from else math.inf
+        return self.expires_at - now_ms < min(CERTIFICATE_SOON_MS, quarter_ms)
 
 
 @dataclass(frozen=True, slots=True)

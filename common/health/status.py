@@ -10,7 +10,15 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from ..removed_jobs import RemovedJobs
-from .model import ConnectionFault, Finding, Overload, SlotUsage, SpaceShortage, StreamUsage
+from .model import (
+    CertificateValidity,
+    ConnectionFault,
+    Finding,
+    Overload,
+    SlotUsage,
+    SpaceShortage,
+    StreamUsage,
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -223,6 +231,8 @@ class ClusterInfo:
     verify_unconfirmed_at: int | None = None
     """Time at which a command that is too old to judge the backups last failed to verify them, ms
     since the epoch; None if never."""
+    certificates: list[CertificateValidity] = field(default_factory=list)
+    """Validity of the certificates in the responding node's chain; empty before 0.8.0."""
 
     def __post_init__(self) -> None:
         if isinstance(self.feature_level, list):  # in 0.1.0, `nodes` was the seventh field
@@ -232,6 +242,19 @@ class ClusterInfo:
 
 def member_of(status: ClusterInfo, node: str | None) -> NodeInfo | None:
     return next((each for each in status.nodes if each.id == node), None)
+
+
+def certificates_of(view: ClusterInfo) -> list[CertificateValidity]:
+    """Return the responding node's certificates. One before 0.8.0 reports only their expiry."""
+    if view.certificates:
+        return view.certificates
+    own_ms = view.certificate_expires_at
+    own = [] if own_ms is None else [CertificateValidity("tls_cert", True, own_ms)]
+    return own + [
+        CertificateValidity(setting, False, end_ms)
+        for setting, end_ms in view.certificate_ends.items()
+        if (setting, end_ms) != ("tls_cert", own_ms)
+    ]
 
 
 def voters_of(status: ClusterInfo) -> list[NodeInfo]:

@@ -17,9 +17,9 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final
 
-from ..health.model import CERTIFICATE_SOON_MS
+from ..health.model import CertificateValidity
 from ..plain_text import NotPlainText
-from .expiry import ca_expiry, expiry_of, issuer_expiries
+from .expiry import ca_validity, issuer_validities, validity_of
 from .pem import pem_file, read_pem
 
 logger = logging.getLogger("cute_logger.replication.tls.certificates")  # the released name
@@ -28,8 +28,6 @@ NODE_URI: Final = "cute:node:"
 CHECK_S: Final = 5.0
 """Time between two checks of the files."""
 DAY_S: Final = 86_400
-WARNING_S: Final = CERTIFICATE_SOON_MS // 1000
-"""Time before a certificate expires from which a warning is logged once a day."""
 REMIND_S: Final = 60.0
 """Time between two log lines about unusable files, or about a certificate that peers refuse."""
 _AT_ANY_TIME: Final = ssl.VerifyFlags(0x200000)
@@ -65,12 +63,23 @@ class Contexts:
     """Context that connects to other nodes; callers must check the id with `node_named_by`."""
     to_http: ssl.SSLContext
     """Context that connects to other nodes as a client does, by host name."""
-    ends: Mapping[str, float]
-    """First expiry in the chain, in seconds since the epoch, keyed by `tls_cert` and `tls_ca`."""
+    chain: list[CertificateValidity]
+    """Validity of the node's own certificate, then of its issuers, and last of the CA."""
     fault: str = ""
     """A message if the certificate is expired or not yet valid, else empty."""
-    own_end: float = 0.0
-    """Expiry of the node's own certificate, in seconds since the epoch."""
+
+    @property
+    def ends(self) -> dict[str, float]:
+        """First expiry in the chain, in seconds since the epoch, by `tls_cert` and `tls_ca`."""
+        return {
+            setting: min(each.expires_at for each in self.chain if each.setting == setting) / 1000
+            for setting in ("tls_cert", "tls_ca")
+        }
+
+    def is_expiring(self, setting: str) -> bool:
+        """Return whether a certificate in this setting's file is due for renewal."""
+        now_ms = time.time() * 1000
+        return any(each.is_expiring(now_ms) for each in self.chain if each.setting == setting)
 
 
 class Certificates:
@@ -152,7 +161,7 @@ class Certificates:
             logger.error("this node's certificate will be refused", extra={"reason": fault})
             return
         for setting, end in self.current.ends.items():
-            if end - now < WARNING_S:
+            if self.current.is_expiring(setting):
                 self._warned_at = now
                 days = max(0, int((end - now) / DAY_S))
                 path = getattr(self._files, setting.removeprefix("tls_"))
@@ -191,15 +200,14 @@ class Certificates:
                 return bool(_handshake_in_memory(to_clients, client, self._host))
             return False
 
-        ends = {
-            "tls_cert": min(
-                [expiry_of(own), *issuer_expiries(self._files.cert, is_accepted=not fault)]
-            ),
-            "tls_ca": ca_expiry(to_http, accepts),
-        }
-        if fault and ends["tls_ca"] <= time.time():
+        chain = [
+            validity_of(own, "tls_cert", is_own=True),
+            *issuer_validities(self._files.cert, is_accepted=not fault),
+            ca := ca_validity(to_http, accepts),
+        ]
+        if fault and ca.expires_at <= time.time() * 1000:
             fault = f"tls_ca: {self._files.ca} has expired"
-        return Contexts(to_clients, from_nodes, to_nodes, to_http, ends, fault, expiry_of(own))
+        return Contexts(to_clients, from_nodes, to_nodes, to_http, chain, fault)
 
     def _verified_certificate(
         self,

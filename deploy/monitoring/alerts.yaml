@@ -160,7 +160,7 @@ groups:
           runbook: docs/runbooks/clock-off.md
 
       - alert: CuteCertificateEnds
-        expr: cute_certificate_seconds_left{job="cute"} < 30 * 86400
+        expr: cute_certificate_seconds_left{job="cute"} < 30 * 86400 unless cute_certificate_expiring{job="cute"} == 0
         for: 1h
         labels: { severity: warning }
         annotations:

@@ -14,7 +14,7 @@ from cute_logger.client.models.cluster import ClusterInfo, NodeInfo
 from cute_logger.client.models.groups import GroupInfo
 from cute_logger.common.health.availability import fenced_finding, foreign_node_findings, how_to_add
 from cute_logger.common.health.model import ConnectionFault, Finding
-from cute_logger.common.health.status import member_of, node_finding
+from cute_logger.common.health.status import certificates_of, member_of, node_finding
 from cute_logger.common.health.verdict import CODES, Assessment, assess, kind_of, ranked
 from cute_logger.common.units import approx_size
 
@@ -122,13 +122,19 @@ def _with_observations(view: ClusterInfo, survey: Survey) -> ClusterInfo:
         for node in view.nodes
         if node.http in survey.failures and node.id not in responding and view.leader is None
     }
-    shown = survey.certificate_ends.items()  # a proxy has a certificate of its own
-    ends = [int(end * 1000) for url, end in shown if survey.views[url].node == view.node]
+    # A proxy has a certificate of its own, and an older node does not say when one was issued.
+    shown = [
+        each for url, each in survey.certificates.items() if survey.views[url].node == view.node
+    ]
+    ends = {each.expires_at for each in shown}
+    reported = [
+        each for each in certificates_of(view) if not each.is_own or each.expires_at not in ends
+    ]
     return replace(
         view,
         nodes=[*map(observed, view.nodes)],
         waits_for=silent | view.waits_for,
-        certificate_expires_at=min(ends, default=view.certificate_expires_at),
+        certificates=shown + reported,
     )
 
 

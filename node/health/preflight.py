@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from cute_logger.common.health.resources import FSYNC_SLOW_MS
-from cute_logger.common.tls.certificates import DAY_S, WARNING_S
+from cute_logger.common.tls.certificates import DAY_S
 from cute_logger.common.units import approx_duration, approx_size
 from cute_logger.storage.errors import FolderLocked
 from cute_logger.storage.filesystem import OS_FILES
@@ -115,10 +115,10 @@ def _check_certificates(config: NodeConfig) -> Iterator[tuple[int, str]]:
     except ConfigError as error:
         yield FAILED, str(error)
         return
-    for setting, end in found.current.ends.items() if found is not None else ():
-        left_s = end - time.time()
-        weight = ATTENTION if left_s < WARNING_S else OK
-        yield weight, f"{setting}: ends in {int(left_s / DAY_S)} days"
+    if found is not None:
+        for setting, end in found.current.ends.items():
+            weight = ATTENTION if found.current.is_expiring(setting) else OK
+            yield weight, f"{setting}: ends in {int((end - time.time()) / DAY_S)} days"
 
 
 def _check_root_token(config: NodeConfig) -> Iterator[tuple[int, str]]:

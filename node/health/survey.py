@@ -20,6 +20,8 @@ from cute_logger.client.models.cluster import ClusterInfo
 from cute_logger.client.models.groups import GroupInfo
 from cute_logger.client.transport.endpoints import without_password
 from cute_logger.client.transport.trust import failure_reason, load_ca_context, system_tls_context
+from cute_logger.common.health.model import CertificateValidity
+from cute_logger.common.tls.expiry import validity_of
 
 from .log_streams import find_log_streams
 
@@ -45,8 +47,8 @@ class Survey:
     """Each node's view of the cluster, by its address."""
     failures: Mapping[str, CuteError]
     """The errors of the nodes that did not respond, by address."""
-    certificate_ends: Mapping[str, float] = field(default_factory=dict)
-    """Expiry of certificates, seconds since the epoch, by address."""
+    certificates: Mapping[str, CertificateValidity] = field(default_factory=dict)
+    """Validity of the certificate that each address presents, which may be a proxy's."""
     groups: Sequence[GroupInfo] = ()
     """The consumer groups, if the leader has listed them."""
     unbounded_logs: Mapping[str, int] = field(default_factory=dict)
@@ -87,8 +89,9 @@ async def query_nodes(urls: list[str]) -> Survey:
         told = {node.http for view in views.values() for node in view.nodes if node.http}
         named = {url for url in told if url.startswith(scheme)}
         waiting = named - views.keys() - failures.keys()
-    ends = await asyncio.gather(*(asyncio.to_thread(_certificate_expiry, url) for url in views))
-    known = {url: end for url, end in zip(views, ends, strict=True) if isinstance(end, int)}
+    shown = await asyncio.gather(*(asyncio.to_thread(_certificate_expiry, url) for url in views))
+    by_url = zip(views, shown, strict=True)
+    known = {url: each for url, each in by_url if isinstance(each, CertificateValidity)}
     return Survey(_with_masked_urls(views), _with_masked_urls(failures), _with_masked_urls(known))
 
 
@@ -135,8 +138,8 @@ def tls_context() -> ssl.SSLContext:
     return load_ca_context(ca) if ca else system_tls_context()
 
 
-def _certificate_expiry(url: str) -> int | TlsFailed | None:
-    """Return the expiry of a node's certificate, seconds since the epoch, or the TLS error.
+def _certificate_expiry(url: str) -> CertificateValidity | TlsFailed | None:
+    """Return the validity of a node's certificate, or the TLS error.
 
     Return None without TLS or without a connection.
     """
@@ -155,4 +158,4 @@ def _certificate_expiry(url: str) -> int | TlsFailed | None:
         return TlsFailed(failure_reason(error))
     except OSError:
         return None
-    return ssl.cert_time_to_seconds(str(shown["notAfter"]))
+    return validity_of(shown, "tls_cert", is_own=True)

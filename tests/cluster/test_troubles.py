@@ -120,7 +120,7 @@ async def check_fine(book: Runbook, blocks: int = 1) -> None:
 
 async def test_expiring_certificate_is_diagnosed(ward: Ward) -> None:
     before = await scrape(ward)
-    certified(ward.folder / "certs", "n3", days=9)
+    certified(ward.folder / "certs", "n3", days=9, is_old=True)
     await finds(ward, 1, "certificate")
     after = await scrape(ward)
     book = Runbook("certificates", ward)

@@ -6,6 +6,7 @@ import datetime
 import ipaddress
 import json
 import re
+import ssl
 import time
 from pathlib import Path
 from typing import Any
@@ -68,13 +69,15 @@ async def test_token_is_reported_while_it_is_in_use_and_expires_soon(
 
 
 class Issued:
-    """A certificate that is valid for `days`; a CA certificate unless it is for `n1`."""
+    """A certificate that is `age` days old, with `days` left; a CA's unless it is for `n1`."""
 
-    def __init__(self, name: str, days: int, by: Issued | None = None, key: Any = None) -> None:
+    def __init__(
+        self, name: str, days: float, by: Issued | None = None, key: Any = None, age: float = 99
+    ) -> None:
         self.key = key or ec.generate_private_key(ec.SECP256R1())
         self.name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, name)])
         by, now = by or self, datetime.datetime.now(datetime.UTC)
-        times = [now + datetime.timedelta(days=each) for each in (-9, days)]
+        times = [now + datetime.timedelta(days=each) for each in (-age, days)]
         public = self.key.public_key()
         made = x509.CertificateBuilder(
             by.name, self.name, public, x509.random_serial_number(), *times
@@ -94,6 +97,15 @@ class Issued:
         ):
             made = made.add_extension(each, critical=isinstance(each, x509.BasicConstraints))
         self.pem = made.sign(by.key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
+
+
+def write_chain(folder: Path, own: Issued, chain: list[Issued], trusted: list[Issued]) -> dict:
+    """Write the files of `n1`, and return its settings."""
+    (folder / "n1.pem").write_bytes(b"".join(each.pem for each in (own, *chain)))
+    (folder / "ca.pem").write_bytes(b"".join(each.pem for each in trusted))
+    form = serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8
+    (folder / "n1-key.pem").write_bytes(own.key.private_bytes(*form, serialization.NoEncryption()))
+    return settings_of(folder, "n1")
 
 
 @pytest.mark.parametrize(
@@ -122,13 +134,7 @@ async def test_first_expiry_of_the_chain_in_use_is_reported(
         "root renewed with its key": (old, [], [old, Issued("root", 999, key=old.key)]),
         "expired certificate that is not needed": (new, [Issued("cross", -1)], [new]),
     }[case]
-    own, settings = Issued("n1", 365, signer), settings_of(tmp_path, "n1")
-    (tmp_path / "n1.pem").write_bytes(b"".join(each.pem for each in (own, *chain)))
-    (tmp_path / "ca.pem").write_bytes(b"".join(each.pem for each in trusted))
-    form = serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8
-    (tmp_path / "n1-key.pem").write_bytes(
-        own.key.private_bytes(*form, serialization.NoEncryption())
-    )
+    settings = write_chain(tmp_path, Issued("n1", 365, signer), chain, trusted)
     node = await start_node(**settings)
     ends = node.context.certificates.current.ends
     days = {setting: round((end - time.time()) / DAY_S) for setting, end in ends.items()}
@@ -136,3 +142,34 @@ async def test_first_expiry_of_the_chain_in_use_is_reported(
     found = await findings(node, CUTE_CA=settings["tls_ca"])
     named = [setting for reason in found for setting in re.findall(r"in (tls_\w+) of n1", reason)]
     assert named == [setting for setting, left in days.items() if left == 10]
+
+
+@pytest.mark.parametrize(
+    ("own", "issuer", "reported"),
+    [
+        ((0.1, 7), (99, 999), []),
+        ((5, 2), (99, 999), []),
+        ((5.5, 1.5), (99, 999), ["the certificate of n1"]),
+        ((334, 31), (99, 999), []),
+        ((336, 29), (99, 999), ["the certificate of n1"]),
+        ((0.1, 1), (1, 20), []),
+        ((0.1, 7), (999, 20), ["a certificate of the chain in tls_cert of n1"]),
+    ],
+)
+async def test_short_lived_certificate_is_reported_in_the_last_quarter_of_its_life(
+    start_node: Any, tmp_path: Path, own: tuple, issuer: tuple, reported: list[str]
+) -> None:
+    """Each pair is a certificate's age and the time that it has left, in days."""
+    root = Issued("root", 9999)
+    middle = Issued("middle", issuer[1], root, age=issuer[0])
+    settings = write_chain(tmp_path, Issued("n1", own[1], middle, age=own[0]), [middle], [root])
+    node = await start_node(**settings)
+    found = await findings(node, CUTE_CA=settings["tls_ca"])
+    assert [reason.partition(" expires in")[0] for reason in found] == reported
+    async with AsyncClient(node.config.http_url, ca=settings["tls_ca"]) as client:
+        own_view = (await client.cluster()).findings
+    assert sum("expires" in each.reason for each in own_view) == len(reported)
+    trust = ssl.create_default_context(cafile=settings["tls_ca"])
+    async with node.http.get(node.url("/metrics"), ssl=trust) as response:
+        expected = f'cute_certificate_expiring{{setting="tls_cert"}} {len(reported)}'
+        assert expected in await response.text()

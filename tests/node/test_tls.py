@@ -176,6 +176,9 @@ async def test_certificate_files_are_polled_automatically(start_node, folder, mo
 
 def test_approaching_expiry_causes_a_warning(folder, caplog) -> None:
     certified(folder, "n1", days=20)
+    Certificates(files_of(folder, "n1"), "n1", HOST).check()
+    assert not caplog.records, "it is short-lived, and new"
+    certified(folder, "n1", days=20, is_old=True)
     found = Certificates(files_of(folder, "n1"), "n1", HOST)
     found.check()
     (record,) = caplog.records

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import datetime
 from collections.abc import Iterable
+from contextlib import nullcontext
 from pathlib import Path
+from unittest import mock
 
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes
@@ -20,18 +22,22 @@ from cute_logger.common.tls.certificates import TlsFiles
 from cute_logger.node.certs.authority import Authority, load_or_create, write_files
 
 HOST = "127.0.0.1"
+_BACKDATING = "cute_logger.node.certs.authority.CLOCKS_APART"
 
 
-def certified(folder: Path, *nodes: str, host: str = HOST, days: float = 365) -> Authority:
+def certified(
+    folder: Path, *nodes: str, host: str = HOST, days: float = 365, is_old: bool = False
+) -> Authority:
     """Create a certificate for each node in the folder, and the CA's if there is none.
 
-    The certificates are expired if `days` is negative.
+    The certificates are expired if `days` is negative. With `is_old`, they are a year old.
     """
     folder.mkdir(exist_ok=True)
     authority, is_new = load_or_create(folder)
     write_files(folder, authority.files if is_new else {})
-    for node in nodes:
-        write_files(folder, authority.issue_certificate(node, {host}, days))
+    with mock.patch(_BACKDATING, datetime.timedelta(days=365)) if is_old else nullcontext():
+        for node in nodes:
+            write_files(folder, authority.issue_certificate(node, {host}, days))
     return authority
 
 

@@ -17,7 +17,7 @@ class Kind(NamedTuple):
 
 
 _HUNG: Final = approx_duration(resources.DISK_HUNG_MS)
-_EXPIRY: Final = approx_duration(CERTIFICATE_SOON_MS)
+_EXPIRY: Final = f"{approx_duration(CERTIFICATE_SOON_MS)} and a quarter of its lifetime left"
 
 KINDS: Final = {
     "unreachable": Kind(
@@ -92,12 +92,12 @@ KINDS: Final = {
         "A node cannot use its new certificate files, and keeps the old certificate.",
     ),
     "certificate": Kind(
-        "attention", "certificates", f"A node's certificate has less than {_EXPIRY} left."
+        "attention", "certificates", f"A node's certificate has less than {_EXPIRY}."
     ),
     "certificate_chain": Kind(
         "attention",
         "certificates",
-        f"A CA or intermediate certificate has less than {_EXPIRY} left.",
+        f"A CA or intermediate certificate has less than {_EXPIRY}.",
     ),
     "token_expires": Kind(
         "attention or note",

@@ -48,7 +48,8 @@ def _with_server_facts(status: ClusterInfo, context: Context) -> ClusterInfo:
             status,
             certificate_fault=context.certificates.files_fault or None,
             certificate_ends={name: int(end * 1000) for name, end in current.ends.items()},
-            certificate_expires_at=int(current.own_end * 1000),
+            certificate_expires_at=current.chain[0].expires_at,
+            certificates=current.chain,
         )
     expiring = context.access.expiries(EXPIRES_SOON_MS)
     load, config = context.load, context.config

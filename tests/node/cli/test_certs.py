@@ -89,7 +89,7 @@ async def test_wrong_names_and_a_lost_key_are_refused(tmp_path) -> None:
 
 
 async def test_node_check_validates_certificates(tmp_path) -> None:
-    certified(tmp_path / "certs", "n1", "n2", days=20)
+    certified(tmp_path / "certs", "n1", "n2", days=20, is_old=True)
     http, raft = free_ports(2)
     own = {"id": "n1", "data": tmp_path / "n1", "cluster": f"n1=127.0.0.1:{raft}"}
     own["http"] = f"127.0.0.1:{http}"

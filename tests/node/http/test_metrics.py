@@ -351,6 +351,7 @@ async def test_the_reference_has_every_metric(start_node) -> None:
         "cute_follower_behind_seconds",
         "cute_follower_behind_bytes",
         "cute_certificate_seconds_left",
+        "cute_certificate_expiring",
         "cute_token_seconds_left",
         "cute_disk_full_in_seconds",
     }
