@@ -7,8 +7,8 @@ once every member has announced that it supports it.
 
 Each feature has a constant with its level. Compare with that, never with a number.
 
-A new level keeps its state in new types of checkpoint sections, or at the end of a row. Older
-backup commands load the other sections, and must still be able to.
+A new level keeps its state in new types of checkpoint sections, or in a new last field of a struct.
+Older backup commands load the other sections, and must still be able to.
 """
 
 from __future__ import annotations

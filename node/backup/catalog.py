@@ -39,7 +39,7 @@ from cute_logger.replication.levels import NEWEST_LEVEL
 from cute_logger.replication.state.batch_cache import BatchCache
 from cute_logger.replication.state.envelope import unwrap
 from cute_logger.replication.state.machine import StateMachine
-from cute_logger.replication.state.sections import known_sections, level_in, restore
+from cute_logger.replication.state.sections import BadCheckpoint, known_sections, level_in, restore
 from cute_logger.storage.batches.batch import Batch
 from cute_logger.storage.batches.segment_reference import is_reference, resolve_batches, source_of
 from cute_logger.storage.errors import StorageError
@@ -420,33 +420,41 @@ class BackupState(NamedTuple):
 
 def load_state(location: BackupLocation, backup: Backup) -> BackupState:
     """Load a backup's whole checkpoint. Raises BadBackup, which may be a NewerBackup."""
-    state = load_known_state(location, backup)
-    if (level := state.machine.feature_level) > NEWEST_LEVEL:
-        raise NewerBackup(
-            f"{location.url}/{backup.checkpoint} requires a newer version of cute: it has feature"
-            f" level {level}, and this version supports up to {NEWEST_LEVEL}"
-        )
-    return state
+    return _load(location, backup, is_whole=True)
 
 
 def load_known_state(location: BackupLocation, backup: Backup) -> BackupState:
     """Load a checkpoint of any feature level, as `parse_state` does. Raises BadBackup."""
+    return _load(location, backup, is_whole=False)
+
+
+def _load(location: BackupLocation, backup: Backup, *, is_whole: bool) -> BackupState:
     name = backup.checkpoint
     data = read_checked(location, name)
     try:
-        return parse_state(data, name)
+        return parse_state(data, name, is_whole=is_whole)
+    except NewerBackup as error:
+        raise NewerBackup(f"{location.url}/{error}") from error
     except StorageError as error:
         raise BadBackup(f"{location.url}/{name} cannot be restored: {error}") from error
 
 
-def parse_state(data: bytes, name: str) -> BackupState:
-    """Parse what this build knows of a checkpoint, called `name` in errors. Raises StorageError.
+def parse_state(data: bytes, name: str, *, is_whole: bool = False) -> BackupState:
+    """Parse a checkpoint, called `name` in errors. Raises StorageError.
 
-    At any feature level, that is enough to copy and to compare backups.
+    Above this build's feature level, the result is only what it takes to copy and to compare
+    backups. Raises NewerBackup instead if that cannot be decoded, or with `is_whole`.
     """
     sections = [unwrap(each) for each in checkpoint.parse(data, name)]
     machine, level = StateMachine(BatchCache(0), 0), level_in(sections)
-    if level > NEWEST_LEVEL:
-        sections = known_sections(sections)
+    if level <= NEWEST_LEVEL:
+        return BackupState(sections, machine, restore(sections, machine))
+    if not is_whole:
         machine.set_feature_level(level)
-    return BackupState(sections, machine, restore(sections, machine))
+        with suppress(BadCheckpoint):
+            sections = known_sections(sections)
+            return BackupState(sections, machine, restore(sections, machine))
+    raise NewerBackup(
+        f"{name} requires a newer version of cute: it has feature level {level}, and this version"
+        f" supports up to {NEWEST_LEVEL}"
+    )

@@ -133,8 +133,7 @@ async def create_backup(
 ) -> BackupResult:
     """Take a backup of the cluster that `info` describes, and record it. Raises as `take` does."""
     # A `verify` that may not write to the location leaves no marks there.
-    failed_at = max(info.verify_failed_at or 0, info.verify_unconfirmed_at or 0)
-    is_suspect = failed_at > (info.newest_backup_at or 0)
+    is_suspect = (info.verify_failed_at or 0) > (info.newest_backup_at or 0)
     taken = await take(calls, location, progress, is_suspect=is_suspect)
     await record_backup(calls, location, taken.backup)
     return taken

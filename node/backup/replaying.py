@@ -23,6 +23,7 @@ from cute_logger.replication.state.commands import (
     Tick,
     TrimStream,
     decode_commands,
+    is_from_newer_build,
 )
 from cute_logger.replication.state.disk_backlog import PendingRun
 from cute_logger.replication.state.machine import StateMachine
@@ -201,8 +202,11 @@ def _update_files(recovered: Recovered) -> None:
         raise BadBackup(str(error)) from None
 
 
-def _unsupported_error(entry: Entry, error: BadEntry) -> NewerBackup:
-    return NewerBackup(f"archived entry {entry.index} requires a newer version of cute: {error}")
+def _unsupported_error(entry: Entry, error: BadEntry) -> BadBackup:
+    name = f"archived entry {entry.index}"
+    if entry.payload[:1] == COMMAND and is_from_newer_build(memoryview(entry.payload)[1:]):
+        return NewerBackup(f"{name} requires a newer version of cute: {error}")
+    return BadBackup(f"{name} is damaged: it cannot be decoded")
 
 
 def replay_in_memory(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from itertools import zip_longest
 from typing import NamedTuple, TypeAlias
 
@@ -213,10 +214,11 @@ def _read_entries(
 ) -> None:
     """Check the checksums and the order of the entries between two backups. Raises BadBackup."""
     location = archive.location
-    term = load_known_state(location, load_manifest(location, base.name)).machine.applied_term
-    for entry in archive.entries(base.raft_index, term, progress):
-        if later is not None and entry.index >= later.raft_index:
-            return
+    with suppress(NewerBackup):  # the entries cannot be found without the backup's term
+        term = load_known_state(location, load_manifest(location, base.name)).machine.applied_term
+        for entry in archive.entries(base.raft_index, term, progress):
+            if later is not None and entry.index >= later.raft_index:
+                return
 
 
 def _archive_damage(archive: Archive, base: BackupFile, reason: str) -> Damage:

@@ -23,7 +23,7 @@ from ..errors import NotReady, UnknownStream
 from ..levels import NEWEST_LEVEL
 from ..model.raft_entries import RaftEntries, entry_digest
 from ..model.types import Receipt, StreamConfig
-from ..state.envelope import RELEASED_LEVEL, wrap
+from ..state.envelope import RELEASED_LEVEL, level_to_show, wrap
 from ..streams.snapshots.source import DamagedRead, OutdatedRead
 from .batch_reads import REPAIR_S, BatchReads
 from .writes import Writes
@@ -59,16 +59,19 @@ class Backups(BatchReads):
         copy it. Raises NotReady if none can be written in time.
         """
         await self._wait_for_checkpoint(self._machine.applied_index, timeout_s)
-        if hold is None:
-            return self._read_pieces(await self.run(self._open_checkpoint), None, command_level)
+        is_wrapped = self._misreads_cluster(command_level)
         try:
-            pinned = await self.run(partial(self._files.held.begin, hold))
+            if hold is None:
+                file = await self.run(partial(self._open_checkpoint, is_checked=is_wrapped))
+            elif (pinned := await self.run(partial(self._files.held.begin, hold))) is not None:
+                file = pinned.file
+            else:
+                raise NotReady("this node has no checkpoint yet")
         except Damaged as damage:
             self._engine.background.persistence.start_checkpoint()
             raise NotReady(f"the checkpoint is damaged: {damage}", reason="damaged") from None
-        if pinned is None:
-            raise NotReady("this node has no checkpoint yet")
-        return self._read_pieces(pinned.file, hold, command_level)
+        pieces = _wrapped(file, level_to_show(self._machine)) if is_wrapped else _as_stored(file)
+        return self._read_pieces(file, pieces, hold)
 
     def _misreads_cluster(self, command_level: int) -> bool:
         """Return whether a backup command takes this cluster's newer data for damage."""
@@ -90,13 +93,17 @@ class Backups(BatchReads):
         except TimeoutError:
             raise NotReady("timed out writing a checkpoint") from None
 
-    def _open_checkpoint(self) -> File:
-        return self._disk.open(checkpoint.path_in(self._engine.recovered.folder.path))
+    def _open_checkpoint(self, *, is_checked: bool) -> File:
+        """Open the checkpoint. With `is_checked`, first read it whole, which may raise Damaged."""
+        path = checkpoint.path_in(self._engine.recovered.folder.path)
+        if is_checked:
+            for _ in checkpoint.read_lazily(self._disk, path):
+                pass
+        return self._disk.open(path)
 
     async def _read_pieces(
-        self, file: File, hold: str | None, command_level: int
+        self, file: File, pieces: Iterator[bytes], hold: str | None
     ) -> AsyncGenerator[bytes, None]:
-        pieces = _wrapped(file) if self._misreads_cluster(command_level) else _as_stored(file)
         try:
             while data := await self.run(partial(next, pieces, b"")):
                 yield data
@@ -206,10 +213,10 @@ def _as_stored(file: File) -> Iterator[bytes]:
         position += len(data)
 
 
-def _wrapped(file: File) -> Iterator[bytes]:
+def _wrapped(file: File, shown_level: int) -> Iterator[bytes]:
     """Yield a checkpoint with envelopes, about `PIECE_BYTES` at a time. Raises Damaged."""
-    waiting = bytearray()
-    for piece in checkpoint.encode(wrap(checkpoint.sections_of(file, "the checkpoint"))):
+    waiting, sections = bytearray(), checkpoint.sections_of(file, "the checkpoint")
+    for piece in checkpoint.encode(wrap(sections, shown_level)):
         if len(waiting) >= PIECE_BYTES:
             yield bytes(waiting)
             waiting.clear()

@@ -10,7 +10,7 @@ leader's wall clock in ms, and appends are stamped with it. `Tick` advances log 
 
 from __future__ import annotations
 
-from typing import Annotated, TypeAlias
+from typing import Annotated, Any, TypeAlias, get_args
 
 import msgspec
 from msgspec import Meta
@@ -19,7 +19,7 @@ from ...storage.batches.batch import BODY_BYTES_MAX
 from ...storage.batches.codec import CODEC_NONE
 from ...storage.numbers import NUMBER_MAX, Number
 from ..errors import BadEntry, InvalidRequest
-from ..levels import Level
+from ..levels import NEWEST_LEVEL, Level
 from ..model.group_metadata import Committer, GroupMetadata
 from ..model.partitions import PARTITIONS_MAX
 from ..model.types import DoneJobs, LeasedJobs, ReturnedJobs
@@ -466,3 +466,20 @@ def decode_commands(payload: memoryview) -> list[Command]:
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
         reason = "cannot decode the commands of a log entry; a newer build may have written it"
         raise BadEntry(f"{reason}: {error}") from None
+
+
+def is_from_newer_build(payload: memoryview) -> bool:
+    """Return whether an entry is well formed, and has an unknown command or feature level."""
+    try:
+        commands = msgspec.msgpack.decode(payload, type=list[list[Any]])
+    except (msgspec.MsgspecError, UnicodeDecodeError):
+        return False
+    tags = [each.__struct_config__.tag for each in get_args(Command)]
+    for command in commands:
+        match command:
+            case [int(tag), int(level), *_] if tag == RaiseLevel.__struct_config__.tag:
+                if level > NEWEST_LEVEL:
+                    return True
+            case [int(tag), *_] if tag not in tags:
+                return True
+    return False

@@ -15,16 +15,13 @@ from typing import Final
 
 import msgspec
 
-from ..levels import LETTER_MARKS
-from .jobs.letter_marks import LetterMarkRows
-from .sections import LEVEL_TAG, level_in, tag_of
+from .machine import StateMachine
+from .producers import EXPIRY_STEP
+from .sections import LEVEL_TAG, tag_of
 
 RELEASED_LEVEL: Final = 8
 """The level of 0.7.0, the last release whose backup commands do not send their level."""
-_LEVEL_WITHOUT_MARKS: Final = 7
-"""The level of 0.4.0 to 0.6.0. The marks of dead letters are the only state that level 8 adds."""
-_MARKS_TAG: Final = LetterMarkRows.__struct_config__.tag
-_RELEASED_TAGS: Final = (1, 2, 3, 4, 5, 6, 7, 8, 10, 11, 30, 31, 45, 50, _MARKS_TAG)
+_RELEASED_TAGS: Final = (1, 2, 3, 4, 5, 6, 7, 8, 10, 11, 30, 31, 45, 50, 52)
 """The sections that 0.7.0 reads, except the level row. This list never grows."""
 
 
@@ -38,23 +35,22 @@ class _Envelope(msgspec.Struct, frozen=True, array_like=True, tag=LEVEL_TAG):
 _decoder = msgspec.msgpack.Decoder(_Envelope)
 
 
-def wrap(sections: Iterable[bytes]) -> Iterator[bytes]:
-    """Yield a checkpoint's sections as 0.7.0 can read them; unchanged up to its level.
+def level_to_show(machine: StateMachine) -> int:
+    """Return the level at which released commands are to see this state.
 
-    Without marks of dead letters, 0.4.0 to 0.6.0 can read them too.
+    Releases 0.4.0 to 0.6.0 accept only level 7. It serves 0.7.0 as well, unless a restore would
+    then ignore marks of dead letters, or expire more producers at once than the cluster does.
     """
-    level_row, shown_level = None, _LEVEL_WITHOUT_MARKS
+    producers = len(machine.producers) + machine.producers.pair_count
+    needs_level_8 = machine.letter_marks or producers >= EXPIRY_STEP
+    return RELEASED_LEVEL if needs_level_8 else RELEASED_LEVEL - 1
+
+
+def wrap(sections: Iterable[bytes], shown_level: int) -> Iterator[bytes]:
+    """Yield a checkpoint's sections as released commands can read them."""
     for section in sections:
-        tag = tag_of(section)
-        if tag == LEVEL_TAG and level_in([section]) > RELEASED_LEVEL:
-            level_row = section
-        if level_row is not None and tag == _MARKS_TAG and shown_level < LETTER_MARKS:
-            shown_level = LETTER_MARKS  # below it, a restored cluster would ignore the marks
-            yield msgspec.msgpack.encode(_Envelope(shown_level, level_row))
-        if level_row is None or tag in _RELEASED_TAGS:
-            yield section
-        else:
-            yield msgspec.msgpack.encode(_Envelope(shown_level, section))
+        is_known = tag_of(section) in _RELEASED_TAGS
+        yield section if is_known else msgspec.msgpack.encode(_Envelope(shown_level, section))
 
 
 def unwrap(section: bytes) -> bytes:

@@ -7,9 +7,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cute_logger.replication.state.envelope import RELEASED_LEVEL, unwrap, wrap
+from cute_logger.replication.state.commands import CreateStream, MarkLetters, RegisterProducer
+from cute_logger.replication.state.envelope import level_to_show, unwrap, wrap
+from cute_logger.replication.state.producers import EXPIRY_STEP
 from cute_logger.replication.state.sections import BadCheckpoint, known_sections, level_in
 from cute_logger.storage.folder import checkpoint
+from support.applied import Applied
 
 META, STREAM, MARKS, NEWER = ([tag, "row"] for tag in (1, 2, 52, 200))
 
@@ -24,23 +27,25 @@ def seen_by_a_release(sections: list[bytes]) -> tuple[int, list[list]]:
     return [row[1] for row in rows if row[0] == 9][-1], [row for row in rows if row[0] != 9]
 
 
-@pytest.mark.parametrize("level", [2, 7, RELEASED_LEVEL])
-def test_checkpoint_of_a_released_level_is_unchanged(level: int) -> None:
-    sections = packed(META, [9, level], STREAM, MARKS)
-    assert [*wrap(sections)] == sections
-
-
 @pytest.mark.parametrize("level", [9, 10, 1000])
-def test_release_sees_only_its_own_sections_and_the_lowest_level_that_has_them(level: int) -> None:
-    plain = packed(META, [9, level], STREAM, NEWER)
-    assert seen_by_a_release([*wrap(plain)]) == (7, [META, STREAM])
-    assert [*map(unwrap, wrap(plain))] == plain
+def test_release_sees_only_its_own_sections_and_level(level: int) -> None:
+    sections = packed(META, [9, level], NEWER, STREAM, MARKS, NEWER)
+    assert seen_by_a_release([*wrap(sections, 8)]) == (8, [META, STREAM, MARKS])
+    assert [*map(unwrap, wrap(sections, 8))] == sections
 
-    marked = packed(META, [9, level], NEWER, STREAM, MARKS, MARKS, NEWER)
-    assert seen_by_a_release([*wrap(marked)]) == (8, [META, STREAM, MARKS, MARKS])
-    opened = [*map(unwrap, wrap(marked))]
-    assert seen_by_a_release(opened) == seen_by_a_release(marked)
-    assert level_in(opened) == level
+
+def test_level_7_is_shown_only_while_a_restore_by_0_7_0_would_not_differ() -> None:
+    applied = Applied()
+    for _ in range(EXPIRY_STEP - 1):
+        applied(RegisterProducer(None, 1))
+    assert level_to_show(applied.machine) == 7
+    applied(RegisterProducer(None, 1))
+    assert level_to_show(applied.machine) == 8
+
+    applied = Applied()
+    applied(CreateStream("dead", {}, 1))
+    applied(MarkLetters("dead", applied.machine.streams["dead"].id, [], False, 1))
+    assert level_to_show(applied.machine) == 8
 
 
 def test_known_sections_are_found_at_any_level() -> None:

@@ -270,6 +270,27 @@ async def test_entry_of_a_newer_feature_level_is_reported(site: Site) -> None:
     assert "requires a newer version of cute" in await site.cute("verify", code=1)
 
 
+@pytest.mark.parametrize(
+    ("payload", "kind"),
+    [
+        (encode_commands([RaiseLevel(NEWEST_LEVEL + 1, 1)]), "not checked"),
+        (msgspec.msgpack.encode([[250, "a new command"]]), "not checked"),
+        (encode_commands([Tick(1), Tick(2)])[:-1], "damage"),
+        (msgspec.msgpack.encode([[17, "a Tick without a time"]]), "damage"),
+    ],
+)
+async def test_undecodable_entry_is_damage_unless_a_newer_build_wrote_it(
+    site: Site, payload: bytes, kind: str
+) -> None:
+    async with site.following():
+        await site.produce("a")
+    archive = site.archive()
+    piece = archive.read(archive.pieces[-1]).successor()
+    piece.entries.append((piece.term_before, COMMAND + payload))
+    write_piece(site.location, piece)
+    assert (await site.cute("verify", code=1)).partition("\t")[0] == kind
+
+
 @pytest.mark.parametrize("is_pending", [False, True], ids=["in the archive", "in the backup"])
 async def test_compaction_is_replayed_with_another_compression_library(
     open_site: Callable, monkeypatch: pytest.MonkeyPatch, is_pending: bool

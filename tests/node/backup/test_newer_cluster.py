@@ -9,21 +9,27 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 
 from cute_logger.client import AsyncClient
 from cute_logger.node.backup.archive import Archive
 from cute_logger.node.backup.catalog import (
+    NewerBackup,
     load_known_state,
     load_state,
     newest_backup,
+    parse_state,
     read_checked,
 )
 from cute_logger.node.backup.location import Folder
 from cute_logger.replication.levels import NEWEST_LEVEL
-from cute_logger.replication.state.sections import level_in
+from cute_logger.replication.state.envelope import unwrap
+from cute_logger.replication.state.sections import Snapshot, level_in
+from cute_logger.storage.errors import StorageError
 from cute_logger.storage.folder import checkpoint
 from cute_logger.testing.cluster import ProcessCluster, Site
+from support.applied import Applied
 from support.archives import following, pieces_in, until_archived
 from support.builds import (
     LEVEL_7,
@@ -157,7 +163,7 @@ async def test_this_build_restores_the_exact_checkpoint_that_a_release_copied(
     (cluster_id,) = (each.name for each in site.path.iterdir() if each.name != "backups")
     state = load_state(location, newest_backup(location, cluster_id))
     stored = checkpoint.parse((site.node.data_of("n1") / "checkpoint").read_bytes(), "stored")
-    assert [*dict.fromkeys(state.sections)] == stored
+    assert state.sections == stored
 
 
 async def test_restore_by_the_newest_release_keeps_the_marks_of_dead_letters(
@@ -262,3 +268,28 @@ async def test_invalid_level_is_refused(node: Any, text: str) -> None:
     headers = {"Cute-Level": text}
     problem = await node.refused("GET", "/v1/backup/checkpoint", "invalid_request", headers=headers)
     assert "expected a feature level" in problem["detail"]
+
+
+async def test_damaged_checkpoint_is_replaced_instead_of_wrapped(node: Any) -> None:
+    await node.until(lambda: node.replica.status.cluster().feature_level == NEWEST_LEVEL)
+
+    async def fetch() -> bytes | None:
+        async with node.http.get(node.url("/v1/backup/checkpoint")) as response:
+            return await response.read() if response.status == 200 else None
+
+    await fetch()
+    flip(Path(node.config.data, "checkpoint"), 30)
+    sections = checkpoint.parse(await until(fetch), "fetched")
+    assert (level_in(sections), level_in(map(unwrap, sections))) == (7, NEWEST_LEVEL)
+
+
+@pytest.mark.parametrize("row", [[8, 2, [["s", "i", 1, "btree", "key", "more"]]], [2, "changed"]])
+def test_undecodable_row_is_damage_only_up_to_this_builds_level(row: list) -> None:
+    meta = Snapshot(Applied().machine).meta
+    for level, is_newer in ((NEWEST_LEVEL, False), (NEWEST_LEVEL + 1, True)):
+        data = b"".join(checkpoint.encode(map(msgspec.msgpack.encode, (meta, [9, level], row))))
+        with pytest.raises(StorageError) as raised:
+            parse_state(data, "a checkpoint", is_whole=True)
+        assert isinstance(raised.value, NewerBackup) == is_newer
+    if row[0] == 8:  # a copy does not need the indexes
+        assert parse_state(data, "a checkpoint").machine.applied_index == meta.applied_index
