@@ -94,6 +94,9 @@ GRADUAL_PRODUCER_EXPIRY: Final = 8
 LETTER_MARKS: Final = 8
 """Dead letters are marked as resent or dismissed: `ResendLetter`, `MarkLetters`."""
 
+PRODUCER_FENCES: Final = 9
+"""Only named producers count against named ones, and a name's fence outlasts its receipts."""
+
 
 @cache
 def build_version() -> str:

@@ -33,7 +33,7 @@ from ...replication.model.types import Append, OffsetCommit
 from ...replication.state.commands import WriteId
 from ...replication.state.kafka.open_transactions import REFUSED_MAX
 from ...replication.state.kafka.transaction import follows_refused
-from ...replication.state.producers import TransactionState
+from ...replication.state.transaction_state import TransactionState
 from ..requests.admission.context import Context
 from ..requests.problems import Problem
 from .protocol.errors import OUT_OF_ORDER_SEQUENCE, REQUEST_TIMED_OUT, Refusal
@@ -44,6 +44,8 @@ BEGIN_S = 0.02
 
 Kafka producers wait 5 ms by default before they send a batch.
 """
+_HEARD_MAX: Final = 2 * PRODUCERS_MAX
+"""Number of last steps at which those of fenced and evicted producers are dropped: at least half."""
 _BEGUN: Final = object()
 _ABORTING: Final = object()
 _ENDED: Final = object()
@@ -84,8 +86,9 @@ class ReplicatedTransactions:
         return self._heard.get(holder)
 
     def _record_step(self, holder: Holder, step: object) -> None:
-        if self._last_step(holder) is None and len(self._heard) >= PRODUCERS_MAX:
-            del self._heard[next(iter(self._heard))]
+        if self._last_step(holder) is None and len(self._heard) >= _HEARD_MAX:
+            is_active = self._open_transactions.is_active
+            self._heard = {each: last for each, last in self._heard.items() if is_active(each)}
         self._heard[holder] = step
         if step is not _BEGUN and holder in self._begins:
             self._begins.pop(holder).cancel()

@@ -28,7 +28,7 @@ from ...replication.model.types import Append, OffsetCommit, Transaction
 from ...replication.state.commands import WriteId
 from ...replication.state.kafka.open_transactions import REFUSED_MAX, TIMEOUT_MS
 from ...replication.state.kafka.transaction import WRITE_BYTES
-from ...replication.state.producers import TransactionState
+from ...replication.state.transaction_state import TransactionState
 from ..requests.admission.context import Budget, Context
 from .protocol.errors import POLICY_VIOLATION, Refusal
 

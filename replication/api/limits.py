@@ -88,7 +88,18 @@ def _idempotency_keys_use(machine: StateMachine) -> Usage:
 
 
 def _producers_use(machine: StateMachine) -> Usage:
-    return Usage(_recent_count(len(machine.producers), machine.producers.oldest_at, machine))
+    counts = (
+        _recent_count(len(part), next(iter(part.values())).last_seen, machine)
+        for part in machine.producers.bounded_parts()
+        if part
+    )
+    return Usage(max(counts, default=0))
+
+
+def _producer_names_use(machine: StateMachine) -> Usage | None:
+    fences = machine.producers.fences
+    used = _recent_count(len(fences), fences.oldest_at, machine)
+    return Usage(used) if machine.feature_level >= levels.PRODUCER_FENCES else None
 
 
 def _producer_streams_use(machine: StateMachine) -> Usage:
@@ -124,6 +135,7 @@ _USES: Final[Mapping[str, Callable[[StateMachine], Usage | None]]] = {
     "idempotency_keys": _idempotency_keys_use,
     "transactions": _transactions_use,
     "producers": _producers_use,
+    "producer_names": _producer_names_use,
     "producer_streams": _producer_streams_use,
     "producer_streams_in_all": _producer_streams_in_all,
 }

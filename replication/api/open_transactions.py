@@ -64,12 +64,18 @@ class OpenTransactions:
         """Return whether the producer is still registered: neither expired nor fenced."""
         return not isinstance(self._machine.producers.transaction(producer), Refused)
 
+    def is_active(self, producer: tuple[int, int]) -> bool:
+        """Return whether the producer is registered, and has not been evicted as a quiet one."""
+        return producer[0] in self._machine.producers and self.knows(producer)
+
     def had_writes(self, producer: tuple[int, int]) -> bool | None:
         """Return whether a known producer wrote since its last commit or abort.
 
         Returns None after a restore.
         """
-        return self._machine.producers[producer[0]].has_writes
+        found = self._machine.producers.find(producer[0])
+        assert found is not None
+        return found.has_writes
 
     def offsets(self) -> set[tuple[str, str]]:
         """Return the (group, stream) pairs in which an open transaction will commit an offset."""

@@ -20,13 +20,13 @@ from .. import levels
 from ..engine.engine import Engine
 from ..errors import NotReady, ProducerExpired, Refused
 from ..state.commands import MarkTransaction, RegisterProducer
-from ..state.producers import TransactionState
+from ..state.transaction_state import TransactionState
 from .writes import Writes, check_kafka_level
 
 
 class Producers:
     """The API for producers, on the leader. All raise the errors of `Writes`; ProducerFenced if
-    another producer has taken the name, and ProducerExpired after a week without an append.
+    another producer has taken the name, and ProducerExpired if the producer is not known.
     """
 
     def __init__(self, writes: Writes) -> None:
@@ -78,11 +78,9 @@ class Producers:
     def has_aborted(self, producer_id: int, after: int) -> bool:
         """Return whether the producer may have aborted a transaction after Raft index `after`."""
         machine = self._engine.machine
-        try:
-            is_recorded = machine.feature_level >= levels.KAFKA_TRANSACTIONS
-            return not is_recorded or machine.producers[producer_id].gaps_before > after
-        except KeyError:  # the producer is not known
-            return True
+        producer = machine.producers.find(producer_id)
+        is_recorded = machine.feature_level >= levels.KAFKA_TRANSACTIONS
+        return producer is None or not is_recorded or producer.gaps_before > after
 
     def state(self, producer: tuple[int, int]) -> TransactionState:
         """Return the state of the producer's latest transaction.

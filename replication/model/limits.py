@@ -160,8 +160,18 @@ LIMITS: Final[Mapping[str, Limit]] = {
     "producers": Limit(
         10_000,
         "producers active in the last ten minutes",
-        "A producer that has appended nothing for ten minutes must register again.",
+        "A producer that has appended nothing for ten minutes must register again. From feature"
+        " level 9 on, named and anonymous producers each have this limit, a name keeps its fence,"
+        " and a Kafka producer with a transactional id continues.",
         "create fewer clients, and reuse them",
+    ),
+    "producer_names": Limit(
+        100_000,
+        "names of evicted producers active in the last ten minutes",
+        "A name or transactional id that has been unused for ten minutes is forgotten, so a"
+        " replaced producer can register again. Names that were registered only once displace at"
+        " most half of the others.",
+        "reuse producer names and transactional ids",
     ),
     "producer_streams": Limit(
         10_000,
@@ -174,7 +184,8 @@ LIMITS: Final[Mapping[str, Limit]] = {
     "producer_streams_in_all": Limit(
         200_000,  # about 150 MB
         "producer-stream pairs active in the last ten minutes",
-        "A producer that has appended nothing for ten minutes must register again.",
+        "A producer that has appended nothing for ten minutes is evicted, as at the limit"
+        " `producers`.",
         "let each producer append to fewer streams or partitions",
     ),
 }

@@ -12,13 +12,17 @@ sends. Otherwise a gap means that a batch was refused, and no later batch may ov
 A named producer may group its appends and commits into transactions. They are held until they are
 committed together (`kafka/open_transactions.py`); this table has the state of the newest
 transaction, which distinguishes a lost one from a finished one.
+
+From feature level 9 on, a named producer that is evicted loses only its receipts, and leaves a
+fence (`fences.py`). Earlier epochs stay fenced. The newest one continues if it is a Kafka producer;
+our own clients have to register again, since any of their batches could be a duplicate.
 """
 
 from __future__ import annotations
 
 from collections import OrderedDict, deque
-from collections.abc import Iterator
-from enum import IntEnum
+from collections.abc import Callable, Collection, Iterator
+from itertools import islice
 from typing import Final, TypeAlias
 
 import msgspec
@@ -34,11 +38,13 @@ from ..errors import (
 )
 from ..model.kafka_ids import KAFKA_IDS, KAFKA_SEQUENCES, is_later
 from ..model.limits import LIMITS, refusal
+from .fences import Fence, FenceTable
 from .idempotency_keys import AppendRecord
+from .transaction_state import TransactionState
 
 PRODUCERS_MAX: Final = LIMITS["producers"].most
 PRODUCER_IDLE_MS: Final = 7 * 24 * 3600 * 1000
-"""Time without an append after which a producer is forgotten."""
+"""Time without an append after which a producer is evicted."""
 EXPIRY_STEP: Final = 2_000
 """One command stops evicting idle producers at this many producers and producer-stream pairs."""
 WINDOW_BATCHES: Final = 8
@@ -54,15 +60,6 @@ Sent: TypeAlias = tuple[tuple[int, AppendRecord], ...]
 _SentByStream: TypeAlias = dict[int, Sent | msgspec.Raw]
 """Batches by stream id. Which of them are encoded differs between nodes."""
 _sent_decoder: msgspec.msgpack.Decoder[Sent] = msgspec.msgpack.Decoder(Sent)
-
-
-class TransactionState(IntEnum):
-    """The state of a producer's newest transaction."""
-
-    NONE = 0
-    OPEN = 1
-    COMMITTED = 2
-    ABORTED = 3
 
 
 _IMPOSSIBLE: Final = frozenset(
@@ -111,6 +108,33 @@ class Producer:
         only streams without a known batch; 0 covers none.
         """
 
+    @classmethod
+    def of(cls, row: ProducerRow | Fence) -> Producer:
+        """Return the producer that `row` describes, without receipts."""
+        producer = cls(row.epoch, row.name, row.last_seen)
+        producer.transaction, producer.is_renewed = row.transaction, row.is_renewed
+        producer.gaps_before, producer.timeout_ms = row.gaps_before, row.timeout_ms
+        producer.has_writes = row.has_writes
+        return producer
+
+    def to_fence(self, producer_id: int) -> Fence:
+        return Fence(
+            producer_id,
+            self.epoch,
+            self.name,
+            self.last_seen,
+            self.transaction,
+            self.is_renewed,
+            self.gaps_before,
+            self.timeout_ms,
+            self.has_writes,
+        )
+
+    def is_in_transaction(self, log_time: int) -> bool:
+        """Return whether the producer may have an open transaction that has not timed out."""
+        is_open = self.transaction is TransactionState.OPEN
+        return is_open and log_time < self.last_seen + self.timeout_ms
+
     def sent_to(self, stream_id: int) -> Sent:
         sent = self.streams.get(stream_id, ())
         return sent if isinstance(sent, tuple) else _sent_decoder.decode(sent)
@@ -130,14 +154,21 @@ class ProducerTable:
     """All idempotent producers, least recently used first.
 
     A name maps to one id, and a new epoch fences all earlier ones. The table is bounded: it evicts
-    by log time and in log order, so every replica has the same producers.
+    by log time and in log order, so every replica has the same producers. From feature level 9 on,
+    named and anonymous producers each have their own bound.
     """
 
     def __init__(self) -> None:
         self.feature_level = levels.FIRST_LEVEL
         self.next_id = 1
         self._producers: OrderedDict[int, Producer] = OrderedDict()
+        self._named: OrderedDict[int, Producer] = OrderedDict()
+        self._anonymous: OrderedDict[int, Producer] = OrderedDict()
+        """The two parts of `_producers`, in its order."""
         self._ids_by_name: dict[str, int] = {}
+        self.fences = FenceTable()
+        self.on_receipts_lost: Callable[[int], object] = lambda producer_id: None
+        """Called with the id of each producer that is evicted and leaves a fence."""
         self._ids_by_stream: dict[int, dict[int, None]] = {}
         """Ids of the producers that have batches in a stream, by stream id."""
         self._unpacked: deque[tuple[Producer, int]] = deque()
@@ -150,6 +181,19 @@ class ProducerTable:
 
     def __getitem__(self, producer_id: int) -> Producer:
         return self._producers[producer_id]
+
+    def __contains__(self, producer_id: int) -> bool:
+        return producer_id in self._producers
+
+    def find(self, producer_id: int) -> Producer | Fence | None:
+        """Return a producer, or its fence if it was evicted."""
+        return self._producers.get(producer_id) or self.fences.find(producer_id)
+
+    def bounded_parts(self) -> tuple[OrderedDict[int, Producer], ...]:
+        """Return the sets of producers to each of which `PRODUCERS_MAX` applies, oldest first."""
+        if self.feature_level >= levels.PRODUCER_FENCES:
+            return self._named, self._anonymous
+        return (self._producers,)
 
     @property
     def oldest_at(self) -> int:
@@ -165,7 +209,7 @@ class ProducerTable:
         return max(((len(each.streams), number) for number, each in limited), default=(0, 0))
 
     def is_misnamed(self, producer_id: int, name: str) -> bool:
-        producer = self._producers.get(producer_id)
+        producer = self.find(producer_id)
         return producer is not None and producer.name != name
 
     def register(
@@ -182,14 +226,15 @@ class ProducerTable:
         `epoch_max` it gets a new id. New ids count from `base`. With `held`, the next epoch is
         granted only if that id and epoch are still current.
         """
-        known = self._ids_by_name.get(name) if name is not None else None
-        if known is not None:
-            producer = self._producers[known]
+        known = self._id_of(name) if name is not None else None
+        if known is not None and (found := self.find(known)) is not None:
             # A retry after a lost response.
-            if held == (known, producer.epoch - 1) and producer.is_renewed:
-                return known, producer.epoch
-            if held not in (None, (known, producer.epoch)):
-                return producer_fenced(known, producer.epoch)
+            if held == (known, found.epoch - 1) and found.is_renewed:
+                self.resume((known, found.epoch), log_time)
+                return known, found.epoch
+            if held not in (None, (known, found.epoch)):
+                return producer_fenced(known, found.epoch)
+            producer = found if isinstance(found, Producer) else self._readmit(known, log_time)
             # The cluster from before a restore may already have issued this id's next epoch.
             is_foreign = base and known >= KAFKA_IDS and not base <= known < base + self.next_id
             if producer.epoch < epoch_max and not (is_foreign and held is None):
@@ -199,7 +244,10 @@ class ProducerTable:
                 self._forget_batches(known, producer)
                 self._touch(known, producer, log_time)
                 return known, producer.epoch
-            self._forget_batches(known, self._producers.pop(known))
+            self._remove(known)
+            if self.feature_level >= levels.PRODUCER_FENCES:
+                self.fences.add(Fence(known, producer.epoch + 1, None, log_time))
+                self.on_receipts_lost(known)
         while base + self.next_id in self._producers:  # a client chose this id itself
             self.next_id += 1
         producer_id = base + self.next_id
@@ -207,26 +255,73 @@ class ProducerTable:
         self._add(producer_id, Producer(0, name, log_time))
         return producer_id, 0
 
+    def _id_of(self, name: str) -> int | None:
+        return self._ids_by_name.get(name, self.fences.id_of(name))
+
+    def resume(self, holder: tuple[int, int], log_time: int) -> None:
+        """Let an evicted Kafka producer continue at any sequence, if its epoch is current."""
+        fence = self.fences.find(holder[0])
+        if fence is not None and fence.epoch == holder[1]:
+            self._readmit(fence.id, log_time).gaps_before = max(fence.gaps_before, 1)
+
+    def _readmit(self, producer_id: int, log_time: int) -> Producer:
+        """Turn a fence into a producer again."""
+        producer = Producer.of(self.fences.remove(producer_id))
+        producer.last_seen = log_time
+        self._add(producer_id, producer)
+        return producer
+
     def _add(self, producer_id: int, producer: Producer) -> None:
-        self._producers[producer_id] = producer
-        if producer.name is not None:
-            self._ids_by_name[producer.name] = producer_id
+        self._insert(producer_id, producer)
         self._evict(producer.last_seen)
 
+    def _insert(self, producer_id: int, producer: Producer) -> None:
+        self._producers[producer_id] = self._part_of(producer)[producer_id] = producer
+        if producer.name is not None:
+            self._ids_by_name[producer.name] = producer_id
+
+    def _remove(self, producer_id: int) -> None:
+        producer = self._producers.pop(producer_id)
+        del self._part_of(producer)[producer_id]
+        self._forget_batches(producer_id, producer)
+        if producer.name is not None:
+            del self._ids_by_name[producer.name]
+
+    def _part_of(self, producer: Producer) -> OrderedDict[int, Producer]:
+        return self._anonymous if producer.name is None else self._named
+
     def _evict(self, log_time: int) -> None:
-        horizon = log_time - PRODUCER_IDLE_MS
+        """Evict the producers that exceed a bound, and then idle ones."""
         is_gradual, evicted = self.feature_level >= levels.GRADUAL_PRODUCER_EXPIRY, 0
         while self._producers:
-            oldest_id, oldest = next(iter(self._producers.items()))
-            is_full = len(self._producers) > PRODUCERS_MAX or self._has_too_many_pairs()
-            is_enough = is_gradual and evicted >= EXPIRY_STEP
-            if not is_full and (is_enough or oldest.last_seen >= horizon):
-                break
-            del self._producers[oldest_id]
-            evicted += 1 + len(oldest.streams)
-            self._forget_batches(oldest_id, oldest)
-            if oldest.name is not None:
-                del self._ids_by_name[oldest.name]
+            if overfull := self._overfull_part():
+                victim_id = self._victim_among(overfull, log_time)
+            else:
+                victim_id, oldest = next(iter(self._producers.items()))
+                is_enough = is_gradual and evicted >= EXPIRY_STEP
+                if is_enough or oldest.last_seen >= log_time - PRODUCER_IDLE_MS:
+                    break
+            victim = self._producers[victim_id]
+            evicted += 1 + len(victim.streams)
+            self._remove(victim_id)
+            if victim.name is not None and self.feature_level >= levels.PRODUCER_FENCES:
+                self.fences.add(victim.to_fence(victim_id))
+                self.on_receipts_lost(victim_id)
+
+    def _overfull_part(self) -> Collection[int]:
+        """Return the ids of which one has to be evicted; empty if no bound is exceeded."""
+        for part in self.bounded_parts():
+            if len(part) > PRODUCERS_MAX:
+                return part
+        return self._producers if self._has_too_many_pairs() else ()
+
+    def _victim_among(self, ids: Collection[int], log_time: int) -> int:
+        """Return the least recently used producer; if possible, one without an open transaction."""
+        if self.feature_level >= levels.PRODUCER_FENCES:
+            for producer_id in islice(ids, len(ids) - 1):  # the newest is the one that needs room
+                if not self._producers[producer_id].is_in_transaction(log_time):
+                    return producer_id
+        return next(iter(ids))
 
     def _add_pair(self, producer_id: int, stream_id: int) -> None:
         self._ids_by_stream.setdefault(stream_id, {})[producer_id] = None
@@ -258,6 +353,7 @@ class ProducerTable:
     def _touch(self, producer_id: int, producer: Producer, log_time: int) -> None:
         producer.last_seen = log_time
         self._producers.move_to_end(producer_id)
+        self._part_of(producer).move_to_end(producer_id)
 
     def find_duplicate(
         self, stamp: tuple[int, int, int], stream_id: int, digest: bytes
@@ -269,6 +365,9 @@ class ProducerTable:
         producer_id, epoch, sequence = stamp
         producer = self._producers.get(producer_id)
         if producer is None:
+            fence = self.fences.find(producer_id)
+            if fence is not None and epoch != fence.epoch:
+                return producer_fenced(producer_id, fence.epoch)
             return self._check_unknown_producer(producer_id, sequence)
         if epoch != producer.epoch:
             return producer_fenced(producer_id, producer.epoch)
@@ -293,6 +392,9 @@ class ProducerTable:
         producer_id, epoch, sequence = stamp
         producer = self._producers.get(producer_id)
         if producer is None:
+            fence = self.fences.find(producer_id)
+            if fence is not None and epoch != fence.epoch:
+                return producer_fenced(producer_id, fence.epoch)
             # A producer that learns that it has expired starts its next epoch.
             is_taken = self.feature_level >= levels.KAFKA_PRODUCER_IDS or (epoch and not sequence)
             return None if is_taken else self._check_unknown_producer(producer_id, sequence)
@@ -340,6 +442,9 @@ class ProducerTable:
     ) -> None:
         producer_id, epoch, sequence = stamp
         producer = self._producers.get(producer_id)
+        if producer is None and (fence := self.fences.find(producer_id)) is not None:
+            self.resume((producer_id, fence.epoch), log_time)
+            producer = self._producers[producer_id]
         if producer is None:
             producer = Producer(epoch, None, log_time)
             producer.gaps_before = int(self.feature_level >= levels.KAFKA_PRODUCER_IDS)
@@ -362,7 +467,7 @@ class ProducerTable:
 
     def transaction(self, holder: tuple[int, int]) -> TransactionState | Refused:
         """Return the state of the newest transaction of the producer with this id and epoch."""
-        producer = self._producers.get(holder[0])
+        producer = self.find(holder[0])
         if producer is None:
             return ProducerExpired(f"producer {holder[0]} is not known, or not any more")
         if producer.epoch != holder[1]:
@@ -387,6 +492,7 @@ class ProducerTable:
             return TransactionEnded(
                 f"the transaction of producer {holder[0]} is {known.name}", state=known.name
             )
+        self.resume(holder, log_time)
         producer = self._producers[holder[0]]
         producer.transaction = state
         self._touch(holder[0], producer, log_time)
@@ -415,6 +521,7 @@ class ProducerTable:
             producer.gaps_before = index
             if producer.name is not None:  # it may be in a later transaction, which must abort
                 producer.transaction, producer.has_writes = TransactionState.OPEN, None
+        self.fences.fork(index)
 
     def dump(self) -> Copy:
         """Return a shallow copy of all producers, for `producer_rows`."""
@@ -437,18 +544,19 @@ class ProducerTable:
             for producer_id, producer in self._producers.items()
         ]
 
-    def load(self, row: ProducerRow) -> bool:
+    def load(self, row: ProducerRow | Fence) -> bool:
         """Add a checkpoint's row; return False if its id or name is taken."""
-        if row.id in self._producers or row.name in self._ids_by_name:
+        is_name_taken = row.name is not None and self._id_of(row.name) is not None
+        if is_name_taken or self.find(row.id) is not None:
             return False
-        producer = self._producers[row.id] = Producer(row.epoch, row.name, row.last_seen)
-        producer.transaction, producer.is_renewed = row.transaction, row.is_renewed
-        producer.gaps_before, producer.timeout_ms = row.gaps_before, row.timeout_ms
-        producer.has_writes, producer.streams = row.has_writes, dict(row.streams)
+        if isinstance(row, Fence):
+            self.fences.add(row)
+            return True
+        producer = Producer.of(row)
+        producer.streams = dict(row.streams)
+        self._insert(row.id, producer)
         for stream_id in producer.streams:
             self._add_pair(row.id, stream_id)
-        if row.name is not None:
-            self._ids_by_name[row.name] = row.id
         return True
 
 

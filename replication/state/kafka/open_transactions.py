@@ -44,8 +44,9 @@ from ..commands import (
     WriteId,
 )
 from ..idempotency_keys import AppendRecord
-from ..producers import ProducerTable, TransactionState
+from ..producers import ProducerTable
 from ..stream import Stream
+from ..transaction_state import TransactionState
 from .group_metadata import GroupMetadataTable
 from .transaction import (
     WRITE_BYTES,
@@ -163,6 +164,7 @@ class OpenTransactionTable:
         `now` is the log time.
         """
         holder, append = command.producer, command.append
+        self._producers.resume(holder, now)
         stream = self._streams.get(append.stream)
         if (refused := self._refusal_of_write(holder)) is not None:
             return refused
@@ -241,6 +243,7 @@ class OpenTransactionTable:
         The committing member is validated now, and not again at the commit: a member that takes
         over its partitions meanwhile waits for the transaction to end (KIP-447).
         """
+        self._producers.resume(command.producer, now)
         refused, size = self._refusal_of_write(command.producer), 0
         for commit in command.commits:
             refused = refused or self._group_metadata.refusal_of(
@@ -262,6 +265,7 @@ class OpenTransactionTable:
         If `command.is_final`, the transaction can only be aborted.
         """
         holder = command.producer
+        self._producers.resume(holder, now)
         state = self._producers.transaction(holder)
         if state is TransactionState.COMMITTED and all(
             self._was_accepted(holder[0], write) for write in command.parts
@@ -364,6 +368,7 @@ class OpenTransactionTable:
     def end(self, command: EndTransaction, index: int, now: int) -> Commit | Refused | None:
         """Commit or abort the transaction; for a commit, return the `Transact` command to apply."""
         holder = command.producer
+        self._producers.resume(holder, now)
         state = self._producers.transaction(holder)
         if isinstance(state, Refused):
             return state

@@ -229,3 +229,14 @@ async def test_an_abort_that_was_throttled_can_be_sent_again(committed: Leader) 
     committed._throttled = ()
     await committed.transactions.abort(committed.producer, 1)
     assert committed.feed.machine.producers.transaction(committed.producer).name == "ABORTED"
+
+
+async def test_other_producers_do_not_make_the_leader_forget_an_end(
+    leader: Leader, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(replicated_transactions, "_HEARD_MAX", 4)
+    await leader.commit()
+    for _ in range(10):
+        await leader.transactions.open(leader.feed(RegisterProducer("restarting", 0)), 1)
+        assert len(leader.transactions._heard) <= 4
+    assert await leader.send(1) != 0, "a late batch would join the next transaction"

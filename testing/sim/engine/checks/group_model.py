@@ -55,8 +55,8 @@ from cute_logger.replication.state.commands import (
     WorkJobs,
 )
 from cute_logger.replication.state.groups import GroupTable
-from cute_logger.replication.state.producers import TransactionState
 from cute_logger.replication.state.stream import RECORD_BYTES_MAX
+from cute_logger.replication.state.transaction_state import TransactionState
 
 from .job_model import GROUP, STREAM, JobModel
 from .kafka_model import KafkaCommand, KafkaModel

@@ -19,7 +19,7 @@ from cute_logger.replication.state.commands import (
     RegisterProducer,
     Transact,
 )
-from cute_logger.replication.state.producers import TransactionState
+from cute_logger.replication.state.transaction_state import TransactionState
 from cute_logger.storage.batches.codec import CODEC_KAFKA
 from cute_logger.storage.batches.record import Record
 
