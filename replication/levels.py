@@ -96,6 +96,8 @@ LETTER_MARKS: Final = 8
 
 PRODUCER_FENCES: Final = 9
 """Only named producers count against named ones, and a name's fence outlasts its receipts."""
+GENERATED_KEYS: Final = 9
+"""Transaction keys that the Python client generates do not evict those that programs choose."""
 
 
 @cache

@@ -214,7 +214,8 @@ def _delete_stream(machine: StateMachine, command: DeleteStream, index: int, ter
     deletion drops the idempotency keys of all transactions.
     """
     if command.name == CLEARING:
-        machine.transactions.drop_oldest(machine.transactions.count)
+        for table in machine.transaction_tables:
+            table.drop_oldest(table.count)
     if CLEARING in machine.streams and (stream := machine.streams.get(command.name)):
         stream.config = {**stream.config, IMMUTABLE: False}
     return _true_delete_stream(machine, command, index, term)

@@ -45,7 +45,7 @@ BEGIN_S = 0.02
 Kafka producers wait 5 ms by default before they send a batch.
 """
 _HEARD_MAX: Final = 2 * PRODUCERS_MAX
-"""Number of last steps at which those of fenced and evicted producers are dropped: at least half."""
+"""Number of last steps at which those of inactive producers, at least half, are dropped."""
 _BEGUN: Final = object()
 _ABORTING: Final = object()
 _ENDED: Final = object()

@@ -113,9 +113,8 @@ def _producer_streams_in_all(machine: StateMachine) -> Usage | None:
 
 
 def _transactions_use(machine: StateMachine) -> Usage:
-    return Usage(
-        _recent_count(machine.transactions.weight, machine.transactions.oldest_at, machine)
-    )
+    tables = machine.transaction_tables
+    return Usage(max(_recent_count(each.weight, each.oldest_at, machine) for each in tables))
 
 
 _USES: Final[Mapping[str, Callable[[StateMachine], Usage | None]]] = {

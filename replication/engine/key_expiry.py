@@ -61,12 +61,12 @@ class KeyExpiry:
                 if len(names) >= STEP_STREAMS or count >= STEP_KEYS:
                     yield ExpireKeys(names, now_ms)
                     names, count = [], 0
-        if names or _due_at(self._machine.transactions) <= now_ms:
+        if names or min(map(_due_at, self._machine.transaction_tables)) <= now_ms:
             yield ExpireKeys(names, now_ms)
 
     def _next_due(self, now_ms: int) -> float:
         times = [_due_at(stream.keys) for stream in self._machine.streams.values()]
-        return min([_due_at(self._machine.transactions), *times])
+        return min([*map(_due_at, self._machine.transaction_tables), *times])
 
 
 def _due_at(keys: KeyTable | TransactionTable) -> float:

@@ -154,7 +154,8 @@ LIMITS: Final[Mapping[str, Limit]] = {
     "transactions": Limit(
         300_000,
         "transaction parts in the last ten minutes, plus two for each transaction",
-        "A transaction that is retried ten minutes later is applied again.",
+        "A transaction that is retried ten minutes later is applied again. From feature level 9"
+        " on, the keys that the Python client generates and all other keys each have this limit.",
         "use fewer, larger transactions",
     ),
     "producers": Limit(

@@ -7,7 +7,7 @@ conditions or to disks. Apply checks here first, and so does the leader before i
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import TypeAlias
 
 from ...storage.batches.codec import CODEC_KAFKA
@@ -27,7 +27,7 @@ def duplicate_of(
     command: Command,
     streams: Mapping[str, Stream],
     producers: ProducerTable,
-    transactions: TransactionTable,
+    transaction_tables: Iterable[TransactionTable],
     *,
     cluster_id: str | None,
     log_time: int,
@@ -49,10 +49,12 @@ def duplicate_of(
             return receipt(stream.name, stream.identity, appended, duplicate=True)
         return appended
     if isinstance(command, Transact):
-        done = transactions.find_duplicate(command, streams, log_time)
-        if isinstance(done, TxRecord):
-            return transaction_receipt(command, done, cluster_id, duplicate=True)
-        return done
+        for table in transaction_tables:
+            done = table.find_duplicate(command, streams, log_time)
+            if isinstance(done, TxRecord):
+                return transaction_receipt(command, done, cluster_id, duplicate=True)
+            if done is not None:
+                return done
     return None
 
 

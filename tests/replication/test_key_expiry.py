@@ -49,12 +49,13 @@ def test_sweep_keeps_a_key_to_the_end_of_its_window() -> None:
     assert feed.append(b"x", key="new").duplicate
 
 
-def test_sweep_drops_the_keys_of_transactions() -> None:
+@pytest.mark.parametrize("key", ["k", "job-1-s-0"])
+def test_sweep_drops_the_keys_of_transactions(key: str) -> None:
     feed = Swept()
-    feed.transact([feed.batch(b"x")], [], key="k")
+    feed.transact([feed.batch(b"x")], [], key=key)
     assert feed.sweep_after(DAY_MS) == []
     assert feed.sweep_after(DAY_MS) == [[]]
-    assert (feed.machine.transactions.dump(), feed.machine.transactions.weight) == ([], 0)
+    assert [(each.dump(), each.weight) for each in feed.machine.transaction_tables] == [([], 0)] * 2
 
 
 def test_sweep_waits_for_its_feature_level() -> None:

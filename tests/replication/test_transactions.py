@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from cute_logger.replication import levels
 from cute_logger.replication.errors import (
     BeyondHighWatermark,
     ConditionFailed,
@@ -25,6 +26,7 @@ from cute_logger.replication.state.commands import (
     Command,
     CommitOffset,
     DeleteGroup,
+    RaiseLevel,
     RegisterProducer,
     ReleaseLease,
 )
@@ -149,6 +151,23 @@ def test_the_newest_keys_are_remembered(feed: GroupFeed, monkeypatch: pytest.Mon
     copy = feed.copy()
     copy.transact([feed.batch(b"x")], [feed.part(1)], key="e")
     assert [key for key, _ in copy.machine.transactions.dump()] == ["d", "e"]
+
+
+@pytest.mark.parametrize("generated", ["lease-7-{}-", "job-{}-s-0", "{:032x}"])
+def test_generated_keys_evict_no_chosen_key(generated: str, monkeypatch) -> None:
+    monkeypatch.setattr(transactions, "REMEMBERED_PARTS_MAX", 6)
+    feed = GroupFeed(levels.GENERATED_KEYS - 1)
+
+    def is_duplicate(key: str) -> bool:
+        return feed.transact([feed.batch(b"x")], [], key=key).duplicate
+
+    assert not any(map(is_duplicate, ["order-1", generated.format(0)]))
+    assert feed.machine.generated_transactions.count == 0
+    feed(RaiseLevel(levels.GENERATED_KEYS, feed.now))
+    assert not any(is_duplicate(generated.format(number)) for number in range(1, 6))
+    feed = feed.copy()
+    assert all(map(is_duplicate, ["order-1", generated.format(0), generated.format(5)]))
+    assert feed.machine.generated_transactions.count == 2
 
 
 def test_checkpoint_has_the_remembered_transactions(feed: GroupFeed, monkeypatch) -> None:

@@ -358,9 +358,10 @@ class Simulation:
         }
         tables = (
             machine.producers,
+            machine.producers.fences,
             groups,
             groups.jobs,
-            machine.transactions,
+            *machine.transaction_tables,
             machine.open_transactions,
             machine.removals,
         )
