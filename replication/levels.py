@@ -98,6 +98,8 @@ PRODUCER_FENCES: Final = 9
 """Only named producers count against named ones, and a name's fence outlasts its receipts."""
 GENERATED_KEYS: Final = 9
 """Transaction keys that the Python client generates do not evict those that programs choose."""
+KAFKA_TAKEOVERS: Final = 9
+"""A Kafka transaction with offsets is lost once another member has taken over from its own."""
 
 
 @cache

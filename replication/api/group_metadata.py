@@ -74,12 +74,18 @@ class GroupMetadataStore:
         return self._machine.group_metadata.by_group
 
     async def put(
-        self, group: str, metadata: GroupMetadata, *, after: GroupMetadata | None, timeout_s: float
+        self,
+        group: str,
+        metadata: GroupMetadata,
+        *,
+        after: GroupMetadata | None,
+        displaced: tuple[str, ...] = (),
+        timeout_s: float,
     ) -> None:
         """Replace a group's metadata. Raises LimitReached, and the errors of `Writes`.
 
         Only the difference from `after` is written, which must be the latest metadata in the log.
-        Pass None if that is not certain.
+        Pass None if that is not certain. For `displaced`, see `PutGroup`.
         """
         assert self.is_replicated
         removed = None
@@ -89,6 +95,6 @@ class GroupMetadataStore:
                 key: row for key, row in metadata.members.items() if row != after.members.get(key)
             }
             metadata = replace(metadata, members=changed)
-        command = PutGroup(group, metadata, removed, self._writes.wall_ms())
+        command = PutGroup(group, metadata, removed, self._writes.wall_ms(), displaced)
         size = sum(row.size for row in metadata.members.values())
         await self._writes.call(command, timeout_s, body_bytes=size)

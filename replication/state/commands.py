@@ -327,6 +327,8 @@ class PutGroup(msgspec.Struct, frozen=True, array_like=True, tag=30):
     removed: list[str] | None
     """Ids of the members to remove, if `metadata` lists only new and changed ones; else None."""
     timestamp: Timestamp
+    displaced: tuple[str, ...] = ()
+    """Ids of static members that missed a rebalance and lost partitions; ignored below level 9."""
 
 
 class HoldBatch(msgspec.Struct, frozen=True, array_like=True, tag=31):

@@ -212,3 +212,20 @@ def test_a_snapshot_does_not_change_with_later_parts(till: Till) -> None:
     till.offset(1)
     till.refuse(("s", 2))
     assert (len(dumped.appends), dumped.commits, dumped.refused) == (1, [], [])
+
+
+def test_checkpoint_keeps_the_member_whose_successor_fails_the_commit(till: Till) -> None:
+    def assign(generation: int, member: str) -> None:
+        members = {member: MemberRow(member, None, "client", "host", 1, 1, {})}
+        assert till.feed(PutGroup("g", GroupMetadata(generation, members=members), None, 0)) is None
+
+    assign(1, "first")
+    assert (till.send(0), till.offset(1, Committer("first", None, 1))) == (None, None)
+    till.feed = till.feed.copy()
+    assign(2, "second")
+    assert isinstance(till.end(), TransactionEnded)
+    assert (till.written, till.feed.machine.open_transactions.size) == (0, 0)
+    assert till.end(commits=False) is None
+    assert till.offset(1, Committer("second", None, 2)) is None
+    assign(3, "second")
+    assert len(till.end().commits) == 1

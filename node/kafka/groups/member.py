@@ -43,6 +43,8 @@ class Member:
     silence: asyncio.TimerHandle | None = None
     is_unheard: bool = False
     """Whether the member was loaded from group metadata and has not yet contacted this leader."""
+    is_absent: bool = False
+    """Whether the member is static, and has missed the latest rebalance."""
 
     @property
     def id(self) -> str:
@@ -80,6 +82,17 @@ def topics_of(row: MemberRow, protocol: str | None) -> set[str] | None:
         return set(_TOPICS.read(reader) or ())
     except MalformedRequest:
         return None
+
+
+def partitions_in(assignment: bytes) -> set[tuple[str, int]]:
+    """Return the topics and partitions of a consumer's assignment; none if it is malformed."""
+    reader = Reader(assignment)
+    try:
+        reader.number(_VERSION)  # in every version the partitions come next
+        topics = _PARTITIONS.read(reader) or ()
+    except MalformedRequest:
+        return set()
+    return {(topic["name"], index) for topic in topics for index in topic["partitions"]}
 
 
 def classic_metadata(topics: list[str], partitions: list[Values]) -> Values:

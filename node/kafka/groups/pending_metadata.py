@@ -20,6 +20,8 @@ class PendingMetadata:
         self.rows = dict(self._head.members)
         self._saved = saved
         """The metadata last written; None if there is none, or a write's outcome is unknown."""
+        self.displaced: set[str] = set()
+        """Ids for the next `PutGroup.displaced`."""
         self._changes = self._saved_changes = 0
         self._saving = asyncio.Lock()
 
@@ -69,9 +71,10 @@ class PendingMetadata:
         self._on_change()
 
     async def save(
-        self, write: Callable[[GroupMetadata, GroupMetadata | None], Awaitable[None]]
+        self,
+        write: Callable[[GroupMetadata, GroupMetadata | None, tuple[str, ...]], Awaitable[None]],
     ) -> None:
-        """Write any unsaved changes by calling `write(new, old)`, and wait for the result."""
+        """Write any unsaved changes by calling `write(new, old, displaced)`, and wait for that."""
         wanted = self._changes
         if self.is_saved:
             return
@@ -80,5 +83,7 @@ class PendingMetadata:
                 return
             changes, metadata = self._changes, replace(self._head, members=dict(self.rows))
             before, self._saved = self._saved, None
-            await write(metadata, before)
+            displaced = tuple(sorted(self.displaced))
+            await write(metadata, before, displaced)
+            self.displaced.difference_update(displaced)
             self._saved, self._saved_changes = metadata, changes

@@ -7,7 +7,7 @@ from the former owner is applied, whichever node leads.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 
 import msgspec
 from msgspec.structs import replace
@@ -66,6 +66,29 @@ class GroupMetadataTable:
             detail = f"the generation of {group} is {metadata.generation}"
             return StaleMember(detail, reason="generation")
         return None
+
+    def identify(self, group: str, committer: Committer | None) -> Committer | None:
+        """Return a committing member with its instance id and the group's current generation."""
+        metadata = self.by_group.get(group, GroupMetadata())
+        row = None if committer is None else metadata.members.get(committer.member)
+        return None if row is None else Committer(row.id, row.instance, metadata.generation)
+
+    def has_successor(self, group: str, former: Committer, streams: Iterable[str]) -> bool:
+        """Return whether a member is gone, and another may own one of its `streams` by now.
+
+        `former` is a result of `identify`. Apply does not parse the classic protocol's assignments,
+        so any new one counts.
+        """
+        metadata = self.by_group[group]
+        if former.member in metadata.members or not metadata.members:
+            return False
+        rows = metadata.members.values()
+        if metadata.is_incremental:
+            owned = set(streams)
+            return any(row.consumer and not owned.isdisjoint(row.consumer.assigned) for row in rows)
+        if former.instance is not None and any(row.instance == former.instance for row in rows):
+            return True
+        return metadata.is_stable or metadata.generation != former.generation
 
     def put(self, command: PutGroup) -> Refused | None:
         """Replace a group's metadata. At the limit of groups, the oldest empty group is evicted."""

@@ -9,8 +9,8 @@ of its largest partitions spill to staging streams (`machine.py`), as do all lat
 partitions.
 
 A transaction that is open (`producers.py`) and has no row here is *lost*: it timed out, could not
-be committed, used a stream that was deleted, or a leader held it in memory below feature level 6.
-Its producer must abort it.
+be committed, used a stream that was deleted, has offsets of a member that was replaced, or a leader
+held it in memory below feature level 6. Its producer must abort it.
 """
 
 from __future__ import annotations
@@ -31,7 +31,8 @@ from ...errors import (
     TransactionEnded,
     unknown_stream,
 )
-from ...levels import NEWEST_LEVEL
+from ...levels import KAFKA_TAKEOVERS, NEWEST_LEVEL
+from ...model.group_metadata import Committer
 from ...model.kafka_ids import is_later
 from ...model.limits import LIMITS, refusal
 from ..commands import (
@@ -39,6 +40,7 @@ from ..commands import (
     EndTransaction,
     HoldBatch,
     HoldOffsets,
+    PutGroup,
     RefuseParts,
     Transact,
     WriteId,
@@ -104,6 +106,8 @@ class OpenTransactionTable:
         self._write_staged = write_staged
         self._on_staging_dropped = on_staging_dropped
         self.by_producer: dict[int, OpenTransaction] = {}
+        self._committers: dict[int, dict[tuple[str, Committer], None]] = {}
+        """The groups and members whose offsets a transaction holds, by producer id."""
         self.size = 0
         """Bytes of all open transactions in memory."""
         self.due_at = math.inf
@@ -237,11 +241,11 @@ class OpenTransactionTable:
         transaction.size -= size_of(append)
         self.size -= size_of(append)
 
-    def hold_offsets(self, command: HoldOffsets, now: int) -> Refused | None:
+    def hold_offsets(self, command: HoldOffsets, now: int, feature_level: int) -> Refused | None:
         """Add offset commits to the producer's open transaction, either all of them or none.
 
-        The committing member is validated now, and not again at the commit: a member that takes
-        over its partitions meanwhile waits for the transaction to end (KIP-447).
+        The committing member is validated now, and not again at the commit. See `drop_for_group`
+        for a member that takes over its partitions meanwhile.
         """
         self._producers.resume(command.producer, now)
         refused, size = self._refusal_of_write(command.producer), 0
@@ -250,14 +254,26 @@ class OpenTransactionTable:
                 commit.group, commit.stream, commit.committer
             )
             size += WRITE_BYTES + len(commit.group) + len(commit.stream) + len(commit.metadata)
+        members = self._new_committers(command) if feature_level >= KAFKA_TAKEOVERS else {}
+        size += sum(len(each.member) + len(each.instance or "") for _, each in members)
         transaction = refused or self._reserve_bytes(command.producer, size, now)
         if isinstance(transaction, Refused):
             return transaction
+        self.load_committers([(transaction.producer_id, *each) for each in members])
         transaction.commits += (replace(commit, committer=None) for commit in command.commits)
         self._clear_refused(
             transaction.producer_id, {(each.group, each.stream) for each in command.commits}
         )
         return None
+
+    def _new_committers(self, command: HoldOffsets) -> dict[tuple[str, Committer], None]:
+        known = self._committers.get(command.producer[0], {})
+        return {
+            (group, member): None
+            for group, claimed in dict.fromkeys((c.group, c.committer) for c in command.commits)
+            if (member := self._group_metadata.identify(group, claimed)) is not None
+            and (group, member) not in known
+        }
 
     def refuse(self, command: RefuseParts, now: int) -> None:
         """Record refused writes: the transaction cannot commit until they are sent again.
@@ -409,6 +425,24 @@ class OpenTransactionTable:
             if not all(name in self._streams for name in transaction.streams()):
                 self.drop(transaction.producer_id)
 
+    def drop_for_group(self, command: PutGroup) -> None:
+        """Drop the transactions of members from which the applied `command` has taken over.
+
+        A new owner waits for such a transaction's offsets (KIP-447). But Kafka Streams first
+        restores its state up to the changelog's end, which here omits open transactions. If the
+        transaction could still commit, it would get the new offsets with the old state.
+        """
+        for producer_id, committers in list(self._committers.items()):
+            commits = self.by_producer[producer_id].commits
+            for group, member in committers:
+                streams = (each.stream for each in commits if each.group == command.name)
+                if group == command.name and (
+                    member.member in command.displaced
+                    or self._group_metadata.has_successor(group, member, streams)
+                ):
+                    self.drop(producer_id)
+                    break
+
     def drop_all(self) -> None:
         """Drop every open transaction: a restored or recovered state may lack some writes."""
         for producer_id in list(self.by_producer):
@@ -416,6 +450,7 @@ class OpenTransactionTable:
 
     def drop(self, producer_id: int) -> OpenTransaction | None:
         transaction = self.by_producer.pop(producer_id, None)
+        self._committers.pop(producer_id, None)
         self.size -= transaction.size if transaction is not None else 0
         if transaction is not None and transaction.staged:
             self._on_staging_dropped()
@@ -434,6 +469,15 @@ class OpenTransactionTable:
         self.by_producer[transaction.producer_id] = transaction
         self.size += transaction.size
         self.due_at = min(self.due_at, transaction.ends_at)
+
+    def dump_committers(self) -> list[tuple[int, str, Committer]]:
+        return [(number, *each) for number, known in self._committers.items() for each in known]
+
+    def load_committers(self, rows: list[tuple[int, str, Committer]]) -> None:
+        """Add the members of transactions that are loaded."""
+        for producer_id, group, member in rows:
+            if producer_id in self.by_producer:
+                self._committers.setdefault(producer_id, {})[group, member] = None
 
 
 def _too_large_refusal(things: str, most: int) -> LimitReached:

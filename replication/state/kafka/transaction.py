@@ -8,6 +8,7 @@ from typing import NamedTuple
 import msgspec
 from msgspec.structs import replace
 
+from ...model.group_metadata import Committer
 from ...model.kafka_ids import is_later
 from ..commands import AppendBatch, CommitOffset, Transact, WriteId
 
@@ -51,6 +52,13 @@ class OpenTransaction(msgspec.Struct, array_like=True, tag=31):
         """Return the names of the streams that it appends to or commits offsets in."""
         named = {each.stream for each in self.appends} | {each.stream for each in self.commits}
         return named.union(self.staged)
+
+
+class CommitterRows(msgspec.Struct, frozen=True, array_like=True, tag=32):
+    """Checkpoint section of the members whose offsets open transactions hold, from level 9 on."""
+
+    rows: list[tuple[int, str, Committer]]
+    """Each producer id, group and member."""
 
 
 def follows_refused(refused: Iterable[WriteId], stream: str, sequence: int) -> bool:
