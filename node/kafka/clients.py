@@ -24,6 +24,8 @@ class Quirks:
     """Sends Metadata without topics even as a consumer; other clients do to find the controller."""
     consumer_ends_when_closed: bool = False
     """Its consumer exits or raises if it loses its only connection."""
+    expects_fencing: bool = False
+    """Recovers from a lost transaction only if it is told that it is fenced, as Kafka tells it."""
     fails_at_late_reset: bool = False
     """Tries another broker after a reset at ApiVersions, but reports a later one to its user."""
     fails_at_lost_transaction: bool = False
@@ -91,6 +93,9 @@ LIBRARIES: Final[Mapping[str, Quirks]] = {
 """Quirks by library. The comments name the versions in which they were seen."""
 
 _LIBRDKAFKA: Final = re.compile("rdkafka|^confluent-kafka")
+_STREAMS_PRODUCER: Final = re.compile(r"-StreamThread-\d+(-\d+_\d+)?-producer\Z")
+"""The end of a Kafka Streams producer's client id, which no setting changes."""
+_STREAMS_QUIRKS: Final = replace(LIBRARIES["apache-kafka-java"], expects_fencing=True)
 _UNNAMED_V0: Final = "(ApiVersions 0)"
 _AIOKAFKA_VERSIONS: Final = {
     "Produce": (7,),
@@ -119,6 +124,8 @@ def quirks_of(software: str | None, client_id: str, request: str, version: int) 
 
     A library without a name is recognized by its request's version, or by its default client id.
     """
+    if software == "apache-kafka-java" and _STREAMS_PRODUCER.search(client_id):
+        return _STREAMS_QUIRKS
     if software is not None and software in LIBRARIES:
         return LIBRARIES[software]
     is_like_aiokafka = software == _UNNAMED_V0 and version in _AIOKAFKA_VERSIONS.get(request, ())
