@@ -97,10 +97,14 @@ def _error_code(call: Call, error: Exception, lost: int = INVALID_PRODUCER_ID_MA
     The code that lets most clients abort and continue depends on the request. Other codes make them
     give up the producer, and some then wait forever. To Java's producer from version 4.0 on,
     INVALID_PRODUCER_ID_MAPPING is fatal, and only UNKNOWN_PRODUCER_ID makes it register again.
+    Kafka Streams ends at that code, and replaces its producer if that is fenced.
     """
+    is_lost = isinstance(error, TransactionEnded | ProducerExpired)
+    if is_lost and call.quirks.expects_fencing:
+        error, is_lost = ProducerFenced(str(error)), False
     if isinstance(error, ProducerFenced) and call.version >= _FENCED_SINCE:
         return PRODUCER_FENCED
-    if isinstance(error, TransactionEnded | ProducerExpired):
+    if is_lost:
         is_fatal = call.quirks.fails_at_lost_transaction and lost != UNKNOWN_MEMBER_ID
         return UNKNOWN_PRODUCER_ID if is_fatal else lost
     return group_refusal_of(error, TRANSACTIONAL_ID_AUTHORIZATION_FAILED).number

@@ -45,6 +45,7 @@ NOT_CONTROLLER: Final = 41
 INVALID_REQUEST: Final = 42
 POLICY_VIOLATION: Final = 44
 OUT_OF_ORDER_SEQUENCE: Final = 45
+INVALID_PRODUCER_EPOCH: Final = 47
 INVALID_PRODUCER_ID_MAPPING: Final = 49
 INVALID_TRANSACTION_TIMEOUT: Final = 50
 TRANSACTIONAL_ID_AUTHORIZATION_FAILED: Final = 53
@@ -85,7 +86,7 @@ _NUMBERS: Final[Mapping[str, int]] = {
     "out_of_order_sequence": OUT_OF_ORDER_SEQUENCE,
     "outcome_unknown": REQUEST_TIMED_OUT,
     "producer_expired": UNKNOWN_PRODUCER_ID,
-    "producer_fenced": 47,
+    "producer_fenced": INVALID_PRODUCER_EPOCH,
     "record_too_large": MESSAGE_TOO_LARGE,
     "shutting_down": NOT_LEADER,
     "stream_exists": TOPIC_EXISTS,
