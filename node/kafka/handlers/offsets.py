@@ -97,18 +97,31 @@ async def _catch_up_error(call: Call, *, on_follower: bool = False) -> Exception
 async def _offset_of(call: Call, stream: str, partition: Values) -> Values:
     replica, wanted = call.broker.context.live_replica(), partition["timestamp"]
     info = replica.reads.stream(stream)
-    epoch = {"leader_epoch": call.broker.topics.leader_epoch(stream)}
-    if wanted == LATEST:
-        return epoch | {"offset": info.high_watermark}
-    if wanted == EARLIEST:
-        return epoch | {"offset": info.log_start_offset}
+    if wanted in (LATEST, EARLIEST):
+        offset = info.high_watermark if wanted == LATEST else info.log_start_offset
+        return {"offset": offset, "leader_epoch": _epoch_at(call, stream, offset)}
     if wanted == MAX_TIMESTAMP:
         wanted = await _max_timestamp(replica.reads, info)
     if wanted < 0:
         return {}
     offset = await replica.reads.find_timestamp(stream, wanted)
     time = await _timestamp_at(replica.reads, stream, offset)
-    return {} if time is None else epoch | {"offset": offset, "timestamp": time}
+    if time is None:
+        return {}
+    return {"offset": offset, "timestamp": time, "leader_epoch": _epoch_at(call, stream, offset)}
+
+
+def _epoch_at(call: Call, stream: str, offset: int) -> int:
+    """Return the leader epoch in which `offset` was written; the current one for the end.
+
+    Returns -1 if that was too many terms ago. Clients compare positions by epoch first, so after a
+    later epoch they would take no record for progress.
+    """
+    found = call.broker.context.live_replica().reads.find(stream)
+    if offset >= found.next_offset:
+        return call.broker.topics.leader_epoch(stream)
+    terms = [each.term for each in found.epochs.terms if each.offset <= offset]
+    return found.epochs.of(terms[-1]) if terms else -1
 
 
 async def _max_timestamp(reads: Reads, info: StreamInfo) -> int:

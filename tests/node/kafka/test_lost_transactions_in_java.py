@@ -1,8 +1,8 @@
 """For a lost transaction, Java's producer gets only errors after which it can abort and continue.
 
 It retries UNKNOWN_PRODUCER_ID in Produce until its delivery timeout, and from version 4.0 on
-INVALID_PRODUCER_ID_MAPPING is fatal to it. Kafka Streams instead needs Kafka's own errors, which say
-that its producer is fenced.
+INVALID_PRODUCER_ID_MAPPING is fatal to it. Kafka Streams instead needs Kafka's own errors, which
+say that its producer is fenced.
 """
 
 from __future__ import annotations
