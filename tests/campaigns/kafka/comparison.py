@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from pathlib import Path
@@ -77,6 +77,8 @@ class Diverged(Exception):
 class Comparison:
     kafka: KafkaEnd
     here: KafkaEnd
+    restart: Callable[[], Awaitable[Both]]
+    """Restarts both servers, and returns new connections to them."""
     random: Random = field(default_factory=Random)
     sequence: str = ""
     """Name of the current sequence, which is also that of its topic, group and producer."""
@@ -87,6 +89,16 @@ class Comparison:
 
     def is_accepted(self, difference: Difference) -> bool:
         return any(row.covers(difference) for row in self.accepted)
+
+    async def elect(self) -> None:
+        """Give every partition a new leader epoch."""
+        ends = await self.restart()
+        self.kafka, self.here = ends.kafka, ends.here
+
+    def expect_same(self, request: str, case: str, name: str, value: Both) -> None:
+        """Compare a value that a sequence derives from the responses to a request."""
+        for each in _compare(name, value.kafka, value.here, set()):
+            self.found.setdefault(Difference(request, case, *each), self.sequence)
 
     def version(self, request: str, oldest: int = 0) -> int:
         return self.random.randint(max(oldest, BY_NAME[request].oldest), BY_NAME[request].newest)

@@ -150,10 +150,10 @@ class Sequence:
         fields = {"acks": topics[0].get("acks", -1), "topics": topics} | WAIT | fields
         return await self.ask("Produce", case, self.version("Produce", 3), **fields)
 
-    async def read(self, case: str, topics: list[Any], **fields: Any) -> None:
+    async def read(self, case: str, topics: list[Any], **fields: Any) -> Both:
         limits = {"wait_ms": 0, "bytes_min": 0, "bytes_max": 1 << 20}
         usual = {"replica": -1, "isolation": 1, "session": 0, "forgotten": [], "rack": ""}
-        await self.ask("Fetch", case, topics=topics, **limits, **usual, **fields)
+        return await self.ask("Fetch", case, topics=topics, **limits, **usual, **fields)
 
     async def fetch_offsets(self, when: str = "") -> None:
         topics = [{"name": self.name, "partitions": [0, 1]}]

@@ -2,23 +2,27 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
-from itertools import product
+import asyncio
+from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 
 import pytest
 
 from campaigns.kafka import java
 from campaigns.kafka.brokers import HOST, apache_kafka
-from campaigns.kafka.comparison import Comparison, Diverged
+from campaigns.kafka.comparison import Both, Comparison, Diverged
 from campaigns.kafka.sequences import FAMILIES
+from campaigns.kafka.takeovers import Elections, OpenTransaction
 from cute_logger.testing.cluster import ProcessCluster
 from support.extent import IS_WHOLE, extent
 from support.kafka import BY_NAME, kafka
 from support.seeds import SEED
+from support.waiting import until
 
 SEQUENCES = extent(2, 60)
 """Number of sequences of each family."""
+COUNTS = dict.fromkeys((*FAMILIES, OpenTransaction), SEQUENCES) | {Elections: extent(1, 3)}
+"""An election restarts the broker, which takes seconds."""
 COMPARED = {
     (name, version)
     for name, message in BY_NAME.items()
@@ -28,21 +32,46 @@ COMPARED = {
 }
 
 
+async def is_serving(port: int) -> bool:
+    with suppress(OSError, asyncio.IncompleteReadError):
+        async with kafka((HOST, port)) as end:
+            return bool((await end.ask("Metadata", 1, topics=[]))["brokers"])
+    return False
+
+
 @pytest.mark.timeout(3600)
 @pytest.mark.skipif(not java.is_installed(), reason="needs Java 17 and Maven")
 async def test_responses_differ_from_kafka_only_as_documented(tmp_path: Path) -> None:
     with apache_kafka(tmp_path / "kafka") as brokers:
         async with (
             ProcessCluster.running(tmp_path / "node", count=1) as node,
-            kafka((HOST, brokers.ports[0])) as theirs,
-            kafka((HOST, node.http["n1"])) as ours,
+            AsyncExitStack() as stack,
         ):
-            comparison = Comparison(theirs, ours)
-            for family, number in product(FAMILIES, range(SEQUENCES)):
-                comparison.sequence = f"{family.__name__}-{SEED * SEQUENCES + number}"
-                comparison.random.seed(comparison.sequence)
-                with suppress(Diverged):
-                    await family(comparison).run()
+
+            async def connect() -> Both:
+                ports = brokers.ports[0], node.http["n1"]
+                return Both(*[await stack.enter_async_context(kafka((HOST, n))) for n in ports])
+
+            async def restart() -> Both:
+                node.kill("n1")
+                node.start("n1")
+                former = brokers.processes[0]
+                former.terminate()
+                await asyncio.to_thread(former.wait)
+                again = java.running(former.args, tmp_path / "kafka/restarted.log")
+                brokers.processes[0] = stack.enter_context(again)
+                await until(lambda: is_serving(brokers.ports[0]), "the broker's restart")
+                await node.leader()
+                return await connect()
+
+            ends = await connect()
+            comparison = Comparison(ends.kafka, ends.here, restart)
+            for family, count in COUNTS.items():
+                for number in range(count):
+                    comparison.sequence = f"{family.__name__}-{SEED * SEQUENCES + number}"
+                    comparison.random.seed(comparison.sequence)
+                    with suppress(Diverged):
+                        await family(comparison).run()
     found = comparison.found
     assert {each: found[each] for each in found if not comparison.is_accepted(each)} == {}
     if IS_WHOLE:
