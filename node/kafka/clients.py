@@ -24,8 +24,6 @@ class Quirks:
     """Sends Metadata without topics even as a consumer; other clients do to find the controller."""
     consumer_ends_when_closed: bool = False
     """Its consumer exits or raises if it loses its only connection."""
-    fails_at_late_reset: bool = False
-    """Tries another broker after a reset at ApiVersions, but reports a later one to its user."""
     fails_at_lost_transaction: bool = False
     """Cannot continue after the errors with which other clients abort a lost transaction."""
     fails_when_closed: bool = False
@@ -48,19 +46,17 @@ class Quirks:
     """Repeats a refused ListOffsets at the same broker; looks for the leader after a close."""
     retries_epoch_errors: bool = False
     """Retries a commit forever after FENCED_LEADER_EPOCH or UNKNOWN_LEADER_EPOCH."""
-    rewinds_after_stale_fetch: bool = False
-    """Infers a truncation, and reads records again, if they arrive before it knows their epoch."""
+    seeks_epoch_at_any_broker: bool = False
+    """Needs seconds more to follow a referral if the leader refuses the referring node's epoch."""
 
 
 NO_QUIRKS: Final = Quirks()
 _LIBRDKAFKA_QUIRKS: Final = Quirks(
     adds_to_unknown_offset=True,
     asks_only_for_brokers=True,
-    fails_at_late_reset=True,
     hangs_if_referred_at_start=True,
     loses_group_coordinator=True,
     miscounts_down_brokers=True,
-    rewinds_after_stale_fetch=True,
 )
 LIBRARIES: Final[Mapping[str, Quirks]] = {
     # 0.12 and 0.15
@@ -68,7 +64,11 @@ LIBRARIES: Final[Mapping[str, Quirks]] = {
         adds_to_unknown_offset=True, fails_when_closed=True, repeats_list_offsets=True
     ),
     # 4.3
-    "apache-kafka-java": Quirks(fails_at_lost_transaction=True, reads_only_from_replicas=True),
+    "apache-kafka-java": Quirks(
+        fails_at_lost_transaction=True,
+        reads_only_from_replicas=True,
+        seeks_epoch_at_any_broker=True,
+    ),
     # 3.0
     "kafka-python": Quirks(
         consumer_ends_when_closed=True,
@@ -76,17 +76,18 @@ LIBRARIES: Final[Mapping[str, Quirks]] = {
         keeps_epoch_at_abort=True,
         reads_only_from_replicas=True,
         retries_epoch_errors=True,
+        seeks_epoch_at_any_broker=True,
     ),
     # 2.2
     "kafkajs": Quirks(reconnects_to_same_broker=True),
     # 1.7, and any other program that keeps librdkafka's default name
     "kcat": replace(_LIBRDKAFKA_QUIRKS, consumer_ends_when_closed=True),
     # franz-go 1.21
-    "kgo": NO_QUIRKS,
+    "kgo": Quirks(seeks_epoch_at_any_broker=True),
     # 2.0 and 2.16
     "librdkafka": _LIBRDKAFKA_QUIRKS,
     # 1.50
-    "sarama": Quirks(adds_to_unknown_offset=True),
+    "sarama": Quirks(adds_to_unknown_offset=True, seeks_epoch_at_any_broker=True),
 }
 """Quirks by library. The comments name the versions in which they were seen."""
 
@@ -101,17 +102,25 @@ _AIOKAFKA_VERSIONS: Final = {
 }
 """Versions of aiokafka's requests, which tell it from kafka-go: both send ApiVersions 0."""
 _KAFKAJS_REQUEST: Final = ("Metadata", 6)
+_RENAMED_V3: Final = "(ApiVersions 3)"
+_LIBRDKAFKA_VERSIONS: Final = {"Produce": (7, 10), "FindCoordinator": (2,), "AddOffsetsToTxn": (0,)}
+"""Versions that reveal librdkafka under any name: they are its newest, but not the node's."""
 
 
 def software_of(version: int, fields: Values) -> str | None:
-    """Return the library that an ApiVersions request names; versions below 3 have no name."""
+    """Return the library that an ApiVersions request names; versions below 3 have no name.
+
+    A name that may hide a known library is replaced by the request's version.
+    """
     if version == 0:
         return _UNNAMED_V0
     name = fields.get("software")
     if name == "librdkafka":
         return "kcat"
     # Wrappers such as Karafka have their own name, and mention librdkafka in their version.
-    return "librdkafka" if _LIBRDKAFKA.search(f"{name} {fields.get('software_version')}") else name
+    if _LIBRDKAFKA.search(f"{name} {fields.get('software_version')}"):
+        return "librdkafka"
+    return _RENAMED_V3 if version == 3 and name not in LIBRARIES else name
 
 
 def quirks_of(software: str | None, client_id: str, request: str, version: int) -> Quirks:
@@ -124,6 +133,8 @@ def quirks_of(software: str | None, client_id: str, request: str, version: int) 
     is_like_aiokafka = software == _UNNAMED_V0 and version in _AIOKAFKA_VERSIONS.get(request, ())
     if is_like_aiokafka or client_id.startswith("aiokafka"):
         return LIBRARIES["aiokafka"]
+    if software == _RENAMED_V3 and version in _LIBRDKAFKA_VERSIONS.get(request, ()):
+        return LIBRARIES["librdkafka"]
     if not software and (request, version) == _KAFKAJS_REQUEST:
         return LIBRARIES["kafkajs"]
     if client_id.startswith(("rdkafka", "sarama")):  # the manual offers this to any client

@@ -259,7 +259,7 @@ async def test_kafka_clients_leave(
         async with kafka(("127.0.0.1", URL(fault.urls[0]).port)) as end:
             # After this step, `list_topics` would try no other broker.
             with pytest.raises(ConnectionResetError):
-                await end.ask("ApiVersions", 3, software="librdkafka", software_version="2")
+                await end.ask("ApiVersions", 3, software="any", software_version="2")
 
 
 async def test_streaming_reads_end_unless_local_and_merely_without_a_leader(

@@ -13,7 +13,7 @@ from ...stream_settings import complete_stream_config
 from ..audit_events import audit_creation
 from ..broker import Cluster
 from ..calls import Call, deduplicate
-from ..clients import quirks_of, software_of
+from ..clients import software_of
 from ..fenced import reset, reset_if_fenced
 from ..partitions import NO_ID, SYSTEMS
 from ..protocol.errors import (
@@ -38,9 +38,8 @@ _TOPICS_PER_STEP: Final = 1000
 async def api_versions(call: Call) -> Values:
     """Handle ApiVersions. `call.fields` is empty if the request's own version is unsupported."""
     call.software = software_of(call.version, call.fields)
-    quirks = quirks_of(call.software, call.client, "ApiVersions", call.version)
-    if call.broker.context.fitness.unfit == "not_a_member" and quirks.fails_at_late_reset:
-        await reset(call)
+    if call.broker.context.fitness.unfit == "not_a_member":
+        await reset(call)  # librdkafka tries another broker now, but would report a later reset
     return {
         "error": NONE if call.fields else UNSUPPORTED_VERSION,
         "keys": [

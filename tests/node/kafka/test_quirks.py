@@ -11,12 +11,15 @@ import pytest
 from aiokafka import AIOKafkaProducer
 from kafka import KafkaProducer
 
+from cute_logger.client import AsyncClient
 from cute_logger.node.kafka import connection
 from cute_logger.node.kafka.clients import LIBRARIES, NO_QUIRKS, Quirks, quirks_of, software_of
 from cute_logger.node.kafka.protocol.errors import FENCED_LEADER_EPOCH
 from support.kafka import DEADLINE_S, kafka, of, one
+from support.waiting import until
 
 KARAFKA = {"client.software.name": "karafka", "client.software.version": "v2.5-librdkafka-v2.8.0"}
+RENAMED = {"client.software.name": "Warehouse", "client.software.version": "1", "client.id": "shop"}
 
 
 async def test_installed_libraries_get_their_rows(node: Any, monkeypatch: Any) -> None:
@@ -59,12 +62,100 @@ def test_unnamed_library_is_recognized_by_versions(
     assert quirks_of(software_of(api_versions, {}), "shop", name, version) == expected
 
 
-async def test_librdkafka_must_know_the_current_epoch_to_fetch(node: Any) -> None:
-    async def fetch(epoch: int) -> dict[str, Any]:
+async def test_renamed_librdkafka_is_recognized_in_a_transaction(
+    node: Any, monkeypatch: Any
+) -> None:
+    await node.create("s")
+    address, found, offsets = ":".join(map(str, node.config.http)), {}, []
+
+    def record(software: str | None, client_id: str, request: str, version: int) -> Quirks:
+        quirks = found[request] = quirks_of(software, client_id, request, version)
+        return quirks
+
+    def write() -> None:
+        settings = {"bootstrap.servers": address} | RENAMED
+        producer = confluent_kafka.Producer(settings | {"transactional.id": "t"})
+        producer.init_transactions(DEADLINE_S)
+        producer.begin_transaction()
+        for _ in range(20):
+            producer.produce("s", "a", on_delivery=lambda _, sent: offsets.append(sent.offset()))
+        with closing(confluent_kafka.Consumer(settings | {"group.id": "g"})) as consumer:
+            position = confluent_kafka.TopicPartition("s", 0, 0)
+            group = consumer.consumer_group_metadata()
+            producer.send_offsets_to_transaction([position], group, DEADLINE_S)
+        producer.commit_transaction(DEADLINE_S)
+
+    monkeypatch.setattr(connection, "quirks_of", record)
+    await asyncio.to_thread(write)
+    assert offsets == [None] * 20
+    assert found["FindCoordinator"] == found["AddOffsetsToTxn"] == LIBRARIES["librdkafka"]
+
+
+async def test_renamed_librdkafka_reads_once_if_a_fetch_crosses_an_election(
+    cluster: list[Any], monkeypatch: Any
+) -> None:
+    """The consumer learns the new epoch, and asks where the old one ended, during a Fetch.
+
+    If that Fetch returned new records, the consumer would infer a truncation, and rewind.
+    """
+    leader, other, _ = cluster
+    held: dict[str, Any] = {}
+    is_elected, has_validated, handle = asyncio.Event(), asyncio.Event(), connection.handle
+    offsets: list[int] = []
+
+    async def in_forced_order(call: Any, message: Any) -> Any:
+        if message.name == "Metadata" and not held:
+            held["Metadata"] = call
+            await is_elected.wait()
+        elif message.name == "Fetch" and held.keys() == {"Metadata"}:
+            held["Fetch"] = call
+            await until(lambda: call.is_pressed)  # by OffsetForLeaderEpoch
+        elif message.name == "Fetch" and is_elected.is_set():
+            has_validated.set()
+        return await handle(call, message)
+
+    def is_fetch_in_flight() -> bool:
+        behind = held and held["Metadata"].transport.get_protocol()._received.size
+        return bool(behind) or "Fetch" in held
+
+    async def has_read(offset: int) -> bool:
+        polled = await asyncio.to_thread(consumer.consume, 100, 0.05)
+        offsets.extend(each.offset() for each in polled if not each.error())
+        return offset in offsets
+
+    await leader.create("s")
+    await leader.append("s", "a", "b")
+    settings = {"bootstrap.servers": ":".join(map(str, leader.config.http)), "group.id": "g"}
+    settings |= {"enable.auto.commit": False, "fetch.wait.max.ms": 20, "log_level": 0}
+    consumer = confluent_kafka.Consumer(settings | RENAMED)
+    try:
+        consumer.assign([confluent_kafka.TopicPartition("s", 0, 0)])
+        await until(lambda: has_read(1))
+        monkeypatch.setattr(connection, "handle", in_forced_order)
+        async with asyncio.TaskGroup() as tasks, AsyncClient(leader.config.http_url) as admin:
+            tasks.create_task(asyncio.to_thread(consumer.list_topics, "s", DEADLINE_S))
+            await until(is_fetch_in_flight)
+            await admin.transfer_leadership(other.config.id)
+            await admin.transfer_leadership(leader.config.id)
+            await admin.produce("s", "c")
+            is_elected.set()
+        await until(has_validated.is_set)
+        await until(lambda: has_read(2))
+        await leader.append("s", "d")
+        await until(lambda: has_read(3))
+    finally:
+        is_elected.set()
+        await asyncio.to_thread(consumer.close)
+    assert offsets == [0, 1, 2, 3]
+
+
+@pytest.mark.parametrize("software", ["confluent-kafka-python", "Warehouse", None])
+async def test_client_must_know_the_current_epoch_to_fetch(node: Any, software: str | None) -> None:
+    async def fetch(epoch: int, software: str | None = software) -> dict[str, Any]:
         topics = of("s", leader_epoch=epoch, offset=0, log_start_offset=-1, bytes_max=1000)
         limits = {"replica": -1, "wait_ms": 0, "bytes_min": 1, "bytes_max": 1000, "isolation": 0}
         session = {"session": 0, "session_epoch": -1, "forgotten": []}
-        async with kafka(node.config.http, "confluent-kafka-python") as end:
+        async with kafka(node.config.http, software) as end:
             return one((await end.ask("Fetch", 10, topics=topics, **limits, **session))["topics"])
 
     await node.create("s")
@@ -73,3 +164,5 @@ async def test_librdkafka_must_know_the_current_epoch_to_fetch(node: Any) -> Non
     current = int.from_bytes((await fetch(-1))["records"][12:16], "big")
     assert (await fetch(current - 1))["error"] == FENCED_LEADER_EPOCH
     assert (await fetch(current))["records"]
+    for referred in "apache-kafka-java", "kafka-python", "kgo", "sarama":
+        assert (await fetch(current - 1, referred))["records"]

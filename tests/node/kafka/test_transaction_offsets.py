@@ -73,7 +73,9 @@ async def test_base_offset_depends_on_the_client_in_retries_too(any_node: Any) -
         ("sarama", 3, 7, FAR_BELOW),
         ("apache-kafka-java", 4, 11, -1),
         ("kgo", 4, 11, -1),
-        ("unknown", 3, 7, -1),
+        ("unknown", 3, 7, FAR_BELOW),  # the versions of librdkafka 2.0
+        ("unknown", 3, 9, -1),
+        ("unknown", 4, 10, -1),
         ("kafkajs", 2, 7, -1),  # versions below 3 do not carry the name
         ("unknown", 0, 8, -1),
     ):
