@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections import deque
+from time import perf_counter
+
 
 class ReceiveBuffer:
     """A buffer of received chunks, which are joined only when a read spans several."""
@@ -11,8 +14,15 @@ class ReceiveBuffer:
         self._at = 0
         self._more: list[bytes] = []
         self.size = 0
+        self.arrived_at = 0.0
+        """The `perf_counter` at which the last byte that was taken had arrived."""
+        self._added = 0
+        self._arrivals: deque[tuple[int, float]] = deque()
+        """For each untouched chunk, the value of `_added` before it, and its time of arrival."""
 
     def add(self, data: bytes) -> None:
+        self._arrivals.append((self._added, perf_counter()))
+        self._added += len(data)
         if self.size:
             self._more.append(data)
         else:
@@ -35,6 +45,8 @@ class ReceiveBuffer:
             return None
         self._at += size
         self.size -= size
+        while self._arrivals and self._arrivals[0][0] < self._added - self.size:
+            _, self.arrived_at = self._arrivals.popleft()
         if not self.size:
             self._first, self._at = b"", 0
         return taken

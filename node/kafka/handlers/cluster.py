@@ -69,7 +69,7 @@ async def metadata(call: Call) -> Values | None:
         if response := await forward_to_leader(call, MESSAGES[METADATA]):
             return response
         await reset(call)
-    await broker.wait_for_leader(catch_up=True)
+    await broker.wait_for_leader(call.queued_s, catch_up=True)
     await reset_if_fenced(call)  # a node that has just started may have been fenced meanwhile
     if call.consumer.reads_here and broker.context.live_replica().status.leader_id is None:
         # Clients ask the broker that they are connected to. From a follower that is cut off, its

@@ -27,7 +27,7 @@ async def find_coordinator(call: Call) -> Values:
     found: list[Values] = []
     # A node that is starting responds too: a closed connection stops aiokafka's producer.
     with suppress(Problem, ReplicationError):
-        await broker.wait_for_leader(catch_up=False)
+        await broker.wait_for_leader(call.queued_s, catch_up=False)
         cluster = broker.cluster
         found = [node._asdict() for node in cluster.nodes if node.id == cluster.leader]
         if not found and (other := call.referrals.choose()) is not None:
