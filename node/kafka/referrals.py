@@ -41,6 +41,7 @@ class Referrals:
     def __init__(self, broker: Broker) -> None:
         self._has_worked = False
         """Whether the client has proved to be a producer or consumer, not a health check."""
+        self._is_group_member = False
         self._ends_when_closed = False
         self._broker = broker
         self._began = -math.inf
@@ -55,6 +56,7 @@ class Referrals:
             )
         elif name in ("Produce", "Fetch"):
             self._has_worked = True
+        self._is_group_member |= name in ("JoinGroup", "Heartbeat", "OffsetCommit")
         if name in ("FindCoordinator", "Fetch"):
             self._ends_when_closed = quirks.consumer_ends_when_closed
 
@@ -100,7 +102,11 @@ class Referrals:
         if quirks.reconnects_to_same_broker and others:
             # kafkajs discards a response in which a partition has an error, and its idempotent
             # producer fails without a controller. Any node forwards the controller's requests.
-            response.update(brokers=others, controller=random.choice(others)["id"])
+            other = random.choice(others)["id"]
+            response.update(brokers=others, controller=other)
+            # Its consumer would not fetch from the leader -1, and so never learn of the next one.
+            # Its admin client, which health checks use, never lets Metadata create topics.
+            is_working = not is_listing and (self._is_group_member or request["may_create"])
             for partition in partitions:
-                partition["error"] = NONE
+                partition.update(error=NONE, leader=other if is_working else -1)
         return False

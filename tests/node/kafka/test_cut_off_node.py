@@ -7,6 +7,7 @@ import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
+from itertools import count
 from pathlib import Path
 from typing import Any
 from urllib.error import URLError
@@ -14,6 +15,7 @@ from urllib.request import urlopen
 
 import confluent_kafka
 import pytest
+from confluent_kafka.admin import AdminClient, NewTopic
 from yarl import URL
 
 from cute_logger.client import Client
@@ -39,7 +41,7 @@ REQUESTS = [
 PRODUCE = {"acks": -1, "timeout_ms": 1000, "topics": of("s", records=[batch(b"x")])}
 FETCH = {"replica": -1, "wait_ms": 0, "bytes_min": 1, "bytes_max": 1, "isolation": 0, "topics": []}
 LIST_OFFSETS = {"replica": -1, "isolation": 0, "topics": of("s", leader_epoch=-1, timestamp=-1)}
-LEADER_NOT_AVAILABLE, NOT_LEADER = 5, 6
+LEADER_NOT_AVAILABLE, NOT_LEADER, NOT_CONTROLLER = 5, 6, 41
 
 
 @pytest.fixture(scope="module")
@@ -130,6 +132,54 @@ async def test_kafkajs_gets_only_the_other_brokers_and_no_error(cut_off: URL) ->
     assert [broker["id"] for broker in listed["brokers"]] == [2, 3]
     assert listed["controller"] in (2, 3)
     assert (one(listed["topics"])["error"], one(listed["topics"])["leader"]) == (0, -1)
+
+
+@pytest.mark.parametrize("is_member", [False, True])
+async def test_kafkajs_consumer_gets_a_leader_to_fetch_from(cut_off: URL, is_member: bool) -> None:
+    """Without one it would idle until its metadata expires, five minutes later."""
+
+    async def named_leader() -> int | None:
+        async with kafka((cut_off.host, cut_off.port)) as end:
+            if is_member:
+                await end.ask("Heartbeat", 0, group="g", generation=1, member="m")
+            listed = await end.ask("Metadata", 6, **TOPIC | {"may_create": not is_member})
+        return one(listed["topics"])["leader"] if len(listed["brokers"]) == 2 else None
+
+    assert await until(named_leader) in (2, 3)
+
+
+@pytest.mark.beyond_sample
+def test_admin_client_leaves_a_controller_that_is_cut_off(tmp_path: Path) -> None:
+    numbers = count()
+
+    def creates_topic() -> bool:
+        (created,) = admin.create_topics([NewTopic(f"t{next(numbers)}", 1)]).values()
+        return created.exception() is None
+
+    with CuteCluster(tmp_path) as cluster:
+        leader = cluster.leader
+        admin = AdminClient(settings(URL(cluster.urls[cluster.nodes.index(leader)])))
+        until_blocking(creates_topic)
+        cluster.partition([leader])
+        until_blocking(creates_topic)
+
+
+async def test_queued_requests_share_the_wait_for_a_leader(
+    cluster: list[Node], monkeypatch: Any
+) -> None:
+    """Waiting for each in turn would take twice the deadline."""
+    node = cluster[0]
+    for other in cluster[1:]:
+        await other.stop()
+    monkeypatch.setattr(fitness, "ELECTIONS", 0)
+    monkeypatch.setattr(broker, "_CONFIRM_S", 0)
+    await until(lambda: node.context.fitness.is_cut_off)
+    async with kafka(node.config.http) as end, asyncio.timeout(DEADLINE_S):
+        requests = REQUESTS[:2] * int(DEADLINE_S / broker._LEADER_S)
+        wants = {"wants_cluster_operations": False, "wants_operations": False}
+        sent = [end.send(name, version, **wants, **fields) for name, version, fields in requests]
+        responses = [await end.answer(each) for each in sent]
+    assert {response["controller"] for response in responses[::2]} == {-1}
 
 
 async def test_lost_majority_closes_connections_only_if_its_hosts_are_silent(
@@ -265,6 +315,13 @@ async def test_admin_client_that_seeks_the_controller_is_closed(alone: Node) -> 
         await end.ask("FindCoordinator", 3, name="g")
         assert (await end.ask("Metadata", 7, topics=[]))["controller"] == -1
         assert await is_closed_at(end, "Metadata", 7, {"topics": []})
+
+
+async def test_connection_closes_after_not_controller(alone: Node) -> None:
+    async with kafka(alone.config.http, "confluent-kafka-python") as end:
+        deleted = await end.ask("DeleteTopics", 4, names=["s"], timeout_ms=1000)
+        assert deleted["topics"][0]["error"] == NOT_CONTROLLER
+        await end.until_closed()
 
 
 async def test_connection_closes_after_its_referrals_unless_that_ends_a_consumer(
