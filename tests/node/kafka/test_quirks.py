@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import closing
+from itertools import pairwise
 from typing import Any
 
 import confluent_kafka
@@ -14,7 +15,9 @@ from kafka import KafkaProducer
 from cute_logger.client import AsyncClient
 from cute_logger.node.kafka import connection
 from cute_logger.node.kafka.clients import LIBRARIES, NO_QUIRKS, Quirks, quirks_of, software_of
+from cute_logger.node.kafka.protocol.envelope import KIND, SIZE
 from cute_logger.node.kafka.protocol.errors import FENCED_LEADER_EPOCH
+from cute_logger.node.kafka.protocol.messages import MESSAGES
 from support.kafka import DEADLINE_S, kafka, of, one
 from support.waiting import until
 
@@ -91,32 +94,47 @@ async def test_renamed_librdkafka_is_recognized_in_a_transaction(
     assert found["FindCoordinator"] == found["AddOffsetsToTxn"] == LIBRARIES["librdkafka"]
 
 
+def queued_behind(call: Any) -> list[str]:
+    """Return the names of the requests that wait behind `call` on its connection."""
+    received = call.transport.get_protocol()._received
+    data, names = received.peek(received.size), []
+    while len(data) >= KIND.size:
+        size, key = KIND.unpack_from(data)[:2]
+        names.append(MESSAGES[key].name)
+        data = data[SIZE.size + size :]
+    return names
+
+
 async def test_renamed_librdkafka_reads_once_if_a_fetch_crosses_an_election(
     cluster: list[Any], monkeypatch: Any
 ) -> None:
-    """The consumer learns the new epoch, and asks where the old one ended, during a Fetch.
+    """The consumer gets four responses in this order, after an election.
 
-    If that Fetch returned new records, the consumer would infer a truncation, and rewind.
+    Metadata makes it ask where its epoch ended. A Fetch that it sent earlier returns a new record.
+    Metadata makes it check the new position. It takes the old epoch's end for the answer, infers a
+    truncation, and rewinds. So that Fetch has to fail.
     """
     leader, other, _ = cluster
+    handle, is_elected = connection.handle, asyncio.Event()
     held: dict[str, Any] = {}
-    is_elected, has_validated, handle = asyncio.Event(), asyncio.Event(), connection.handle
+    last: dict[str, Any] = {}
     offsets: list[int] = []
 
     async def in_forced_order(call: Any, message: Any) -> Any:
-        if message.name == "Metadata" and not held:
-            held["Metadata"] = call
+        if message.name == "Metadata":
+            held.setdefault("Metadata", call)
             await is_elected.wait()
         elif message.name == "Fetch" and held.keys() == {"Metadata"}:
             held["Fetch"] = call
-            await until(lambda: call.is_pressed)  # by OffsetForLeaderEpoch
-        elif message.name == "Fetch" and is_elected.is_set():
-            has_validated.set()
-        return await handle(call, message)
+            await until(lambda: "OffsetForLeaderEpoch" in queued_behind(call))
+        elif message.name == "OffsetForLeaderEpoch" and one(last["Fetch"]["topics"]).get("records"):
+            await until(lambda: has_read(2))  # a rewind discards the records that are not polled
+        response = last[message.name] = await handle(call, message)
+        return response
 
-    def is_fetch_in_flight() -> bool:
-        behind = held and held["Metadata"].transport.get_protocol()._received.size
-        return bool(behind) or "Fetch" in held
+    def is_metadata_behind_fetch() -> bool:
+        lines = ([name, *queued_behind(call)] for name, call in held.items())
+        return any(("Fetch", "Metadata") in pairwise(line) for line in lines)
 
     async def has_read(offset: int) -> bool:
         polled = await asyncio.to_thread(consumer.consume, 100, 0.05)
@@ -127,19 +145,19 @@ async def test_renamed_librdkafka_reads_once_if_a_fetch_crosses_an_election(
     await leader.append("s", "a", "b")
     settings = {"bootstrap.servers": ":".join(map(str, leader.config.http)), "group.id": "g"}
     settings |= {"enable.auto.commit": False, "fetch.wait.max.ms": 20, "log_level": 0}
+    settings |= {"topic.metadata.refresh.interval.ms": 200, "metadata.max.age.ms": 300_000}
     consumer = confluent_kafka.Consumer(settings | RENAMED)
     try:
         consumer.assign([confluent_kafka.TopicPartition("s", 0, 0)])
         await until(lambda: has_read(1))
         monkeypatch.setattr(connection, "handle", in_forced_order)
-        async with asyncio.TaskGroup() as tasks, AsyncClient(leader.config.http_url) as admin:
-            tasks.create_task(asyncio.to_thread(consumer.list_topics, "s", DEADLINE_S))
-            await until(is_fetch_in_flight)
+        await until(is_metadata_behind_fetch)
+        async with AsyncClient(leader.config.http_url, timeout=DEADLINE_S) as admin:
             await admin.transfer_leadership(other.config.id)
             await admin.transfer_leadership(leader.config.id)
             await admin.produce("s", "c")
-            is_elected.set()
-        await until(has_validated.is_set)
+        is_elected.set()
+        await until(lambda: "OffsetForLeaderEpoch" in last)
         await until(lambda: has_read(2))
         await leader.append("s", "d")
         await until(lambda: has_read(3))
