@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-import asyncio
-import json
 from pathlib import Path
 from typing import Any
 
-import confluent_kafka
-
 from cute_logger.client import AsyncClient
 from cute_logger.node.kafka.known_nodes import KnownNodes, Members
+from support.kafka import kafka
 from support.waiting import DEADLINE_S, until
+
+from .test_follower_reads import NOT_LEADER, fetch
 
 
 def members(names: str, down: str = "") -> Members:
@@ -41,39 +40,26 @@ def test_new_node_counts_once_it_is_connected() -> None:
     assert [known.needs_refresh(each) for each in steps] == [False, False, True]
 
 
-async def test_librdkafka_consumer_learns_of_a_replacement(
+async def test_replacement_fails_one_fetch_of_a_consumer_with_epochs(
     cluster: list[Any], joining: Any, tmp_path: Path
 ) -> None:
-    """By itself it would ask only after its refresh interval."""
+    async def is_told_to_refresh() -> bool:
+        return (await fetch(end, "", epoch=epoch))["error"] == NOT_LEADER
+
     leader, follower, _ = cluster
-    await leader.create("s")
-    await leader.append("s", "a")
-    brokers: set[int] = set()
-    values: list[bytes] = []
-
-    def note_brokers(statistics: str) -> None:
-        brokers.update(each["nodeid"] for each in json.loads(statistics)["brokers"].values())
-
-    async def after_poll(condition: Any) -> bool:
-        polled = await asyncio.to_thread(consumer.consume, 10, 0.05)
-        values.extend(each.value() for each in polled)
-        return bool(condition())
-
-    settings = {"bootstrap.servers": ":".join(map(str, leader.config.http)), "group.id": "g"}
-    settings |= {"stats_cb": note_brokers, "statistics.interval.ms": 50, "log_level": 0}
-    consumer = confluent_kafka.Consumer(settings | {"topic.metadata.refresh.interval.ms": 3600_000})
-    try:
-        consumer.assign([confluent_kafka.TopicPartition("s", 0, 0)])
-        await until(lambda: after_poll(lambda: values))
-        async with (
-            joining(leader.config, "n4", tmp_path) as new,
-            AsyncClient(leader.config.http_url, timeout=DEADLINE_S) as admin,
-        ):
-            await admin.add_member("n4", ":".join(map(str, new.config.raft)))
-            await admin.remove_member(follower.config.id)
-            await until(lambda: after_poll(lambda: 4 in brokers))
-            await admin.produce("s", "b")
-            await until(lambda: after_poll(lambda: b"b" in values))
-    finally:
-        await asyncio.to_thread(consumer.close)
-    assert values == [b"a", b"b"]
+    await leader.create("orders")
+    await leader.append("orders", "a")
+    epoch = leader.server.broker.topics.leader_epoch("orders")
+    async with (
+        kafka(leader.config.http) as end,
+        kafka(leader.config.http) as without_epochs,
+        joining(leader.config, "n4", tmp_path) as new,
+        AsyncClient(leader.config.http_url, timeout=DEADLINE_S) as admin,
+    ):
+        assert (await fetch(end, "", epoch=epoch))["records"]
+        assert (await fetch(without_epochs, ""))["records"]
+        await admin.add_member("n4", ":".join(map(str, new.config.raft)))
+        await admin.remove_member(follower.config.id)
+        await until(is_told_to_refresh)
+        assert (await fetch(end, "", epoch=epoch))["records"]
+        assert (await fetch(without_epochs, ""))["records"]
