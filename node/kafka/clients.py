@@ -76,14 +76,13 @@ LIBRARIES: Final[Mapping[str, Quirks]] = {
         keeps_epoch_at_abort=True,
         reads_only_from_replicas=True,
         retries_epoch_errors=True,
-        seeks_epoch_at_any_broker=True,
     ),
     # 2.2
     "kafkajs": Quirks(reconnects_to_same_broker=True),
     # 1.7, and any other program that keeps librdkafka's default name
     "kcat": replace(_LIBRDKAFKA_QUIRKS, consumer_ends_when_closed=True),
     # franz-go 1.21
-    "kgo": Quirks(seeks_epoch_at_any_broker=True),
+    "kgo": NO_QUIRKS,
     # 2.0 and 2.16
     "librdkafka": _LIBRDKAFKA_QUIRKS,
     # 1.50

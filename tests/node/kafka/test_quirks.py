@@ -167,9 +167,9 @@ async def test_renamed_librdkafka_reads_once_if_a_fetch_crosses_an_election(
     assert offsets == [0, 1, 2, 3]
 
 
-@pytest.mark.parametrize("software", ["confluent-kafka-python", "Warehouse", None])
-async def test_client_must_know_the_current_epoch_to_fetch(node: Any, software: str | None) -> None:
-    async def fetch(epoch: int, software: str | None = software) -> dict[str, Any]:
+@pytest.mark.parametrize("software", ["confluent-kafka-python", "kafka-python", "Warehouse"])
+async def test_client_must_know_the_current_epoch_to_fetch(node: Any, software: str) -> None:
+    async def fetch(epoch: int, software: str = software) -> dict[str, Any]:
         topics = of("s", leader_epoch=epoch, offset=0, log_start_offset=-1, bytes_max=1000)
         limits = {"replica": -1, "wait_ms": 0, "bytes_min": 1, "bytes_max": 1000, "isolation": 0}
         session = {"session": 0, "session_epoch": -1, "forgotten": []}
@@ -182,5 +182,5 @@ async def test_client_must_know_the_current_epoch_to_fetch(node: Any, software: 
     current = int.from_bytes((await fetch(-1))["records"][12:16], "big")
     assert (await fetch(current - 1))["error"] == FENCED_LEADER_EPOCH
     assert (await fetch(current))["records"]
-    for referred in "apache-kafka-java", "kafka-python", "kgo", "sarama":
+    for referred in "apache-kafka-java", "sarama":
         assert (await fetch(current - 1, referred))["records"]

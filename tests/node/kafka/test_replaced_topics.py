@@ -243,7 +243,7 @@ async def test_all_responses_report_the_same_epochs(node: Any) -> None:
                 one((await end.ask("OffsetForLeaderEpoch", **asked))["topics"])["offset"] == offset
             )
         errors = [(await read(end, epoch))["error"] for epoch in (first - 1, first, now)]
-        assert errors == [FENCED_LEADER_EPOCH, 0, 0]
+        assert errors == [FENCED_LEADER_EPOCH, FENCED_LEADER_EPOCH, 0]
 
 
 async def test_fetch_after_a_record_of_an_earlier_topic_is_refused(node: Any) -> None:
