@@ -100,7 +100,9 @@ TABLE: Final[Mapping[str, Row]] = {
         ("epoch",),
     ),
     "producer_expired": Row(
-        409, "The producer has expired", "It appended nothing for 7 days: register again."
+        409,
+        "The producer has expired",
+        "It appended nothing for 7 days, or was evicted at a limit: register again.",
     ),
     "lease_lost": Row(
         409,
