@@ -104,6 +104,7 @@ class Sender:
             self.close()
         status = int(head.split()[1])
         assert status in (200, 429, 503, 504), body
+        assert status not in (429, 503) or b"\r\nretry-after: " in head, head
         return status == 200
 
     def close(self) -> None:

@@ -3,7 +3,8 @@
     python -m campaigns.overload [--routes json otlp] [--at leader] [--seconds 20]
 
 Each route gets three new nodes with default settings. Senders that time out and retry offer
-multiples of the measured capacity, then half of it. Exits with 1 if a promise is broken.
+multiples of the measured capacity, then half of it. Exits with 1 if a promise of
+docs/guarantees.md is broken. The distance to each goal is printed, and fails nothing.
 """
 
 from __future__ import annotations
@@ -28,13 +29,10 @@ from cute_logger.client import AsyncClient
 from support.write_routes import LEADER_ONLY, ROUTES, encode
 
 from .light_clients import LightClients
-from .senders import RECOVERY_S, OpenLoop, Phase, measure_capacity, run_in_process
+from .senders import OpenLoop, Phase, measure_capacity, run_in_process
+from .verdict import Load, Outcome
 
 STREAM = "bulk"
-ACKNOWLEDGED_MIN = 0.8
-P99_MS_MAX = 250
-GROWTH_MIB_MAX = 64
-"""Limit on a node's memory beyond what it uses at its capacity."""
 _HEADING = "  load  offered  acknowledged  refused  timed out  writer's p99  generator's CPU"
 
 
@@ -63,8 +61,8 @@ async def watch_memory(pids: list[int], peaks: dict[int, float]) -> None:
         await asyncio.sleep(0.1)
 
 
-def check_phase(phase: Phase, capacity: float, p99_ms: float) -> list[str]:
-    """Print a phase's row, with rates as multiples of the capacity; return its failures."""
+def report_phase(phase: Phase, capacity: float, p99_ms: float) -> Load:
+    """Print a phase's row, with rates as multiples of the capacity, and return its result."""
     offered, acknowledged, refused, late = (
         phase.counts[name] / phase.seconds / capacity
         for name in ("offered", "acknowledged", "refused", "timed out")
@@ -74,16 +72,11 @@ def check_phase(phase: Phase, capacity: float, p99_ms: float) -> list[str]:
         f"{phase.factor:6.1f}{offered:9.2f}{acknowledged:14.2f}{refused:9.2f}{late:11.2f}"
         f"{p99_ms:11.0f} ms{phase.cpu_s / phase.seconds:17.0%}{note}"
     )
-    failures = []
-    if acknowledged < ACKNOWLEDGED_MIN * min(1, phase.factor):
-        failures.append(f"{acknowledged:.0%} of the capacity at load {phase.factor:g}")
-    if p99_ms >= P99_MS_MAX:
-        failures.append(f"the writer's p99 is {p99_ms:.0f} ms at load {phase.factor:g}")
-    return failures
+    return Load(phase.factor, acknowledged, p99_ms)
 
 
 async def run(folder: Path, route: str, at: str, options: argparse.Namespace) -> list[str]:
-    """Overload one route, print the figures, and return the failures."""
+    """Overload one route, print the figures, and return the broken promises."""
     request, peaks = encode(route, STREAM, log_lines(options.records)), dict[int, float]()
     async with cute_cluster(folder) as cluster, AsyncClient(cluster.servers) as log:
         await log.create_stream(STREAM, {"compression.type": "zstd", "retention.bytes": "128MiB"})
@@ -106,19 +99,31 @@ async def run(folder: Path, route: str, at: str, options: argparse.Namespace) ->
     print(
         f"\n{route} at the {at}: capacity {capacity * options.records:,.0f} records/s\n{_HEADING}"
     )
-    failures = [f"{error} ({count} times)" for error, count in light.errors.items()]
-    for phase in phases:
-        failures += check_phase(phase, capacity, light.p99_ms(phase.began, phase.seconds))
-    acknowledged = sum(phase.counts["acknowledged"] for phase in phases)
-    growth = max(peaks[pid] - usual[pid] for pid in peaks)
-    results = {
-        f"recovery after {recovery_s:.0f} s": recovery_s < RECOVERY_S,
-        f"{elections} elections": not elections,
-        f"{growth:.0f} MiB more memory": growth <= GROWTH_MIB_MAX,
-        f"{stored} requests stored for {acknowledged} acknowledged": stored >= acknowledged,
-    }
-    print(f"  {', '.join(results)}", flush=True)
-    return failures + [text for text, is_kept in results.items() if not is_kept]
+    outcome = Outcome(
+        route=route,
+        loads=[
+            report_phase(phase, capacity, light.p99_ms(phase.began, phase.seconds))
+            for phase in phases
+        ],
+        timeout_s=options.timeout,
+        light_errors=light.errors,
+        recovery_s=recovery_s,
+        elections=elections,
+        peak_mib=max(peaks.values()),
+        growth_mib=max(peaks[pid] - usual[pid] for pid in peaks),
+        acknowledged=sum(phase.counts["acknowledged"] for phase in phases),
+        stored=stored,
+    )
+    broken = [*outcome.broken_promises()]
+    print(
+        f"  recovery after {recovery_s:.0f} s, {elections} elections,"
+        f" at most {outcome.peak_mib:.0f} MiB in a node,"
+        f" {stored} requests stored for {outcome.acknowledged} acknowledged\n"
+        f"  promises: {'; '.join(broken) or 'all kept'}\n"
+        f"  goals: {'; '.join(outcome.distances())}",
+        flush=True,
+    )
+    return broken
 
 
 def main() -> None:
