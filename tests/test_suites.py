@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
-from support.suites import INTERPRETER, QUICK, SLOW, TESTS, suite_of
+from itertools import chain
+
+from support.suites import INTERPRETER, PARTS, QUICK, SLOW, TESTS, suite_of
 
 
 def test_listed_paths_exist() -> None:
     """After a rename, a slow file would join `make test` unnoticed, or a quick one leave it."""
-    assert [path for path in SLOW + QUICK + INTERPRETER if not (TESTS / path).exists()] == []
+    listed = chain(SLOW, QUICK, INTERPRETER, *PARTS.values())
+    assert [path for path in listed if not (TESTS / path).exists()] == []
 
 
 def test_quick_suite_covers_every_package() -> None:

@@ -1,4 +1,4 @@
-"""Which test files `make test` runs, and which it leaves to `make test-slow`.
+"""Which test files `make test` runs, and which it leaves to `make test-slow`; the parts of CI.
 
 The option `--suite` selects a suite. Without it, pytest runs all tests of the given paths.
 Paths here start at `tests/`, and one that ends in a slash is a folder.
@@ -152,18 +152,39 @@ INTERPRETER: Final = (
     "deploy/test_three_machines.py",
 )
 """Tests of connections, threads and process hooks, which CI repeats on other versions of Python."""
+PARTS: Final = {
+    "surroundings": (
+        "benchmarks/",
+        "deploy/",
+        "examples/",
+        "node/ui/",
+        "test_released_tests.py",
+        "test_site.py",
+    ),
+    "lowest": ("test_lowest_versions.py",),
+}
+"""The parts into which CI divides the slow suite; the part `core` has its other files."""
+SUITES: Final = ("quick", "slow", "both", "interpreter", "core", *PARTS)
 
 
 def is_in_suite(file: Path, suite: str) -> bool:
     if suite == "interpreter":
         return _name(file).startswith(INTERPRETER)
-    return suite in ("both", suite_of(file))
+    return suite in ("both", suite_of(file), part_of(file))
 
 
 def suite_of(file: Path) -> str:
     """Return `quick` or `slow`."""
     name = _name(file)
     return "slow" if name.startswith(SLOW) and name not in QUICK else "quick"
+
+
+def part_of(file: Path) -> str:
+    """Return `quick`, `core` or a key of `PARTS`."""
+    if suite_of(file) == "quick":
+        return "quick"
+    name = _name(file)
+    return next((part for part, paths in PARTS.items() if name.startswith(paths)), "core")
 
 
 def rank_of(file: Path) -> int:

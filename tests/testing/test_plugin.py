@@ -14,6 +14,7 @@ EXAMPLE = re.compile(r"^```python\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 def run_pytest(folder: Path) -> None:
     """Run pytest in a folder that is independent of this repository; all tests must pass."""
     command = [sys.executable, "-P", "-m", "pytest", "-W", "error", "-p", "no:asyncio"]
+    command.append(f"--basetemp={folder / 'nodes'}")
     run = subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False)
     assert run.returncode == 0, run.stdout + run.stderr
 
