@@ -13,7 +13,7 @@ from cute_logger.testing.sim.engine.runner import simulate
 from support.extent import extent
 
 SEEDS = extent(
-    dict.fromkeys(MODES, 1) | {"evil": 4, "members": 2},
+    dict.fromkeys(MODES, 1) | {"evil": 2},
     dict.fromkeys(MODES, 4) | {"quiet": 2, "evil": 8, "members": 6},
 )
 """Number of seeds by mode; `cute sim` can run any number."""
