@@ -4,12 +4,15 @@ PYTHON ?= python3
 VENV   := .venv
 BIN    := $(VENV)/bin
 STAMP  := $(VENV)/.installed
-PYTEST  = $(BIN)/pytest -n 4 --dist loadfile --no-loadscope-reorder
+PYTEST  = $(BIN)/pytest -n $(WORKERS) --dist loadfile --no-loadscope-reorder $(if $(COSTS),--costs $(COSTS))
 MODULE  = PYTHONPATH=$(CURDIR)/tests $(BIN)/python -m
 # PIP_USE_PEP517: an old pip would otherwise record no list of pysyncobj's files, which tests need.
 INSTALL = PIP_USE_PEP517=1 PIP_CONSTRAINT=$(CONSTRAINTS) PIP_BUILD_CONSTRAINT=$(CONSTRAINTS) \
 	$(BIN)/pip install --quiet --quiet --disable-pip-version-check
 SUITE   = quick
+WORKERS = 4
+# The number of costliest test files whose times are printed.
+COSTS   =
 # Pinned versions; in a new environment, `make CONSTRAINTS=` installs the newest that pyproject.toml allows.
 CONSTRAINTS = constraints.txt
 

@@ -12,7 +12,11 @@ permissions:
 jobs:
   test:
     runs-on: ubuntu-24.04
-    timeout-minutes: 45
+    timeout-minutes: 30
+    strategy:
+      fail-fast: false
+      matrix:
+        part: [core, surroundings, pythons]
     container:
       image: buildpack-deps:bookworm
       options: --init --privileged  # the fault tests create network namespaces and file systems
@@ -20,7 +24,7 @@ jobs:
       - uses: actions/checkout@v5
       - uses: mamba-org/setup-micromamba@v2
       - run: git config --global --add safe.directory "$PWD"
-      - run: .ci/run
+      - run: .ci/run ${{ matrix.part }}
 
   packages:
     if: github.ref_type == 'tag'

@@ -20,7 +20,7 @@ def free_ports(count: int) -> list[int]:
     """Return ports that are free, and were not returned recently.
 
     Each process of a parallel run has its own range, so that none takes another's port between the
-    check and its use.
+    check and its use. A run beside another one sets `TEST_PORT_RANGE` to its first range's number.
     """
     return [next(_ports()) for _ in range(count)]
 
@@ -28,7 +28,7 @@ def free_ports(count: int) -> list[int]:
 @cache
 def _ports() -> Iterator[int]:
     worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
-    first = FIRST + worker % SHARES * SHARE
+    first = FIRST + (int(os.environ.get("TEST_PORT_RANGE", 0)) + worker) % SHARES * SHARE
     ports = list(range(first, first + SHARE))
     random.Random(os.getpid()).shuffle(ports)
     return (port for port in itertools.cycle(ports) if is_free(port))
