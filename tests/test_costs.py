@@ -12,6 +12,7 @@ import pytest
 
 from support.suites import TESTS
 
+ISOLATED = {"PYTHONPATH": str(TESTS), "PYTEST_ADDOPTS": "", "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
 CONFTEST = """
 from support.costs import Costs
 
@@ -40,7 +41,7 @@ def test_children_count_whether_or_not_they_have_exited(tmp_path: Path) -> None:
     done = subprocess.run(
         [sys.executable, "-m", "pytest", "-p", "xdist.plugin", "-n", "1"],
         cwd=tmp_path,
-        env=os.environ | {"PYTHONPATH": str(TESTS), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
+        env=os.environ | ISOLATED,
         capture_output=True,
         text=True,
     )

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from support.suites import TESTS
 
+ISOLATED = {"PYTHONPATH": str(TESTS), "PYTEST_ADDOPTS": "", "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
 CONFTEST = """
 import pytest
 
@@ -46,7 +47,7 @@ def test_only_the_folders_of_failures_and_of_the_session_remain(tmp_path: Path) 
     done = subprocess.run(
         [sys.executable, "-m", "pytest", "--basetemp=base"],
         cwd=tmp_path,
-        env=os.environ | {"PYTHONPATH": str(TESTS), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
+        env=os.environ | ISOLATED,
         capture_output=True,
         text=True,
     )
