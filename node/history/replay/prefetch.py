@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 import weakref
+from collections import deque
 from collections.abc import Callable
 from concurrent.futures import CancelledError, Future, ThreadPoolExecutor
 from contextlib import suppress
@@ -22,8 +23,14 @@ _REQUEST_BYTES = 4096
 class Prefetcher:
     def __init__(self) -> None:
         self._pool = ThreadPoolExecutor(IN_FLIGHT_MAX, "cute-replay")
-        self._lock = threading.RLock()  # a finalizer can run at any moment
+        self._lock = threading.Lock()
         self._held_bytes = 0
+        self._released = deque[int]()
+        """Sizes of reads that still count in `_held_bytes`, though their futures are gone.
+
+        A finalizer must not take the lock: it can run on a new thread of the pool, for whose start
+        `submit` waits while it holds the lock.
+        """
         self._readers = weakref.WeakSet[object]()
 
     def share(self, reader: object) -> int:
@@ -40,16 +47,14 @@ class Prefetcher:
         """Start a read, unless the budget is used up. It counts while its future is referenced."""
         size += _REQUEST_BYTES
         with self._lock, suppress(RuntimeError):  # it is closed, or no thread can be started
+            while self._released:
+                self._held_bytes -= self._released.popleft()
             if self._held_bytes + size <= READ_AHEAD_BYTES:
                 future = self._pool.submit(read)
                 self._held_bytes += size
-                weakref.finalize(future, self._release, size)
+                weakref.finalize(future, self._released.append, size)
                 return future
         return None
-
-    def _release(self, size: int) -> None:
-        with self._lock:
-            self._held_bytes -= size
 
     def close(self) -> None:
         self._pool.shutdown(wait=False, cancel_futures=True)
