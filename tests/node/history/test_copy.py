@@ -270,7 +270,7 @@ async def test_compaction_is_no_gap_and_no_break(start_node: Callable, tmp_path:
         await site.append(*"bcd")
 
         async def is_compacted() -> bool:
-            return len(await log.read("logs")) == 1
+            return [each.offset async for each in log.read_iter("logs")] == [3]
 
         await until(is_compacted)
         result = await site.trim()
