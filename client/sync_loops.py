@@ -171,8 +171,11 @@ class SyncConsumer(_SyncLoop[Record]):
     @same_parameters_as(Consumer.batch)
     def batch(self, size: int = 500, *, timeout: float | None = None) -> list[Record]:
         # Records are taken on this thread, so that an interrupted wait loses none.
-        self._thread.run(self._consumer._wait_for_batch(size, timeout))
-        return self._consumer._take_batch(size)
+        while True:  # the lease may run out between the two steps
+            self._thread.run(self._consumer._wait_for_batch(size, timeout))
+            records = self._consumer._take_batch(size)
+            if records or timeout is not None or self.is_stopped:
+                return records
 
     @same_parameters_as(Consumer.transact)
     def transact(self, *args: Any, **options: Any) -> TxReceipt:

@@ -145,14 +145,16 @@ class GroupCalls(TermCalls):
         member: str | None = None,
         ttl_ms: int = LEASE_TTL_MS,
         hold_ms: int = 0,
+        resend: bool = True,
         timeout: float | None = None,
     ) -> Lease:
         """Take or renew the exclusive right to commit `group`'s offset in `stream`, for `ttl_ms`.
 
         `member` names the holder, by default this client; no two processes may share a name. With
-        `hold_ms` (60,000 at most) the node delays its response that long, and ends the lease at
-        once if this process dies meanwhile. Raises LeaseLost while another member holds the lease
-        (`facts` says for how long).
+        `hold_ms` (60,000 at most) the node delays its response that long. If the connection closes
+        meanwhile, as when this process dies, the lease ends half a second later unless it is
+        renewed. With `resend=False` the request is sent once, and that raises OutcomeUnknown.
+        Raises LeaseLost while another member holds the lease (`facts` says for how long).
         """
         body = {
             "member": self.member if member is None else checked_member(member),
@@ -160,7 +162,9 @@ class GroupCalls(TermCalls):
         }
         path = _group_path(group, stream, "lease")
         hold_ms = checked_count("hold_ms", hold_ms)
-        lease = await self._send_write("POST", path, body, lease_from, timeout, hold_ms=hold_ms)
+        lease = await self._send_write(
+            "POST", path, body, lease_from, timeout, hold_ms=hold_ms, resend=resend
+        )
         self._caller.session.advance(lease.index)
         return replace(lease, cluster=self._caller.session.cluster)
 
@@ -322,6 +326,7 @@ class GroupCalls(TermCalls):
         cluster: str | None = None,
         *,
         hold_ms: int = 0,
+        resend: bool = True,
     ) -> T:
         """Send an idempotent write; if `cluster` is given, only that cluster may apply it."""
         attempts = self._new_attempts(timeout, hold_ms / 1000)
@@ -333,6 +338,7 @@ class GroupCalls(TermCalls):
             body=wire.json_body(body),
             wait_s=hold_ms / 1000,
             writes=True,
+            is_sent_once=not resend,
             tells_timeout=True,
         )
         try:

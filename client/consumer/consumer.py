@@ -20,7 +20,8 @@ from ..models.groups import Lease, TxAppend, TxCommit, TxReceipt
 from ..models.log import LogPage
 from ..models.streams import Page
 from ..record import Record
-from .held_lease import POLL_S, HeldLease
+from ..uptime import uptime_s
+from .held_lease import NOTICE_S, HeldLease
 
 _log = logging.getLogger(__name__)
 
@@ -30,6 +31,8 @@ to the current record.
 """
 LEAVING_S = 10.0
 """Timeout of the final offset commit, when the consumer's `with` block exits."""
+_NOTICE_ITERATIONS = 6
+"""Iterations of the event loop in which a closed connection, also with TLS, reaches its task."""
 
 Start = Literal["earliest", "latest"]
 
@@ -55,7 +58,7 @@ class Consumer:
     the same `member` name takes it from the older one. Asking for the next record marks the current
     one as done. Progress is committed ten times a second and on leaving, so after a crash the last
     records are redelivered; records appended with `transact` are written exactly once. A consumer
-    survives every failover.
+    survives every failover. It pauses while a broken connection may have cost it the lease.
 
     The loop raises LeaseLost if another member has taken over, Gap if records were removed before
     they were read, UnknownStream if the stream was deleted (with `replaced_by` if it was recreated
@@ -94,6 +97,7 @@ class Consumer:
         self._committed: Progress | None = None
         self._upkeep: list[asyncio.Task[Any]] = []
         """The tasks that renew the lease and commit; they end only by failing."""
+        self._yield_at = 0.0
         self.is_stopped = False
         """True once `stop` was called, or a consumer with `until_empty` has reached the end."""
 
@@ -161,10 +165,19 @@ class Consumer:
         return self
 
     async def __anext__(self) -> Record:
+        if self._unread and uptime_s() >= self._yield_at:
+            await self._yield_to_loop()
         while (record := self.take()) is None:
             if not await self.fetch():
                 raise StopAsyncIteration
         return record
+
+    async def _yield_to_loop(self) -> None:
+        """Let the event loop notice a closed connection, even if the program never awaits."""
+        self._finish_record()
+        for _ in range(_NOTICE_ITERATIONS):
+            await asyncio.sleep(0)
+        self._yield_at = uptime_s() + NOTICE_S / 2
 
     async def batch(self, size: int = 500, *, timeout: float | None = None) -> list[Record]:
         """Mark the previous records as done, and return the next `size` records.
@@ -173,13 +186,17 @@ class Consumer:
         Returns an empty list once the consumer is stopped. `transact` marks the whole batch as
         done. Raises as the loop does.
         """
-        await self._wait_for_batch(size, timeout)
-        return self._take_batch(size)
+        while True:  # the lease may run out between the two steps
+            await self._wait_for_batch(size, timeout)
+            if (records := self._take_batch(size)) or timeout is not None or self.is_stopped:
+                return records
 
     async def _wait_for_batch(self, size: int, timeout: float | None) -> None:
         checked_count("size", size, least=1)
         seconds = timeout if timeout in (None, 0) else checked_timeout(timeout)
         self._finish_record()
+        if self._unread and uptime_s() >= self._yield_at:
+            await self._yield_to_loop()
         with suppress(TimeoutError):
             async with asyncio.timeout(seconds):
                 while not self.is_stopped:
@@ -232,8 +249,7 @@ class Consumer:
         if self.is_stopped:
             return False
         if self._unread:
-            # This process slept past its lease: wait until the lease is renewed or lost.
-            await asyncio.wait(self._upkeep, timeout=POLL_S, return_when=asyncio.FIRST_COMPLETED)
+            await self._held.wait_until_valid()
         else:
             await self._fetch_page()
         return not self.is_stopped

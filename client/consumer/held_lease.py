@@ -2,6 +2,9 @@
 
 The holder's name is the member's name with a random suffix. So each start has a lease of its own: a
 new process recognises the lease of an older one with the same member name, and ends it.
+
+Both ends apply one rule to a renewal whose connection closes: the leader ends the lease after
+`AWAY_S` unless it is renewed, and the holder stops counting on it a little earlier.
 """
 
 from __future__ import annotations
@@ -12,8 +15,9 @@ import secrets
 from contextlib import suppress
 from typing import Any, NoReturn
 
+from ...common.leases import AWAY_S
 from ..api.groups import GroupCalls
-from ..errors import CuteError, InvalidRequest, LeaseLost, Throttled, UnknownGroup, UnknownStream
+from ..errors import CuteError, InvalidRequest, LeaseLost, OutcomeUnknown, Throttled, UnknownStream
 from ..models.groups import Lease
 from ..uptime import uptime_s
 
@@ -32,6 +36,8 @@ lease expires.
 """
 POLL_S = 0.25
 """Interval of polling for a lease that another member holds, and of retries of a renewal."""
+NOTICE_S = 0.1
+"""Time by which the holder may notice a closed connection later than the leader."""
 _WATCHED_POLL_S = 0.005
 """Initial polling interval in `HeldLease.wait_for_renewal`; it doubles after each poll."""
 
@@ -58,11 +64,23 @@ class HeldLease:
         self._name = member or secrets.token_hex(4)
         self._holder = f"{self._name}#{secrets.token_hex(4)}"
         self._ends_at = 0.0
+        self._renewed = asyncio.Event()
 
     @property
     def remaining_s(self) -> float:
-        """Minimum time for which no other member can get the lease, even if this process sleeps."""
+        """Minimum time for which no other member can get the lease, even if this process sleeps.
+
+        It drops when the connection of a renewal closes.
+        """
         return self._ends_at - uptime_s()
+
+    async def wait_until_valid(self) -> None:
+        """Wait until `remaining_s` is positive, for at most `POLL_S`."""
+        if self.remaining_s <= 0:
+            self._renewed.clear()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(POLL_S):
+                    await self._renewed.wait()
 
     async def acquire(self) -> Lease:
         """Wait until no other member holds the lease, then acquire it.
@@ -105,44 +123,55 @@ class HeldLease:
                     await asyncio.sleep(pause_s)
                     pause_s *= 2
 
-    async def _renew(self, hold_ms: int = 0, timeout: float | None = None) -> Lease:
+    async def _renew(self, hold_ms: int = 0) -> Lease:
         return await self._log.lease(
             self._group,
             self._stream,
             member=self._holder,
             ttl_ms=TTL_MS,
             hold_ms=hold_ms,
-            timeout=timeout,
+            resend=not hold_ms,
+            timeout=TRY_S,
         )
 
     async def _is_taken(self) -> bool:
         """Return whether any member holds the lease; a read, so polling adds no Raft entries."""
         try:
             return await self._expires_in_ms() > 0
-        except UnknownGroup:
-            return False
+        except UnknownStream:
+            return False  # the attempt to acquire the lease reports it
         except CuteError as failure:
             if not failure.retryable:
                 raise
             return True
 
     async def _expires_in_ms(self) -> int:
-        """Return the time left on the lease, whoever holds it, else 0. Raises UnknownGroup."""
-        group = await self._log.group(self._group)
-        leases = [each.lease for each in group.streams if each.stream == self._stream]
-        return max((lease.expires_in_ms for lease in leases if lease is not None), default=0)
+        """Return the time left on the lease, whoever holds it, else 0. Raises UnknownStream."""
+        position = await self._log._fetch_position(self._group, self._stream, "local")
+        return 0 if position is None or position.lease is None else position.lease.expires_in_ms
 
     async def keep_renewing(self, lease: Lease) -> NoReturn:
         """Renew the lease forever. Raises LeaseLost, UnknownStream if the stream was replaced, and
         every other refusal that is not retryable.
         """
+        hold_at, has_failed = 0.0, False
         while True:
+            # A renewal without the long poll is confirmed at once.
+            is_held = not has_failed and self.remaining_s >= TTL_MS / 2000
+            if is_held and uptime_s() < hold_at:
+                await asyncio.sleep(hold_at - uptime_s())
             asked_at = uptime_s()
             try:
-                renewed = await self._renew_by_long_poll()
+                renewed = await (self._renew_by_long_poll() if is_held else self._renew())
             except CuteError as failure:
+                has_failed = True
+                if is_held and isinstance(failure, OutcomeUnknown):
+                    self._ends_at = min(self._ends_at, uptime_s() + AWAY_S - NOTICE_S)
                 if not failure.retryable:
                     raise
+                if is_held:
+                    hold_at = asked_at + POLL_S  # a proxy may cut every long poll at once
+                    continue
                 _log.warning(
                     "lease renewal of group %s on stream %s failed, retrying: %s",
                     self._group,
@@ -164,17 +193,16 @@ class HeldLease:
                         facts={"id": renewed.stream_id},
                     )
                 raise LeaseLost("another member took the lease or changed the group's offset")
-            self._ends_at = asked_at + TTL_MS / 1000
+            self._ends_at, has_failed = asked_at + TTL_MS / 1000, False
+            self._renewed.set()
 
     async def _renew_by_long_poll(self) -> Lease:
         """Renew the lease with a long poll of `HOLD_MS`, during which the node would notice the
-        death of this process. If less than half of the TTL is left, renew without the long poll.
+        death of this process. Raises OutcomeUnknown as soon as its connection closes.
         """
-        if self.remaining_s < TTL_MS / 2000:
-            return await self._renew(timeout=TRY_S)
         try:
-            return await self._renew(HOLD_MS, timeout=TRY_S)
+            return await self._renew(HOLD_MS)
         except (InvalidRequest, Throttled):  # an older node, or too many held renewals
-            renewed = await self._renew(timeout=TRY_S)
+            renewed = await self._renew()
             await asyncio.sleep(HOLD_MS / 1000)
             return renewed

@@ -36,6 +36,10 @@ class Call:
     """True if the request changes something, so that without a response its outcome is unknown."""
     repeatable: bool = True
     """True if the request is idempotent, and may be resent after an unknown outcome."""
+    is_sent_once: bool = False
+    """True to end with the first attempt that may have reached a node, although the request is
+    idempotent. The outcome is then unknown if its connection to the leader may have closed.
+    """
     leader_first: bool = False
     """True to ask the leader first, although any node can serve it."""
     tells_timeout: bool = False

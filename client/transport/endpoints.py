@@ -6,6 +6,8 @@
 - A URL is known without its password, so that no message or log line can contain that.
 - A node that failed is set aside, and so is one that has not been contacted yet. No call waits for
   it while there are others: it is probed in the background, and comes back when it responds.
+- No call waits for a learnt URL that has never responded, even if all others have failed: a
+  firewall may drop its packets. Only probes go there.
 - Probes also measure distance. A request that any node can serve goes to a far node only if no near
   one is usable. A node is far once several probes were slow: a single slow response may be due to
   load. A node that is catching up comes last however near it is: its reads are stale, or wait.
@@ -47,6 +49,7 @@ class _Endpoint:
     ask_at: float = 0.0
     """Time of the next probe, if the node is set aside (avoided until it responds again)."""
     failures: int = 0
+    has_responded: bool = False
     is_lonely: bool = False
     """True if the node knew no leader when last asked: it may have been removed, and be stale."""
     unfit: str | None = None
@@ -113,7 +116,7 @@ class Endpoints:
         return self._term
 
     def candidates(self, *, leader_first: bool) -> list[str]:
-        """Return the URLs to ask, best first: all that are not set aside, or else every one.
+        """Return the URLs to ask or probe, best first: all that are not set aside, or else all.
 
         The order is: the leader if requested and known, fit nodes with a leader, nodes that keep
         up, near nodes, the node that responded last, members before unlisted nodes, then the order
@@ -131,6 +134,11 @@ class Endpoints:
         known = [*self._endpoints.values()]  # copied in one step: any thread may call this
         usable = [endpoint for endpoint in known if not endpoint.is_aside]
         return [endpoint.url for endpoint in sorted(usable or known, key=rank)]
+
+    def is_unconfirmed(self, url: str) -> bool:
+        """Return whether `url` was learnt from the cluster, and has never responded."""
+        endpoint = self._endpoints.get(url)
+        return endpoint is not None and not (endpoint.given or endpoint.has_responded)
 
     def copy_from(self, other: Endpoints) -> None:
         """Replace this object's state with a copy of `other`'s."""
@@ -198,6 +206,7 @@ class Endpoints:
         if endpoint := self._endpoints.get(url):
             endpoint.failures = 0
             endpoint.is_aside = False
+            endpoint.has_responded = True
             endpoint.is_lonely = not leader
 
     def record_fitness(self, url: str, unfit: str | None) -> None:
@@ -221,6 +230,7 @@ class Endpoints:
         A node that was set aside becomes usable again, unless its backoff period has not ended yet.
         """
         if endpoint := self._endpoints.get(url):
+            endpoint.has_responded = True
             endpoint.is_lonely = is_lonely
             if endpoint.ask_at <= now:
                 endpoint.failures = 0

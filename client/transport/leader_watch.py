@@ -158,6 +158,12 @@ class LeaderWatch:
             with suppress(RuntimeError):  # the loop is closed
                 self._lifetime.loop.call_soon_threadsafe(self._probe_due_nodes, now)
 
+    def probe_unconfirmed(self) -> None:
+        """If all nodes are set aside, probe the learnt ones that have never responded."""
+        candidates = self._endpoints.candidates(leader_first=True)
+        for node in islice(filter(self._endpoints.is_unconfirmed, candidates), ASKED_MAX):
+            self._start_probe(node, RESPONSE_S)
+
     def _probe_due_nodes(self, now: float) -> None:
         """Probe the nodes that are due."""
         self._looked_around_at = now

@@ -8,21 +8,24 @@ from collections.abc import Callable, Iterator
 from typing import Final, TypeAlias
 from weakref import WeakValueDictionary
 
+from cute_logger.common.leases import AWAY_S
 from cute_logger.replication.errors import ReplicationError
 from cute_logger.replication.replica import Replica
 
 from ..problems import Problem
 
-AWAY_S: Final = 0.5
-"""Time that a disconnected lease holder has to reconnect, through any node."""
 _TIMEOUT_S: Final = 5.0
 
 Lease: TypeAlias = tuple[str, str, str]
 """Group, stream, and the member that holds or asks for the lease."""
 
 
-class _LeaseRequest:
-    """A marker object that identifies one lease request."""
+class _Requests:
+    """One member's requests for one lease."""
+
+    def __init__(self) -> None:
+        self.begun = 0
+        self.running = 0
 
 
 class HeldLeases:
@@ -33,8 +36,8 @@ class HeldLeases:
 
     def __init__(self, live_replica: Callable[[], Replica]) -> None:
         self._live_replica = live_replica
-        self._newest: WeakValueDictionary[Lease, _LeaseRequest] = WeakValueDictionary()
-        """The latest request for each lease, kept while it runs or its grace period lasts."""
+        self._requests: WeakValueDictionary[Lease, _Requests] = WeakValueDictionary()
+        """The requests for each lease, kept while one runs or its grace period lasts."""
         self._ending: set[asyncio.Task[None]] = set()
 
     @contextlib.contextmanager
@@ -44,21 +47,33 @@ class HeldLeases:
         If the block is cancelled and `is_gone()` reports a disconnected client, the lease expires
         after `AWAY_S`, unless the client requests it again.
         """
-        request = self._newest[lease] = _LeaseRequest()
+        requests = self._requests.setdefault(lease, _Requests())
+        requests.begun += 1
+        requests.running += 1
+        number = requests.begun
         try:
             yield
         except asyncio.CancelledError:
             if is_gone():
-                ending = asyncio.create_task(self._expire_lease(lease, request))
+                ending = asyncio.create_task(self._expire_lease(lease, requests, number))
                 self._ending.add(ending)
                 ending.add_done_callback(self._ending.discard)
             raise
+        finally:
+            requests.running -= 1
 
-    async def _expire_lease(self, lease: Lease, request: _LeaseRequest) -> None:
-        """After `AWAY_S`, expire the lease unless its holder has sent a newer request."""
-        await asyncio.sleep(AWAY_S)
-        if self._newest.get(lease) is not request:
-            return
+    async def _expire_lease(self, lease: Lease, requests: _Requests, number: int) -> None:
+        """After `AWAY_S`, expire the lease unless its holder has sent a request after `number`.
+
+        An earlier request that still runs may be the holder's newest, if a proxy has delayed the
+        abandoned one. The time then counts from its end.
+        """
+        is_connected = True
+        while is_connected:
+            is_connected = requests.running > 0
+            await asyncio.sleep(AWAY_S)
+            if requests.begun != number:
+                return
         group, stream, member = lease
         with contextlib.suppress(ReplicationError, Problem):  # then it expires normally
             groups = self._live_replica().groups

@@ -264,6 +264,23 @@ async def test_connection_loss_alone_does_not_end_the_lease(orders) -> None:
         await asyncio.wait([first, second])
 
 
+async def test_abandoned_renewal_that_arrives_late_does_not_end_the_lease(orders) -> None:
+    url = orders.url(f"{LEASE}?hold_ms=60000&timeout_ms=60000")
+    body = {"member": "m1", "ttl_ms": 3_600_000}
+    async with aiohttp.ClientSession() as http:
+        current = asyncio.create_task(http.post(url, json=body))
+        await orders.until(lambda: "billing" in group_names(orders))
+        late = asyncio.create_task(http.post(url, json=body))
+        await orders.until(lambda: len(orders.context.polls) == 2)
+        late.cancel()
+        await orders.until(lambda: len(orders.context.polls) == 1)
+        await asyncio.sleep(2 * held_leases.AWAY_S)
+        await orders.refused("POST", LEASE, "lease_lost", json={"member": "m2"})
+        current.cancel()
+        await asyncio.wait([current, late])
+    assert (await take_over(orders, "m2"))["member"] == "m2"
+
+
 async def test_reconnecting_client_keeps_an_unwatched_lease(orders) -> None:
     """A consumer reconnects like this when too many requests are waiting at its node."""
     url = orders.url(f"{LEASE}?hold_ms=60000&timeout_ms=60000")
