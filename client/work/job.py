@@ -53,6 +53,7 @@ class Job:
         "_pid",
         "_stream",
         "_taker",
+        "admitted_at",
         "attempt",
         "ends_at",
         "is_begun",
@@ -94,6 +95,8 @@ class Job:
         self.is_noted = False
         """True once the cluster knows the job's outcome."""
         self.taken_at = monotonic()
+        self.admitted_at: float | None = None
+        """Time from which other workers of the process count the job as running (`turns.py`)."""
         self._end = end
         self._exit_guard: object = None
         self._pid = getpid()

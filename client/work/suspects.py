@@ -7,10 +7,12 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Set
+from time import monotonic
 
 from ..uptime import uptime_s
 from .exchange import Report
 from .job import Job
+from .turns import Turns
 
 TOGETHER = 100
 """Maximum number of suspect jobs reported as begun in one request, if no dead-letter stream is
@@ -22,6 +24,8 @@ class SuspectQueue:
     """A queue for fetched jobs that include suspects (jobs whose previous worker became
     unresponsive). It releases jobs as the application's loops ask for them, and reports each
     suspect to the cluster as begun before releasing it.
+
+    Other jobs pass through it too while they have to take turns with another worker's last attempt.
     """
 
     def __init__(
@@ -32,6 +36,7 @@ class SuspectQueue:
         ended: deque[tuple[Job, Report]],
         report_begun: Callable[[list[Job]], Awaitable[list[Job]]],
         hand_out: Callable[[list[Job]], None],
+        turns: Turns,
     ) -> None:
         """`attempts` is the number after which a record becomes a dead letter. `wanted` counts the
         waiting loops. `held` returns the worker's jobs, and `ended` has its unsent reports.
@@ -49,12 +54,20 @@ class SuspectQueue:
         self._ended = ended
         self._report_started = report_begun
         self._hand_out = hand_out
+        self._turns = turns
+        self._has_asked = False
+        """True while the first of `waiting` waits for its turn."""
         self._moved = asyncio.Event()
 
     def add(self, jobs: list[Job]) -> None:
         self.waiting.extend(jobs)
         self.are_there = True
         self.wake()
+
+    def give_up(self) -> list[Job]:
+        """Dequeue the waiting jobs, except one that waits for its turn: that wait is bounded."""
+        count = len(self.waiting) - self._has_asked
+        return [self.waiting.pop() for _ in range(count)][::-1]
 
     def wake(self) -> None:
         """Wake `run` after a change: a loop waits, a job has ended, or time has passed."""
@@ -66,10 +79,26 @@ class SuspectQueue:
             await self._wait_until(lambda: self.are_there)
             while self.waiting:
                 await self._wait_until(lambda: not self.waiting or self._may_begin(self.waiting[0]))
-                if self.waiting:
-                    await self._start_jobs(self._next_jobs())
+                if self.waiting and (jobs := await self._take_turn()):
+                    await self._start_jobs(jobs)
             self.are_there = False
             then()
+
+    async def _take_turn(self) -> list[Job]:
+        """Wait for the other workers of the process; then dequeue the jobs that a loop wants."""
+        first = self.waiting[0]
+        turn = self._turns.ask(first if self._is_last_try(first) else None)
+        self._has_asked = True
+        try:
+            await self._turns.wait_for(turn)
+        finally:
+            self._has_asked = False
+        jobs = self._next_jobs() if self._wanted() else []
+        for job in jobs:
+            job.admitted_at = monotonic()
+        if not jobs or turn.last_attempt is None:
+            self._turns.leave(turn)
+        return jobs
 
     def _may_begin(self, job: Job) -> bool:
         if self._wanted() == 0:
@@ -92,7 +121,8 @@ class SuspectQueue:
         """Dequeue the next jobs to release: one job on its final attempt, or several other jobs."""
         # A crash counts as an attempt for each of them: jobs beyond what the waiting loops can take
         # would be blamed without having run.
-        count = TOGETHER if self._attempts is None else self._wanted()
+        is_together = self._attempts is None and not self._turns.is_contended()
+        count = TOGETHER if is_together else self._wanted()
         jobs = [self.waiting.popleft()]
         while self.waiting and len(jobs) < count:
             if self._is_last_try(jobs[0]) or self._is_last_try(self.waiting[0]):
@@ -103,6 +133,8 @@ class SuspectQueue:
     async def _start_jobs(self, jobs: list[Job]) -> None:
         if any(job.is_suspect for job in jobs):
             jobs = await self._report_started(jobs)
+        if not jobs:
+            self._turns.leave_all()  # other workers have got them
         self._hand_out(jobs)
         if jobs and self._is_last_try(jobs[0]):
             await self._wait_until(

@@ -22,6 +22,7 @@ from .exchange import Exchange, Report, WorkResponse
 from .job import Job
 from .shutdown import is_cancellation, is_from_stop_signal
 from .suspects import SuspectQueue
+from .turns import Turns
 
 _log = logging.getLogger(__name__)
 
@@ -95,6 +96,7 @@ class Worker:
         self._held: dict[Job, None] = {}
         """All jobs whose outcome has not been reported."""
         self._ended: deque[tuple[Job, Report]] = deque()
+        self._turns = Turns(lambda: [*self._held, *(job for job, _ in [*self._ended])])
         self._suspects = SuspectQueue(
             attempts,
             lambda: 0 if self._ready else self._fetching,
@@ -102,6 +104,7 @@ class Worker:
             self._ended,
             self._report_started,
             self._deliver_jobs,
+            self._turns,
         )
         self._ahead = 1
         """Number of jobs to keep prefetched."""
@@ -223,11 +226,15 @@ class Worker:
             for job in iter(self._ready.popleft, None):
                 try:
                     is_leased = uptime_s() < job.ends_at
+                    needs_turn = is_leased and not self._turns.admit(job)
                     if is_leased and 2 * len(self._ready) <= self._ahead:
                         self._schedule_update()
                 except BaseException:
                     self._ready.appendleft(job)
                     raise
+                if needs_turn:
+                    self._ready.appendleft(job)  # `fetch` queues it
+                    return None
                 if is_leased:
                     self._last = job
                     return job
@@ -300,6 +307,8 @@ class Worker:
             self._ahead = min(2 * self._ahead, AHEAD_MAX)
         running = self._running
         assert running is not None
+        if self._ready and self._turns.is_contended():
+            self._queue_for_turn()
         self._fetching += 1
         self._wanted.set()
         self._suspects.wake()
@@ -310,6 +319,13 @@ class Worker:
         finally:
             self._fetching -= 1
         return not self.is_stopped
+
+    def _queue_for_turn(self) -> None:
+        """Make the ready jobs that have had no turn wait for another worker's last attempt."""
+        jobs = _drain_deque(self._ready)
+        self._suspects.add([job for job in jobs if job.admitted_at is None])
+        if admitted := [job for job in jobs if job.admitted_at is not None]:
+            self._deliver_jobs(admitted)
 
     async def _run(self) -> None:
         """Run the background tasks until one fails."""
@@ -322,12 +338,17 @@ class Worker:
         )
         tasks = [self._loop.create_task(work) for work in works]
         try:
-            await asyncio.gather(*tasks)
+            with self._turns.joined():
+                await asyncio.gather(*tasks)
         finally:
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
             self._loop.call_soon(self._arrived.set)  # deferred: `fetch` must see the task done
+
+    def _shares_process(self) -> bool:
+        """Return whether another worker's crash may make a job of this one a dead letter."""
+        return self._attempts is not None and self._turns.has_other_workers()
 
     def _free_slots(self) -> int:
         """Return the number of jobs to ask for."""
@@ -349,7 +370,7 @@ class Worker:
                 self._wanted.clear()
                 await self._wanted.wait()
                 continue
-            ends_at = uptime_s() + self._ttl_s
+            ends_at, was_shared = uptime_s() + self._ttl_s, self._shares_process()
             try:
                 taken = await self._send(take=count)
                 failures = 0
@@ -375,7 +396,11 @@ class Worker:
                 job.is_suspect = job.record.offset in taken.suspects
             self._held.update(dict.fromkeys(jobs))
             self._may_be_more = len(jobs) == count
-            if taken.suspects:
+            if taken.suspects and not was_shared and self._shares_process():
+                # They may count as begun while they wait for a turn: fetch them again.
+                self._return_jobs(jobs)
+                self._has_reports.set()
+            elif taken.suspects:
                 self._suspects.add(jobs)
             elif jobs:
                 self._deliver_jobs(jobs)
@@ -416,7 +441,7 @@ class Worker:
             now, waiting = monotonic(), [*self._ready, *self._suspects.waiting]
             if waiting and waiting[0].taken_at < now - IDLE_S:
                 self._ahead, self._may_be_more = 1, False
-                self._return_jobs(_drain_deque(self._ready) + _drain_deque(self._suspects.waiting))
+                self._return_jobs(_drain_deque(self._ready) + self._suspects.give_up())
                 self._has_reports.set()
             with suppress(IndexError):
                 if self._cancelled[0][2] < now - IDLE_S:
@@ -501,8 +526,9 @@ class Worker:
         reports = [each for _, each in ended]
         reports += [job.said("kept") for job in kept] + [job.said("begun") for job in begun]
         # A job for a waiting loop counts as begun at once, unless it has only one attempt or other
-        # jobs are held: one of those might crash this process, and this job would be blamed.
+        # jobs may run: one of those might crash this process, and this job would be blamed.
         is_ahead = self._attempts == 1 or take > 1 or not self._fetching or bool(self._held)
+        is_ahead = is_ahead or self._shares_process()
         ends_at = uptime_s() + self._ttl_s
         wait_s = min(POLL_S, self._ttl_s / 3) if take else 0.0
         try:

@@ -4,18 +4,20 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from random import Random
 from typing import Any, cast
 
 import pytest
 
 from cute_logger.client import Record
+from cute_logger.client.work import turns
 from cute_logger.client.work import worker as worker_module
 from cute_logger.client.work.exchange import Exchange, Report, WorkResponse
 from cute_logger.client.work.worker import Worker
 from cute_logger.replication.model.types import LeasedJobs, ReturnedJobs, TakenJobs
 from cute_logger.replication.state.commands import OfferJobs, WorkJobs
+from support.extent import extent
 from support.group_feed import GroupFeed
 
 JOBS = 25
@@ -85,6 +87,8 @@ class Process:
         self, said: Iterable[Report], *, take: int = 0, is_ahead: bool = False, **_: Any
     ) -> WorkResponse:
         """Stand in for `Exchange.send_reports`."""
+        if is_ahead and self.knows_ahead is None:
+            take = 0
         await self.some_time()
         taken = self.cluster.work(said, take, is_ahead=is_ahead and bool(self.knows_ahead))
         self.knows_ahead = True
@@ -105,12 +109,12 @@ class Process:
     async def pause(self, seconds: float) -> None:
         await asyncio.sleep(0.01)
 
-    async def run(self) -> None:
-        """Work until all jobs are done, or until the worker crashes."""
+    async def run(self, others: Collection[Cluster] = ()) -> None:
+        """Work until all jobs are done, also those of `others`, or until the worker crashes."""
         await self.worker.__aenter__()
         loops = [asyncio.create_task(self._loop()) for _ in range(self.loops)]
         crashed = asyncio.create_task(self.crashed.wait())
-        while not (self.cluster.is_over() or crashed.done()):
+        while not (all(each.is_over() for each in (self.cluster, *others)) or crashed.done()):
             await asyncio.wait([crashed], timeout=0.001)
         self.crashed.set()
         tasks = [crashed, *loops, cast("asyncio.Task[None]", self.worker._running)]
@@ -151,6 +155,27 @@ async def test_only_the_job_that_crashes_its_worker_becomes_a_dead_letter(
                 cluster.feed.now += TTL_MS
         assert cluster.dead == guilty, f"seed {seed}"
         assert max(crashes.values()) <= attempts + 1, f"seed {seed}"
+
+
+@pytest.mark.parametrize("attempts", [1, 3])
+async def test_job_that_crashes_the_process_makes_no_dead_letter_in_another_queue(
+    attempts: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(worker_module, "GATHER_S", 0.001)
+    monkeypatch.setattr(turns, "POLL_S", 0)
+    for seed in range(extent(5, 100)):
+        rng = Random(seed)
+        queues = {Cluster(rng, attempts): set(rng.sample(range(JOBS), n)) for n in (2, 1, 0)}
+        async with asyncio.timeout(60):
+            while not all(cluster.is_over() for cluster in queues):
+                crashed, workers = asyncio.Event(), []
+                for cluster, guilty in queues.items():
+                    workers.append(Process(cluster, rng.choice((1, 3)), guilty - cluster.dead))
+                    workers[-1].crashed = crashed
+                await asyncio.gather(*(each.run(queues) for each in workers))
+                for cluster in queues:
+                    cluster.feed.now += TTL_MS
+        assert [cluster.dead for cluster in queues] == [*queues.values()], f"seed {seed}"
 
 
 @pytest.mark.parametrize("attempts", [3, 5])

@@ -1,0 +1,136 @@
+"""Turns among the workers of one process, so that a job's last attempt runs alone in it.
+
+While no last attempt waits or runs, workers begin jobs without a turn. Otherwise they queue: a last
+attempt waits for earlier turns and for running jobs, and other jobs wait for earlier last attempts.
+Jobs have no time limit and may await each other, so every wait is bounded.
+
+Workers may belong to any thread and event loop. There is no lock, which a fork or a signal handler
+could leave held: each side first records what it begins, and then looks at what the others have.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import weakref
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from time import monotonic
+
+from ..uptime import uptime_s
+from .job import Job
+
+ALONE_S = 30.0
+"""Time from a job's start after which it keeps no job of another worker waiting."""
+WAIT_S = 2 * ALONE_S
+"""Longest wait for a turn, however many are ahead of it."""
+POLL_S = 0.005
+"""Interval at which a worker checks whether its turn has come."""
+
+
+@dataclass(slots=True, eq=False)
+class Turn:
+    """A worker's place in the queue."""
+
+    last_attempt: Job | None
+    """The job that is to run alone; None for jobs that may run beside others."""
+    asked_at: float
+
+    def is_over(self, now: float) -> bool:
+        """Return whether others need not wait for it any more, even if its event loop is stuck."""
+        job = self.last_attempt
+        if job is None or job.admitted_at is None:
+            return now >= self.asked_at + WAIT_S
+        return job.is_noted or now >= job.admitted_at + ALONE_S or uptime_s() >= job.ends_at
+
+
+_workers: dict[weakref.ref[Turns], None] = {}
+_queue: dict[Turn, weakref.ref[Turns]] = {}
+"""The turns with their workers, oldest first."""
+
+
+class Turns:
+    """One worker's view of the queue."""
+
+    def __init__(self, unreported: Callable[[], Iterable[Job]]) -> None:
+        """`unreported` returns the worker's jobs whose outcomes are not sent; on any thread."""
+        self._unreported = unreported
+        self._pid = os.getpid()
+        """Workers of a fork's parent, or of another simulated process, are in the same tables."""
+        self._self = weakref.ref(self)
+
+    @contextmanager
+    def joined(self) -> Iterator[None]:
+        """Let other workers wait for this one's jobs, for the duration of the block."""
+        _workers[self._self] = None
+        try:
+            yield
+        finally:
+            del _workers[self._self]
+            self.leave_all()
+
+    def admit(self, job: Job) -> bool:
+        """Record that `job` begins; return False instead if it needs a turn. Any thread."""
+        if job.admitted_at is None:
+            job.admitted_at = monotonic()
+            if _queue and self.is_contended():
+                job.admitted_at = None
+                return False
+        return True
+
+    def has_other_workers(self) -> bool:
+        return any(map(self._other_worker, [*_workers]))
+
+    def is_contended(self) -> bool:
+        """Return whether a last attempt of another worker waits or runs."""
+        return any(turn.last_attempt is not None for turn in self._turns_of_others())
+
+    def ask(self, last_attempt: Job | None) -> Turn:
+        """Join the queue. The turn of a last attempt ends with it, any other with `leave`."""
+        turn = Turn(last_attempt, monotonic())
+        _queue[turn] = self._self
+        return turn
+
+    def leave(self, turn: Turn) -> None:
+        _queue.pop(turn, None)
+
+    def leave_all(self) -> None:
+        for turn, worker in _queue.copy().items():
+            if worker is self._self:
+                self.leave(turn)
+
+    async def wait_for(self, turn: Turn) -> None:
+        while not self._has_come(turn):
+            await asyncio.sleep(POLL_S)
+
+    def _has_come(self, turn: Turn) -> bool:
+        now = monotonic()
+        if now >= turn.asked_at + WAIT_S:
+            return True
+        ahead = self._turns_of_others(before=turn)
+        if turn.last_attempt is None:
+            return all(each.last_attempt is None for each in ahead)
+        return not ahead and not any(
+            (began := job.admitted_at) is not None and now < began + ALONE_S
+            for worker in map(self._other_worker, [*_workers])
+            if worker is not None
+            for job in worker._unreported()
+        )
+
+    def _turns_of_others(self, before: Turn | None = None) -> list[Turn]:
+        """Return the turns of this process's other workers, and drop those that are over."""
+        now, found = monotonic(), []
+        for turn, worker in _queue.copy().items():
+            if turn is before:
+                break
+            if worker is self._self or self._other_worker(worker) is not None:
+                if turn.is_over(now):
+                    self.leave(turn)
+                elif worker is not self._self:
+                    found.append(turn)
+        return found
+
+    def _other_worker(self, reference: weakref.ref[Turns]) -> Turns | None:
+        worker = reference()
+        return None if worker is None or worker is self or worker._pid != self._pid else worker

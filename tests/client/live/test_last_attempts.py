@@ -1,0 +1,162 @@
+"""A job's last attempt takes turns with the other workers of its process."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import AsyncIterator
+from typing import Any
+
+import pytest
+
+from cute_logger.client import AsyncClient, Client
+from cute_logger.client.work import turns
+from support.waiting import DEADLINE_S, until
+
+LAST: dict[str, Any] = {"group": "g", "attempts": 2, "dead_letters": "dead"}
+A_WHILE_S = 0.2
+
+
+@pytest.fixture
+async def log(node: Any, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[AsyncClient]:
+    """A client; the job in `risky` has lost its worker, so its next attempt is the last."""
+    monkeypatch.setattr(turns, "ALONE_S", 3600.0)
+    monkeypatch.setattr(turns, "WAIT_S", 3600.0)
+    async with AsyncClient(node.config.http_url) as log, asyncio.timeout(DEADLINE_S):
+        for stream in ("risky", "healthy", "dead"):
+            await log.create_stream(stream)
+        await log.produce("risky", "suspect")
+        await log.produce("healthy", ["a", "b"])
+        await take_and_fall_silent(log, "risky", 1)
+        yield log
+
+
+async def take_and_fall_silent(log: AsyncClient, stream: str, count: int) -> None:
+    exchange = log.work(stream, group="g", ttl=1)._exchange
+    exchange._options["ttl_ms"] = 1
+
+    async def has_taken() -> bool:
+        return len((await exchange.send_reports([], take=count)).jobs) == count
+
+    await until(has_taken)
+
+
+async def is_waiting(task: asyncio.Future[Any], seconds: float = A_WHILE_S) -> bool:
+    await until(lambda: task.done() or turns._queue)
+    await asyncio.wait([task], timeout=seconds)
+    return not task.done()
+
+
+async def test_last_attempt_and_a_worker_on_another_thread_wait_for_each_other(
+    node: Any, log: AsyncClient
+) -> None:
+    other = Client(node.config.http_url)
+    try:
+        healthy = await asyncio.to_thread(other.work("healthy", group="g").__enter__)
+        async with log.work("risky", **LAST) as risky:
+            with await asyncio.to_thread(next, healthy):
+                last = asyncio.ensure_future(anext(risky))
+                assert await is_waiting(last)
+            async with await last as job:
+                assert job.is_suspect
+                second = asyncio.create_task(asyncio.to_thread(next, healthy))
+                assert await is_waiting(second)
+            with await second as job:
+                assert (job.record.value, job.attempt) == (b"b", 1)
+        await asyncio.to_thread(healthy.__exit__, None, None, None)
+    finally:
+        await asyncio.to_thread(other.close)
+    assert await log.committed_offset("g", "risky") == 1
+    assert await log.committed_offset("g", "healthy") == 2
+    assert not turns._queue
+
+
+@pytest.mark.parametrize("limit", ["ALONE_S", "WAIT_S"])
+@pytest.mark.parametrize("order", [1, -1], ids=["last attempt first", "last attempt second"])
+async def test_jobs_that_await_each_other_run_together_after_the_limit(
+    log: AsyncClient, monkeypatch: pytest.MonkeyPatch, limit: str, order: int
+) -> None:
+    async with log.work("risky", **LAST) as risky, log.work("healthy", group="g") as healthy:
+        first, second = [risky, healthy][::order]
+        async with await anext(first):
+            awaited = asyncio.ensure_future(anext(second))
+            assert await is_waiting(awaited)
+            monkeypatch.setattr(turns, limit, 0.0)
+            async with await awaited:
+                pass
+    assert await log.committed_offset("g", "risky") == 1
+    assert await log.committed_offset("g", "healthy") == 1
+
+
+async def test_other_workers_get_a_turn_between_two_last_attempts(log: AsyncClient) -> None:
+    await log.create_stream("two")
+    await log.produce("two", ["suspect", "another"])
+    await take_and_fall_silent(log, "two", 2)
+    async with log.work("two", **LAST) as risky, log.work("healthy", group="g") as healthy:
+        async with await anext(risky):
+            waiting = asyncio.ensure_future(anext(healthy))
+            await until(lambda: len(turns._queue) == 2)
+        last = asyncio.ensure_future(anext(risky))
+        async with await waiting:
+            assert await is_waiting(last)
+        async with await last as job:
+            assert job.is_suspect
+
+
+async def test_waiting_last_attempt_keeps_its_lease(log: AsyncClient) -> None:
+    async with log.work("risky", ttl=3, **LAST) as risky, log.work("healthy", group="g") as healthy:
+        async with await anext(healthy):
+            last = asyncio.ensure_future(anext(risky))
+            assert await is_waiting(last)
+            held = risky._suspects.waiting[0]
+            ends_at = held.ends_at
+            await until(lambda: held.ends_at > ends_at + 1.5, "renewals")
+        async with await last as job:
+            assert job is held
+
+
+async def test_last_attempt_does_not_count_as_begun_while_it_waits(
+    node: Any, log: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The other worker starts after the request for the job, and may crash the process."""
+    risky, has_company = log.work("risky", **LAST), asyncio.Event()
+    send_reports, asked = risky._exchange.send_reports, asyncio.Event()
+
+    async def send_late(*args: Any, **options: Any) -> Any:
+        asked.set()
+        await has_company.wait()
+        return await send_reports(*args, **options)
+
+    monkeypatch.setattr(risky._exchange, "send_reports", send_late)
+    async with risky:
+        last = asyncio.ensure_future(anext(risky))
+        await asked.wait()
+        async with log.work("healthy", group="g") as healthy, await anext(healthy):
+            has_company.set()
+            assert await is_waiting(last)
+            queue = node.replica._engine.machine.groups.jobs.find("g", "risky")
+            assert not queue.open[0].is_begun
+        async with await last as job:
+            assert (job.is_suspect, job.attempt) == (True, 2)
+
+
+async def test_worker_that_leaves_ends_its_turn(log: AsyncClient) -> None:
+    async with log.work("healthy", group="g") as healthy:
+        async with await anext(healthy), log.work("risky", **LAST) as risky:
+            last = asyncio.ensure_future(anext(risky, None))
+            assert await is_waiting(last)
+        assert await last is None
+        assert (await anext(healthy)).record.value == b"b"
+
+
+async def test_worker_with_another_process_id_does_not_wait(
+    log: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The child of a fork has its parent's tables, and simulated processes share theirs."""
+    async with log.work("risky", **LAST) as risky, await anext(risky):
+        with monkeypatch.context() as patch:
+            patch.setattr(os, "getpid", lambda: 0)
+            healthy = log.work("healthy", group="g")
+        async with healthy:
+            job = await anext(healthy)
+    assert job.record.value == b"a"
