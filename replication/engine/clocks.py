@@ -6,7 +6,9 @@ clock* is their median (of two, the earlier one). A node uses its own clock whil
 this node's monotonic clock, so that a jump of its own wall clock is noticed at once.
 
 *Log time* is for windows and ages. It only moves forward: the leader adds the time elapsed on its
-monotonic clock to the last value in the log (`Tick`), and no wall clock affects it.
+monotonic clock to the last value in the log (`Tick`), and no wall clock affects it. Followers take
+it from the leader's reports, since a `Tick` that is applied after a restart or a pause is old. They
+follow the ticks of a leader that does not report it.
 """
 
 from __future__ import annotations
@@ -25,7 +27,7 @@ FORGET_S = 5.0
 
 
 class Reading:
-    """Another node's wall clock, as ms ahead of this node's monotonic clock."""
+    """Another node's wall clock or log time, as ms ahead of this node's monotonic clock."""
 
     __slots__ = ("ahead_ms", "heard_at", "newest_ms")
 
@@ -66,6 +68,8 @@ class Clocks:
         """The state machine's log time when `log_ms` last read it."""
         self._log_ahead_ms = 0
         """Log time, as ms ahead of the monotonic clock."""
+        self._from_leader: tuple[int, Reading] | None = None
+        """The newest term whose leader has reported its log time, and the reading of that."""
 
     # ---- the time
 
@@ -87,10 +91,19 @@ class Clocks:
         if reported_ms != self._reported_ms:
             is_ahead = reported_ms > now_ms + self._log_ahead_ms
             # A leader's own ticks are applied late: following them would lose that time.
-            if self._reported_ms is None or is_ahead or not self._core.is_leader:
+            if self._reported_ms is None or is_ahead or self._follows_ticks():
                 self._log_ahead_ms = reported_ms - now_ms
             self._reported_ms = reported_ms
         return now_ms + self._log_ahead_ms
+
+    def _follows_ticks(self) -> bool:
+        is_reported = self._from_leader is not None and self._from_leader[0] >= self._core.term()
+        return not (self._core.is_leader or is_reported)
+
+    def leader_time(self) -> tuple[int, int] | None:
+        """Return the term and the log time for a report; None unless this node leads."""
+        has_log_time = self._machine.feature_level >= levels.LOG_TIME
+        return (self._core.term(), self.log_ms()) if self._core.is_leader and has_log_time else None
 
     def offsets_ms(self) -> dict[str, int]:
         """Return how far each known clock is ahead of the majority's, by node id."""
@@ -120,6 +133,19 @@ class Clocks:
         else:
             self._readings[peer] = Reading(ahead_ms, now)
         self._update_median(now)
+
+    def record_leader_time(self, term: int, log_ms: int) -> None:
+        """Continue from the log time that the leader of `term` has reported."""
+        known_term, reading = self._from_leader or (0, None)
+        if self._core.is_leader or term < max(known_term, self._core.term()):
+            return
+        now = clock.now()
+        ahead_ms = log_ms - int(now * 1000)
+        if reading is None or term > known_term:
+            reading = Reading(ahead_ms, now)
+        reading.update(ahead_ms, now)
+        self._from_leader, self._log_ahead_ms = (term, reading), reading.ahead_ms
+        self._reported_ms = -1  # `log_ms` checks that no applied `Tick` is ahead
 
     def poll(self, now: float) -> None:
         """Track log time, and recompute the median every `CHECK_S`."""

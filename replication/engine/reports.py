@@ -231,6 +231,7 @@ class Reports:
             covers_disk,
             load.probe_bytes() if self.wants_probes else 0,
             padding,
+            self._clocks.leader_time(),
         )
         self._core.gate.post(peer, report)
 
@@ -249,6 +250,8 @@ class Reports:
         if report.padding:
             self.send_report(peer)
         self._clocks.record_reading(peer, report.wall_ms)
+        if report.log_time is not None:
+            self._clocks.record_leader_time(*report.log_time)
         if report.members is not None:
             self._core.members.record_peer_config(peer, *report.members)
         if report.reach is not None:

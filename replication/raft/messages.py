@@ -175,6 +175,8 @@ class Report(msgspec.Struct, frozen=True, array_like=True, tag=18):
     """From a leader, the size of the probes that its followers are to send to each other."""
     padding: bytes = b""
     """The payload of a probe, which the receiver echoes at once; see `engine/link_load.py`."""
+    log_time: tuple[Number, Number] | None = None
+    """From a leader, its term and its log time in ms; builds before 0.8.0 ignore it."""
 
 
 class VoteRequest(msgspec.Struct, frozen=True, array_like=True, tag=3):

@@ -26,6 +26,7 @@ class World:
         self.core: Any = SimpleNamespace(
             node_id="n1",
             is_leader=True,
+            term=lambda: 1,
             members=SimpleNamespace(newest=Config(members)),
         )
         monkeypatch.setattr(clock, "now", lambda: self.now)
@@ -122,3 +123,28 @@ def test_follower_uses_the_latest_time_from_the_leader(world: World) -> None:
     world.now += 2
     world.core.is_leader = True
     assert world.clocks.log_ms() == 8_000
+
+
+def test_old_ticks_do_not_set_back_the_time_that_the_leader_reports(world: World) -> None:
+    """A node applies them when it catches up, after a restart or a pause."""
+    world.core.is_leader = False
+    world.clocks.record_leader_time(1, 600_000)
+    assert world.clocks.log_ms() == 600_000
+    world.now += 2
+    world.machine.log_time = 300_000
+    assert world.clocks.log_ms() == 602_000
+    world.machine.log_time = 603_000
+    assert world.clocks.log_ms() == 603_000
+
+
+def test_follower_uses_the_time_of_the_newest_leader(world: World) -> None:
+    world.core.is_leader = False
+    world.clocks.record_leader_time(1, 600_000)
+    world.clocks.record_leader_time(1, 590_000)  # a delayed report
+    assert world.clocks.log_ms() == 600_000
+    world.clocks.record_leader_time(2, 500_000)  # the cluster was down meanwhile
+    world.clocks.record_leader_time(1, 700_000)
+    assert world.clocks.log_ms() == 500_000
+    world.core.term = lambda: 3  # its leader is of an older build
+    world.machine.log_time = 400_000
+    assert world.clocks.log_ms() == 400_000

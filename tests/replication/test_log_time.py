@@ -18,7 +18,7 @@ from cute_logger.replication.state.commands import (
 )
 from cute_logger.replication.state.machine import STEP_BACK_MS_MAX
 from support.applied import Applied
-from support.replicas import MakeCluster, append_of
+from support.replicas import Cluster, MakeCluster, append_of
 from support.waiting import until
 
 DAY_MS = 24 * 3600 * 1000
@@ -107,3 +107,36 @@ async def test_failed_leadership_transfer_does_not_lose_the_next_tick(
     assert newest is not None
     assert newest.last_at >= began
     await cluster.crash(target)
+
+
+async def stay_quiet(cluster: Cluster) -> int:
+    """Let five minutes pass without an entry, and return the log time after them."""
+    leader = await cluster.leader()
+    await until(lambda: leader.status.cluster().feature_level == NEWEST_LEVEL, "the newest level")
+    await cluster.append(b"last")
+    for node in cluster.running.values():
+        node._engine.clocks.log_ms()
+        node._engine.clocks._log_ahead_ms += 300_000
+    return leader._engine.clocks.log_ms()
+
+
+async def test_restarted_followers_lose_no_time_when_the_leader_fails(
+    make_cluster: MakeCluster,
+) -> None:
+    cluster = await make_cluster()
+    before_ms = await stay_quiet(cluster)
+    leader = await cluster.leader()
+    for name in sorted(cluster.running.keys() - {leader.id}):
+        await cluster.stop(name)
+        await cluster.start(name)
+        await cluster.leader()
+    await cluster.crash(leader.id)
+    assert (await cluster.leader())._engine.clocks.log_ms() >= before_ms - 60_000
+
+
+async def test_leader_that_stops_keeps_its_time_in_the_log(make_cluster: MakeCluster) -> None:
+    cluster = await make_cluster(1)
+    before_ms = await stay_quiet(cluster)
+    await cluster.stop()
+    await cluster.start()
+    assert (await cluster.leader())._engine.clocks.log_ms() >= before_ms

@@ -41,7 +41,9 @@ class World:
             silence_s=lambda: self.now - self.led_at,
         )
         clocks: Any = SimpleNamespace(
-            own_ms=lambda: 7_000, record_reading=lambda peer, wall_ms: None
+            leader_time=lambda: None,
+            own_ms=lambda: 7_000,
+            record_reading=lambda peer, wall_ms: None,
         )
         capacity: Any = SimpleNamespace(
             free_bytes=disk_free_bytes,
