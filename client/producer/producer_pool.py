@@ -30,6 +30,9 @@ from ..transport.lifetime import Lifetime
 from ..transport.retry import Attempts, refusal_or_unknown
 
 PRODUCERS_MAX = 64
+STREAMS_MAX = 10_000
+"""Number of streams after which a producer is discarded, and with it the sequences of deleted ones.
+"""
 _LOST_MAX = 3
 """Number of new producers that one append tries after the cluster has forgotten its producer."""
 
@@ -50,6 +53,10 @@ class RegisteredProducer:
     different producer.
     """
     _sequences: dict[str, int] = field(default_factory=dict)
+
+    @property
+    def is_full(self) -> bool:
+        return len(self._sequences) >= STREAMS_MAX
 
     def stamp(self, stream: str) -> Stamp:
         return (self.id, self.epoch, self._sequences.get(stream, 0))
@@ -116,7 +123,8 @@ class ProducerPool:
                         raise
                 else:
                     producer.advance(stream)
-                    self._free.append(producer)
+                    if not producer.is_full:
+                        self._free.append(producer)
                     return receipt
         finally:
             if needs_slot:
