@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
 from itertools import islice
 from typing import cast
 
@@ -54,6 +54,8 @@ from .writes import Writes, build_append_command, check_kafka_level
 
 AT_A_TIME = 2_000
 """Number of group positions processed between two yields to the event loop."""
+DESCRIBED_AT_A_TIME = 200
+"""The same for positions that are described, which takes ten times as long."""
 
 
 class Groups:
@@ -99,10 +101,16 @@ class Groups:
             for group, stream, position in some:
                 found.setdefault(group, []).append((stream, position))
             await asyncio.sleep(0)
-        names = iter(sorted(found))
-        while part := list(islice(names, AT_A_TIME // 10)):
-            yield [self._group_info(name, sorted(found.pop(name))) for name in part]
-            await asyncio.sleep(0)
+        part, count = list[GroupInfo](), 0
+        for name in sorted(found):
+            part.append(await self._info_in_steps(name, sorted(found.pop(name))))
+            count += len(part[-1].streams) or 1
+            if count >= DESCRIBED_AT_A_TIME:
+                yield part
+                await asyncio.sleep(0)
+                part, count = [], 0
+        if part:
+            yield part
 
     async def _readers_of(self, partition: str) -> Iterator[tuple[str, str, Position | None]]:
         machine, topic = self._machine, base_stream_name(partition)
@@ -119,21 +127,49 @@ class Groups:
         readers = {name: table.groups_in(name) for name in matching} | {partition: [*groups]}
         return ((g, name, table.find(g, name)) for name, some in readers.items() for g in some)
 
-    def info(self, name: str) -> GroupInfo:
-        """Return a group with its position in every stream. Raises UnknownGroup."""
+    def check_exists(self, name: str) -> None:
+        """Raise UnknownGroup unless the group has a position or Kafka members."""
         self._reads.check_synced()
-        positions = self._machine.groups.positions(name)
-        if not positions and not self._machine.group_metadata.has_members(name):
+        if name not in self._machine.groups and not self._machine.group_metadata.has_members(name):
             raise unknown_group(name)
-        return self._group_info(name, positions)
 
-    async def refresh_gaps(self, name: str) -> None:
-        """Bring the `gaps` that `info` reports for a group up to date."""
-        names = [
-            stream for stream, _ in self._machine.groups.positions(name) if is_global_order(stream)
-        ]
-        if names:
-            await self.on_patterns.refresh(names)
+    def info(self, name: str, streams: Iterable[str] | None = None) -> GroupInfo:
+        """Return a group with its positions in `streams`, or else in all, in one step.
+
+        Raises UnknownGroup.
+        """
+        self.check_exists(name)
+        table = self._machine.groups
+        if streams is None:
+            return self._group_info(name, table.positions(name))
+        found = [(stream, table.find(name, stream)) for stream in streams]
+        return self._group_info(name, [each for each in found if each[1] is not None])
+
+    async def describe(self, name: str) -> GroupInfo:
+        """Like `info`, but with current `gaps`, and in steps so as not to block the loop."""
+        self.check_exists(name)
+        positions = self._machine.groups.positions(name)
+        if patterns := [stream for stream, _ in positions if is_global_order(stream)]:
+            await self.on_patterns.refresh(patterns)
+        return await self._info_in_steps(name, positions)
+
+    async def _info_in_steps(
+        self, name: str, positions: Sequence[tuple[str, Position | None]]
+    ) -> GroupInfo:
+        """Describe the positions as they are at each step: a stream may be replaced meanwhile."""
+        info = self._group_info(name, ())
+        for start in range(0, len(positions), DESCRIBED_AT_A_TIME):
+            if start:
+                await asyncio.sleep(0)
+            current = [
+                (stream, position)
+                for stream, listed in positions[start : start + DESCRIBED_AT_A_TIME]
+                if (position := self._machine.groups.find(name, stream)) or listed is None
+            ]
+            part = self._group_info(name, current)
+            info.streams.extend(part.streams)
+            info.gaps.extend(part.gaps)
+        return info
 
     def _group_info(self, name: str, positions: Sequence[tuple[str, Position | None]]) -> GroupInfo:
         kafka = self._machine.group_metadata.by_group.get(name)

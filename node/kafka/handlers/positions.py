@@ -8,7 +8,7 @@ from typing import Final
 
 from cute_logger.replication.errors import ReplicationError, StreamReplaced, UnknownGroup
 from cute_logger.replication.model.group_metadata import Committer
-from cute_logger.replication.model.partitions import split_partition
+from cute_logger.replication.model.partitions import partition_name, split_partition
 from cute_logger.replication.model.patterns import is_global_order
 from cute_logger.replication.model.types import OffsetCommit
 
@@ -158,7 +158,7 @@ def _fetch_group_offsets(
         refused = group_refusal_of(error).number
     known: dict[tuple[str, int], Values] = {}
     if not refused:
-        known = _readable_offsets(call, group) | {
+        known = _readable_offsets(call, group, wanted["topics"]) | {
             split_partition(stream): {"error": UNSTABLE_OFFSET_COMMIT}
             for name, stream in held
             if name == group and call.caller.may("read", stream=stream)
@@ -193,10 +193,18 @@ def _check_epoch(call: Call, name: str, member: str, epoch: int) -> None:
         raise Refusal(STALE_MEMBER_EPOCH, f"member epoch {epoch} is out of date")
 
 
-def _readable_offsets(call: Call, group: str) -> dict[tuple[str, int], Values]:
-    """Return the group's committed offsets that the caller may read, by topic and partition."""
+def _readable_offsets(
+    call: Call, group: str, topics: list[Values] | None
+) -> dict[tuple[str, int], Values]:
+    """Return the group's committed offsets that the caller may read, by topic and partition.
+
+    `topics` has the requested partitions; None stands for all.
+    """
+    streams = None
+    if topics is not None:
+        streams = {partition_name(each["name"], at) for each in topics for at in each["partitions"]}
     try:
-        positions = call.broker.context.live_replica().groups.info(group).streams
+        positions = call.broker.context.live_replica().groups.info(group, streams).streams
     except UnknownGroup:
         return {}
     return {

@@ -198,11 +198,12 @@ class Indexer:
         wanted: dict[IndexRef, tuple[Stream, str]] = {
             (stream.id, index.id): (stream, name)
             for stream in self._machine.streams.values()
+            if stream.indexes
             for name, index in stream.indexes.items()
         }
-        ids = [stream.id for stream in self._machine.streams.values()]
-        kept = {*wanted, *product(ids, (KEY, TIMES))}
-        allowed = kept.union(map(replacement_ref, wanted))
+        ids = {stream.id for stream in self._machine.streams.values()}
+        allowed = {*wanted, *map(replacement_ref, wanted)}
+        allowed.update(ref for ref in self._contents if ref[1] in (KEY, TIMES) and ref[0] in ids)
         self._remove(*(each for ref, each in self._contents.items() if ref not in allowed))
         files, machine = self.files, self._machine
         for ref, (stream, name) in wanted.items():
@@ -214,6 +215,7 @@ class Indexer:
                     self._add(TreeContent(files, machine, stream, name, ref, value_extractor(on)))
         if is_first:
             self._is_busy = True
+            kept = {*wanted, *product(ids, (KEY, TIMES))}
             self._jobs.run(WorkerThread.INDEX, partial(files.clean, kept), self._on_cleaned)
 
     def _on_cleaned(self, done: Future[list[IndexRef]]) -> None:
