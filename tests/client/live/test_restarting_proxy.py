@@ -146,7 +146,7 @@ async def test_holder_that_never_awaits_notices_a_closed_connection(
 async def test_leader_that_stops_does_not_pause_the_holder(
     node: Node, log: AsyncClient, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """It responds to the renewal, so the lease lasts for its time."""
+    """The leader responds to the renewal, so the lease lasts for its time."""
     orders = await log.consume("orders", group="mails").__aenter__()
     await anext(orders)
     node.context.stop_accepting()
@@ -160,7 +160,7 @@ async def test_leader_that_stops_does_not_pause_the_holder(
 async def test_follower_that_stops_pauses_the_holder(
     cluster: list[Node], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It responds to the renewal too, but the leader sees a closed connection."""
+    """The follower responds to the renewal too, but the leader sees a closed connection."""
     monkeypatch.setattr(Endpoints, "_add_endpoint", lambda *_: None)  # only the proxy is used
     leader, follower, other = cluster
     await leader.create("orders")
