@@ -7,7 +7,7 @@
 - A node that failed is set aside, and so is one that has not been contacted yet. No call waits for
   it while there are others: it is probed in the background, and comes back when it responds.
 - No call waits for a learnt URL that has never responded, even if all others have failed: a
-  firewall may drop its packets. Only probes go there.
+  firewall may drop its packets. Only probes go there, and as a last resort appends to the leader.
 - Probes also measure distance. A request that any node can serve goes to a far node only if no near
   one is usable. A node is far once several probes were slow: a single slow response may be due to
   load. A node that is catching up comes last however near it is: its reads are stale, or wait.
@@ -139,6 +139,11 @@ class Endpoints:
         """Return whether `url` was learnt from the cluster, and has never responded."""
         endpoint = self._endpoints.get(url)
         return endpoint is not None and not (endpoint.given or endpoint.has_responded)
+
+    def unconfirmed_leader(self) -> list[str]:
+        """Return the leader's URL if it has never responded, and all others have failed."""
+        known = filter(self.is_unconfirmed, self.candidates(leader_first=True))
+        return [url for url in known if url == self._leader_url]
 
     def copy_from(self, other: Endpoints) -> None:
         """Replace this object's state with a copy of `other`'s."""
