@@ -50,7 +50,14 @@ class Node:
         unused: Any = SimpleNamespace(
             **dict.fromkeys(("free_bytes", "disk_bytes", "inodes", "count")),
             **dict.fromkeys(
-                ("own_ms", "record_reading", "full_in_ms", "record_progress", "report"),
+                (
+                    "own_ms",
+                    "leader_time",
+                    "record_reading",
+                    "full_in_ms",
+                    "record_progress",
+                    "report",
+                ),
                 lambda *_: None,
             ),
             is_short=lambda: False,
