@@ -29,10 +29,24 @@ _CLUSTER_ID: Final = "Y3V0ZS1sb2dnZXItdGVzdA"
 class Brokers(NamedTuple):
     ports: list[int]
     processes: list[subprocess.Popen[bytes]]
+    folder: Path
+    stack: ExitStack
+    """Kills the processes at the end."""
 
     @property
     def servers(self) -> str:
         return ",".join(f"{HOST}:{port}" for port in self.ports)
+
+    def restart(self, ports: Sequence[int]) -> None:
+        """Kill the brokers with these ports, start them again, and wait until all are listed."""
+        places = [self.ports.index(port) for port in ports]
+        for place in places:
+            self.processes[place].kill()
+            self.processes[place].wait()
+        for place in places:
+            start, log = self.processes[place].args, self.folder / f"broker-{place + 1}.log"
+            self.processes[place] = self.stack.enter_context(java.running(start, log))
+        until_blocking(lambda: _have_registered(self))
 
 
 def servers_of(urls: Sequence[str]) -> str:
@@ -49,7 +63,7 @@ def apache_kafka(
 ) -> Iterator[Brokers]:
     """Run brokers with the ids 1 to `count`, and yield once all have registered."""
     folder.mkdir(exist_ok=True)
-    brokers, controllers = Brokers(free_ports(count), []), free_ports(count)
+    brokers, controllers = Brokers(free_ports(count), [], folder, ExitStack()), free_ports(count)
     voters = ",".join(f"{number}@{HOST}:{port}" for number, port in enumerate(controllers, 1))
     shared = {
         "process.roles": "broker,controller",
@@ -62,7 +76,7 @@ def apache_kafka(
         "transaction.state.log.min.isr": count // 2 + 1,
         **settings,
     }
-    with ExitStack() as stack:
+    with brokers.stack as stack:
         for number, (port, controller) in enumerate(
             zip(brokers.ports, controllers, strict=True), 1
         ):
@@ -81,11 +95,12 @@ def apache_kafka(
             brokers.processes.append(
                 stack.enter_context(java.running(start, file.with_suffix(".log")))
             )
-        until_blocking(lambda: _have_registered(brokers, folder))
+        until_blocking(lambda: _have_registered(brokers))
         yield brokers
 
 
-def _have_registered(brokers: Brokers, folder: Path) -> bool:
+def _have_registered(brokers: Brokers) -> bool:
+    folder = brokers.folder
     assert all(each.poll() is None for each in brokers.processes), f"a broker exited: see {folder}"
     client = Producer({"bootstrap.servers": brokers.servers, "log_level": 0})
     with suppress(KafkaException):

@@ -17,6 +17,7 @@ from benchmarks.tools.report import BUILD
 POM: Final = Path(__file__).with_name("pom.xml")
 FRUGAL: Final = ("-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC")
 """JVM options that halve the CPU time of a short run; not for benchmarks."""
+_QUIET: Final = "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn"
 _COPY: Final = "org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy-dependencies"
 
 
@@ -47,8 +48,21 @@ def command(
     *words: object, profile: str = "programs", options: Sequence[str] = FRUGAL
 ) -> list[str]:
     """Return the command that runs a main class or source file, with its arguments."""
-    quiet = "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn"
-    return ["java", *options, quiet, "-cp", f"{jars(profile)}/*", *map(str, words)]
+    return ["java", *options, _QUIET, "-cp", f"{jars(profile)}/*", *map(str, words)]
+
+
+def compiled(source: Path, options: Sequence[str] = FRUGAL) -> list[str]:
+    """Return the command that runs a source file's class, which is compiled only once."""
+    checksum = zlib.crc32(POM.read_bytes() + source.read_bytes())
+    jar_files, folder = f"{jars('programs')}/*", BUILD / "kafka" / f"{source.stem}-{checksum:08x}"
+    with folder.with_suffix(".lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not folder.exists():
+            partial = folder.with_suffix(".partial")
+            javac = ["javac", *(f"-J{each}" for each in FRUGAL), "-proc:none", "-encoding", "UTF-8"]
+            subprocess.run([*javac, "-cp", jar_files, "-d", partial, source], check=True)
+            partial.rename(folder)
+    return ["java", *options, _QUIET, "-cp", f"{folder}:{jar_files}", source.stem]
 
 
 @contextmanager
