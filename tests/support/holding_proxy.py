@@ -33,13 +33,16 @@ class Hold:
     skip: int = 0
     """The number of matching requests that pass first."""
     is_response: bool = False
+    after: str | None = None
+    """The name of a request that the same connection must have sent before."""
     request: str | None = None
     """The name of the chosen request."""
     reached: asyncio.Event = field(default_factory=asyncio.Event)
     released: asyncio.Event = field(default_factory=asyncio.Event)
 
-    def chooses(self, name: str) -> bool:
-        if self.request is not None or not re.fullmatch(self.pattern, name):
+    def chooses(self, name: str, earlier: Collection[str]) -> bool:
+        is_on_connection = self.after is None or self.after in earlier
+        if self.request or not (is_on_connection and re.fullmatch(self.pattern, name)):
             return False
         self.skip -= 1
         self.request = name if self.skip < 0 else None
@@ -134,6 +137,8 @@ class _Connection:
     """Set by the client's first byte, which precedes the server's in all protocols."""
     awaited: tuple[Hold, bytes] | None = None
     """The hold for a response, and Kafka's correlation id; empty for the next response."""
+    names: set[str] = field(default_factory=set)
+    """The names of the requests so far."""
 
     async def run(self) -> None:
         requests = asyncio.create_task(self._forward_requests())
@@ -170,7 +175,8 @@ class _Connection:
 
     async def _note_request(self, name: str, data: bytes) -> None:
         self.proxy.requests.append((time.monotonic(), name))
-        if (hold := self.proxy.hold) is None or not hold.chooses(name):
+        self.names.add(name)
+        if (hold := self.proxy.hold) is None or not hold.chooses(name, self.names):
             return
         if hold.is_response:
             self.awaited = hold, data[8:12] if self.is_kafka else b""

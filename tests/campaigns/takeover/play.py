@@ -73,6 +73,8 @@ class _Takeover:
         self._servers, self._folder, self._stack = servers, folder, stack
         self._work = Work(self._owner.program, servers, folder)
         self._hold = Hold(self._owner.moments[case.moment], case.skip, "response" in case.details)
+        if case.moment == "Metadata":  # the consumer's, and not the producer's
+            self._hold.after = "Fetch"
         self._instances: list[Instance] = []
         self._steps = [(time.monotonic(), str(case))]
 

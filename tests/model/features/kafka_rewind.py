@@ -54,7 +54,7 @@ async def kafka_fetch_with_old_epoch(run: Run) -> None:
             consumer.assign([TopicPartition(name, 0, 0)])
             await _append(run, partition)
             await until(has_read_all, "the records of the old epoch")
-            proxy.hold = hold = Hold("Metadata", skip=1)
+            proxy.hold = hold = Hold("Metadata", after="Fetch")
             await hold.reached.wait()
             await asyncio.sleep(QUEUEING_S)
             for node in run.random.choice(sorted(ports.keys() - {leader})), leader:
