@@ -97,6 +97,12 @@ class HoldingProxy:
             self._listeners.append(await asyncio.start_server(self._accept, self.host, port))
         self._balanced_port = self._listeners[-1].sockets[0].getsockname()[1]
 
+    def close_removed_ports(self) -> None:
+        """Refuse connections at the ports that were removed from `ports`."""
+        for listener in self._listeners[:-1]:
+            if listener.sockets and listener.sockets[0].getsockname()[1] not in self._ports:
+                listener.close()
+
     async def stop(self) -> None:
         """Close all connections and refuse new ones, until `start`."""
         while self._listeners:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import signal
 import time
 from collections.abc import Callable
@@ -37,6 +38,12 @@ RECORDS: Final = 5
 CONSUMER_BACKLOG: Final = 200
 """Inputs for four seconds, so that a consumer has some in its buffer when it loses its lease."""
 INSTANCES_MAX: Final = 4
+_INSTANCE_FENCED: Final = re.compile("(?i)instance.?id")
+"""The error of a static member that was replaced.
+
+A former one whose session has timed out joins as a new one, and so replaces its successor. Apache
+Kafka allows that too.
+"""
 
 
 class Stuck(Exception):
@@ -175,6 +182,8 @@ class _Takeover:
         if self._case.event != "nothing":
             self._note(f"event: {self._case.event}")
             await self._servers.undergo(self._case.event)
+            for each in self._instances:
+                each.proxy.close_removed_ports()
 
     async def _start_instance(self) -> Instance:
         case, servers, number = self._case, self._servers, len(self._instances) + 1
@@ -217,7 +226,7 @@ class _Takeover:
         return problems + [
             f"instance {each.number} exited, though nothing replaced it: {self._error_of(each)}"
             for each in self._instances[may_first_exit:]
-            if each.has_exited
+            if each.has_exited and not _INSTANCE_FENCED.search(self._error_of(each))
         ]
 
     def _error_of(self, instance: Instance) -> str:

@@ -126,6 +126,7 @@ class Nodes:
         self._members = [*(name for name in self._members if name != old), new]
         await self.log.remove_member(old)
         self._cluster.kill(old)
+        self.ports.remove(self._cluster.http[old])
 
 
 class ApacheKafka:

@@ -6,7 +6,7 @@ It copies NAME-in to NAME-out. It repeats, aborts or exits, as each error advise
 import sys
 from collections.abc import Callable
 
-from confluent_kafka import Consumer, KafkaException, Message, Producer, TopicPartition
+from confluent_kafka import Consumer, KafkaError, KafkaException, Message, Producer, TopicPartition
 
 _, ADDRESS, NAME, INSTANCE, *WORDS = sys.argv
 SETTINGS = dict(word.split("=") for word in WORDS)
@@ -59,5 +59,5 @@ while True:
         continue
     if message.error() is None:
         copy(message)
-    elif message.error().fatal():
+    elif message.error().code() == KafkaError._FATAL:
         raise KafkaException(message.error())
