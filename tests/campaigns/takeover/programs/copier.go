@@ -22,6 +22,7 @@ func main() {
 		kgo.ConsumeTopics(name + "-in"),
 		kgo.DefaultProduceTopic(name + "-out"),
 		kgo.FetchIsolationLevel(kgo.ReadCommitted()),
+		kgo.AlwaysRetryEOF(), // a proxy accepts a connection, and closes it if the server is down
 		kgo.MetadataMinAge(500 * time.Millisecond),
 		kgo.WithLogger(kgo.BasicLogger(os.Stderr, kgo.LogLevelInfo, nil)),
 	}
