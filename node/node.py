@@ -32,7 +32,6 @@ from .config import ConfigError, NodeConfig
 from .http.handlers.health import why_not_ready
 from .http.handlers.status import assessed_status
 from .logs import LogFiles, LoopErrors
-from .older_leader import ask_for_log_time
 from .reload import reload
 from .replica_settings import replica_config
 from .requests.admission.access import ANYBODY
@@ -104,13 +103,11 @@ async def run_node(config: NodeConfig, read: Callable[[], NodeConfig]) -> int:
     )
     returning = asyncio.ensure_future(trim_after_bursts())
     reloading = asyncio.create_task(_reload_on_signal(changed, log_files, context, read))
-    asking = asyncio.create_task(ask_for_log_time(context))
     manager.notify("READY=1")
     await stop.wait()
     manager.notify("STOPPING=1")
     returning.cancel()
     reloading.cancel()
-    asking.cancel()
     await _stop(context.config, context.replica, server)
     reports.cancel()
     return EXIT_DONE

@@ -30,11 +30,6 @@ class WriteProbe:
     def attach(self, engine: Engine) -> None:
         self._engine = engine
 
-    @property
-    def has_older_leader(self) -> bool:
-        """True if the leader may not report its log time; its probe then tells this node."""
-        return self._engine.has_older_leader
-
     def send(self) -> None:
         """Replicate an entry that changes no data, if this node leads and has none in flight."""
         engine, core = self._engine, self._engine.core

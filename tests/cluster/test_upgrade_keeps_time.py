@@ -10,30 +10,20 @@ from pathlib import Path
 import pytest
 
 from cute_logger.client import AsyncClient
-from cute_logger.testing.cluster import ProcessCluster, _write_certificates
+from cute_logger.testing.cluster import ProcessCluster
 from support.builds import RELEASE_0_7, command_of
 from support.extent import beyond_sample
 from support.processes import PATIENT
 from support.waiting import DEADLINE_S
 
 QUIET_S = 6
-TOKEN = "a-root-token-that-is-long-enough-for-a-node"
 
 
-@pytest.mark.parametrize(
-    ("is_upgrade", "is_secured"),
-    [(True, True), beyond_sample(True, False), beyond_sample(False, False)],
-    ids=["upgrade with TLS and tokens", "upgrade", "rollback"],
-)
+@pytest.mark.parametrize("is_upgrade", [beyond_sample(True), False], ids=["upgrade", "rollback"])
 async def test_nodes_of_the_other_build_continue_from_the_leaders_time(
-    tmp_path: Path, is_upgrade: bool, is_secured: bool
+    tmp_path: Path, is_upgrade: bool
 ) -> None:
-    (root := tmp_path / "root").touch(0o600)
-    root.write_text(TOKEN)
-    certificates = _write_certificates(tmp_path / "certificates", 3) if is_secured else None
-    settings = (*PATIENT, *(("--root-token-file", str(root)) if is_secured else ()))
-    nodes = ProcessCluster(tmp_path, 3, settings, certificates=certificates)
-    nodes.variables |= {"CUTE_TOKEN": TOKEN} if is_secured else {}
+    nodes = ProcessCluster(tmp_path, 3, PATIENT)
     earlier = command_of(RELEASE_0_7)
 
     def start(name: str, prefix: tuple[str, ...]) -> None:
@@ -46,8 +36,7 @@ async def test_nodes_of_the_other_build_continue_from_the_leaders_time(
             return (await log.group("g")).streams[0].lease.expires_in_ms
 
     def client(name: str) -> AsyncClient:
-        ca, token = (certificates / "ca.pem", TOKEN) if certificates else (None, None)
-        return AsyncClient(nodes.url(name), ca=ca, token=token, timeout=DEADLINE_S)
+        return AsyncClient(nodes.url(name), timeout=DEADLINE_S)
 
     try:
         for name in nodes.http:  # n1 holds the feature level back
@@ -65,6 +54,9 @@ async def test_nodes_of_the_other_build_continue_from_the_leaders_time(
             await asyncio.to_thread(nodes.processes[name].wait, DEADLINE_S)
             start(name, () if is_upgrade else earlier)
             await nodes.leader()
+            if is_upgrade:  # the runbook's next step makes an older leader write its time
+                async with client(leader) as log:
+                    await log.cluster(probe=True)
         before_ms = await left_ms(leader)
         nodes.kill(leader)
         assert await left_ms(await nodes.leader()) < before_ms + QUIET_S * 500
