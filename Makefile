@@ -29,7 +29,7 @@ ALIASES := memory catchup backup archive disaster compaction millions streams or
 
 .PHONY: help up test test-slow test-fast test-all lint docs site dist load $(ALIASES) figures \
 	bench bench-peers peers-installed growth profile screenshots hours model chaos mutations \
-	contract fuzz kafka properties saturation overload constraints clean
+	contract fuzz kafka takeover properties saturation overload constraints clean
 
 help:
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-11s %s\n", $$1, $$2 }' Makefile
@@ -134,6 +134,9 @@ model: $(STAMP)  ## check the whole product against a model, for ten minutes
 
 kafka: $(STAMP)
 	TEST_ALL=1 $(BIN)/pytest -raP --no-skips tests/campaigns/kafka $(BENCH)
+
+takeover: $(STAMP)
+	$(MODULE) campaigns.takeover $(BENCH)
 
 chaos: $(STAMP)
 	$(MODULE) campaigns.chaos $(BENCH)

@@ -84,7 +84,7 @@ def _describe_group(call: Call, name: str) -> Values:
         call.check("read", group=name)
         group = call.broker.coordinator.groups().get(name)
         if group is None or _is_unused(group):
-            call.broker.context.live_replica().groups.info(name)
+            call.broker.context.live_replica().groups.check_exists(name)
             return {"group": name, "state": EMPTY}
     except UnknownGroup:
         return {"group": name, "state": _DEAD}
