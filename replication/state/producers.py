@@ -21,7 +21,7 @@ our own clients have to register again, since any of their batches could be a du
 from __future__ import annotations
 
 from collections import OrderedDict, deque
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Iterator
 from itertools import islice
 from typing import Final, TypeAlias
 
@@ -210,7 +210,8 @@ class ProducerTable:
 
     def is_misnamed(self, producer_id: int, name: str) -> bool:
         producer = self.find(producer_id)
-        return producer is not None and producer.name != name
+        is_former_id = isinstance(producer, Fence) and producer.name is None
+        return producer is not None and producer.name != name and not is_former_id
 
     def register(
         self,
@@ -294,9 +295,7 @@ class ProducerTable:
         """Evict the producers that exceed a bound, and then idle ones."""
         is_gradual, evicted = self.feature_level >= levels.GRADUAL_PRODUCER_EXPIRY, 0
         while self._producers:
-            if overfull := self._overfull_part():
-                victim_id = self._victim_among(overfull, log_time)
-            else:
+            if (victim_id := self._victim_at_a_bound(log_time)) is None:
                 victim_id, oldest = next(iter(self._producers.items()))
                 is_enough = is_gradual and evicted >= EXPIRY_STEP
                 if is_enough or oldest.last_seen >= log_time - PRODUCER_IDLE_MS:
@@ -308,20 +307,18 @@ class ProducerTable:
                 self.fences.add(victim.to_fence(victim_id))
                 self.on_receipts_lost(victim_id)
 
-    def _overfull_part(self) -> Collection[int]:
-        """Return the ids of which one has to be evicted; empty if no bound is exceeded."""
+    def _victim_at_a_bound(self, log_time: int) -> int | None:
+        """Return the id of the producer to evict; None if no bound is exceeded.
+
+        It is the least recently used one, except that a name spares open transactions if it can.
+        """
         for part in self.bounded_parts():
             if len(part) > PRODUCERS_MAX:
-                return part
-        return self._producers if self._has_too_many_pairs() else ()
-
-    def _victim_among(self, ids: Collection[int], log_time: int) -> int:
-        """Return the least recently used producer; if possible, one without an open transaction."""
-        if self.feature_level >= levels.PRODUCER_FENCES:
-            for producer_id in islice(ids, len(ids) - 1):  # the newest is the one that needs room
-                if not self._producers[producer_id].is_in_transaction(log_time):
-                    return producer_id
-        return next(iter(ids))
+                # The newest is the one that needs room.
+                older = islice(part.items(), len(part) - 1 if part is self._named else 0)
+                spare = (number for number, each in older if not each.is_in_transaction(log_time))
+                return next(spare, next(iter(part)))
+        return next(iter(self._producers)) if self._has_too_many_pairs() else None
 
     def _add_pair(self, producer_id: int, stream_id: int) -> None:
         self._ids_by_stream.setdefault(stream_id, {})[producer_id] = None

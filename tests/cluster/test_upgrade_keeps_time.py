@@ -56,7 +56,7 @@ async def test_nodes_of_the_other_build_continue_from_the_leaders_time(
             await nodes.leader()
             if is_upgrade:  # the runbook's next step makes an older leader write its time
                 async with client(leader) as log:
-                    await log.cluster(probe=True)
+                    await log.probe_cluster()
         before_ms = await left_ms(leader)
         nodes.kill(leader)
         assert await left_ms(await nodes.leader()) < before_ms + QUIET_S * 500

@@ -229,3 +229,21 @@ def test_checkpoint_keeps_the_member_whose_successor_fails_the_commit(till: Till
     assert till.offset(1, Committer("second", None, 2)) is None
     assign(3, "second")
     assert len(till.end().commits) == 1
+
+
+@pytest.mark.parametrize("is_assigned_again", [False, True])
+def test_member_that_leaves_after_a_rebalance_commits_until_the_next_assignment(
+    till: Till, is_assigned_again: bool
+) -> None:
+    def put(generation: int, members: str, *, is_stable: bool) -> None:
+        rows = {each: MemberRow(each, None, "client", "host", 1, 1, {}) for each in members}
+        metadata = GroupMetadata(generation, is_stable=is_stable, members=rows)
+        assert till.feed(PutGroup("g", metadata, None, 0)) is None
+
+    put(1, "ab", is_stable=True)
+    assert (till.send(0), till.offset(1, Committer("a", None, 1))) == (None, None)
+    put(2, "abc", is_stable=True)
+    put(2, "bc", is_stable=False)
+    if is_assigned_again:
+        put(3, "bc", is_stable=False)
+    assert isinstance(till.end(), TransactionEnded) == is_assigned_again

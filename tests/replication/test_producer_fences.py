@@ -116,12 +116,26 @@ def test_evicted_producer_renews_its_epoch_and_may_retry_that(churn: Churn) -> N
         assert register(feed, "till", held) == (held[0], 1)
 
 
-@pytest.mark.parametrize("churn", [other_names, many_pairs])
-def test_producer_with_an_open_transaction_keeps_its_receipts(churn: Churn) -> None:
+def test_producer_with_an_open_transaction_keeps_its_receipts_beside_other_names() -> None:
     till = Till(GroupFeed())
     till.send(0)
-    after(churn, till.feed, till)
+    after(other_names, till.feed, till)
     assert (till.send(0), len(till.end().appends)) == (None, 1)
+
+
+def test_open_transactions_do_not_evict_the_receipts_of_a_newer_producer(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Its retry would be stored twice, whereas an evicted transaction fails with an error."""
+    lower(monkeypatch, "producer_streams_in_all", 3)
+    feed = GroupFeed()
+    *older, newest = (Till(feed, f"till-{number}") for number in range(3))
+    assert [till.send(0) for till in older] == [None, None]
+    anonymous = register(feed, None)
+    append(feed, anonymous)
+    assert newest.send(0) is None
+    assert append(feed, anonymous).duplicate
+    assert isinstance(older[0].end(), TransactionEnded)
 
 
 def test_transaction_is_lost_if_all_producers_have_one_and_its_own_is_evicted() -> None:
@@ -139,6 +153,7 @@ def test_former_id_stays_fenced_when_a_name_runs_out_of_epochs() -> None:
     producer_id, _ = register(feed, "billing")
     feed.machine.producers[producer_id].epoch = producers.KAFKA_EPOCH_MAX
     assert register(feed, "billing")[0] != producer_id
+    assert not feed.machine.producers.is_misnamed(producer_id, "billing"), "it is fenced instead"
     refused = append(feed.copy(), (producer_id, producers.KAFKA_EPOCH_MAX))
     assert isinstance(refused, ProducerFenced)
 

@@ -114,14 +114,15 @@ async def _offset_of(call: Call, stream: str, partition: Values) -> Values:
 def _epoch_at(call: Call, stream: str, offset: int) -> int:
     """Return the leader epoch in which `offset` was written; the current one for the end.
 
-    Returns -1 if that was too many terms ago. Clients compare positions by epoch first, so after a
-    later epoch they would take no record for progress.
+    Returns -1 if that was too many terms ago, or before a restore. Clients compare positions by
+    epoch first, so after a later epoch they would take no record for progress.
     """
     found = call.broker.context.live_replica().reads.find(stream)
     if offset >= found.next_offset:
         return call.broker.topics.leader_epoch(stream)
     terms = [each.term for each in found.epochs.terms if each.offset <= offset]
-    return found.epochs.of(terms[-1]) if terms else -1
+    epoch = found.epochs.of(terms[-1]) if terms else -1
+    return -1 if found.epochs.is_former(epoch) else epoch
 
 
 async def _max_timestamp(reads: Reads, info: StreamInfo) -> int:

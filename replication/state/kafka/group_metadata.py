@@ -68,16 +68,21 @@ class GroupMetadataTable:
         return None
 
     def identify(self, group: str, committer: Committer | None) -> Committer | None:
-        """Return a committing member with its instance id and the group's current generation."""
+        """Return a committing member with its instance id, and without a generation."""
         metadata = self.by_group.get(group, GroupMetadata())
         row = None if committer is None else metadata.members.get(committer.member)
-        return None if row is None else Committer(row.id, row.instance, metadata.generation)
+        return None if row is None else Committer(row.id, row.instance, -1)
 
-    def has_successor(self, group: str, former: Committer, streams: Iterable[str]) -> bool:
+    def generation_of(self, group: str) -> int:
+        return self.by_group.get(group, GroupMetadata()).generation
+
+    def has_successor(
+        self, group: str, former: Committer, streams: Iterable[str], generation_before: int
+    ) -> bool:
         """Return whether a member is gone, and another may own one of its `streams` by now.
 
         `former` is a result of `identify`. Apply does not parse the classic protocol's assignments,
-        so any new one counts.
+        so any new one counts: a stable group's, or one after `generation_before`.
         """
         metadata = self.by_group[group]
         if former.member in metadata.members or not metadata.members:
@@ -88,7 +93,7 @@ class GroupMetadataTable:
             return any(row.consumer and not owned.isdisjoint(row.consumer.assigned) for row in rows)
         if former.instance is not None and any(row.instance == former.instance for row in rows):
             return True
-        return metadata.is_stable or metadata.generation != former.generation
+        return metadata.is_stable or metadata.generation != generation_before
 
     def put(self, command: PutGroup) -> Refused | None:
         """Replace a group's metadata. At the limit of groups, the oldest empty group is evicted."""

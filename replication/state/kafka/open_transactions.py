@@ -425,7 +425,7 @@ class OpenTransactionTable:
             if not all(name in self._streams for name in transaction.streams()):
                 self.drop(transaction.producer_id)
 
-    def drop_for_group(self, command: PutGroup) -> None:
+    def drop_for_group(self, command: PutGroup, generation_before: int) -> None:
         """Drop the transactions of members from which the applied `command` has taken over.
 
         A new owner waits for such a transaction's offsets (KIP-447). But Kafka Streams first
@@ -438,7 +438,7 @@ class OpenTransactionTable:
                 streams = (each.stream for each in commits if each.group == command.name)
                 if group == command.name and (
                     member.member in command.displaced
-                    or self._group_metadata.has_successor(group, member, streams)
+                    or self._group_metadata.has_successor(group, member, streams, generation_before)
                 ):
                     self.drop(producer_id)
                     break

@@ -60,3 +60,11 @@ async def test_offset_from_a_forgotten_term_has_no_epoch(
     await write_in_two_terms(node)
     assert [await listed(node, each) for each in (EARLIEST, 10)] == [(0, -1)] * 2
     assert await listed(node, 11) == (1, await fetched_epoch(node, 1))
+
+
+async def test_offset_from_before_a_restore_has_no_epoch(node: Any) -> None:
+    """A commit of a later offset with the record's epoch would be refused."""
+    await write_in_two_terms(node)
+    stream, (_, epoch) = node.replica.reads.find("orders"), await listed(node, LATEST)
+    stream.epochs = stream.epochs.after_fork(node.replica.status.term, epoch + 100, 2)
+    assert [await listed(node, each) for each in (EARLIEST, LATEST)] == [(0, -1), (2, epoch + 100)]
