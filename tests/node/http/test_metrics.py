@@ -340,7 +340,8 @@ async def test_the_reference_has_every_metric(start_node) -> None:
         await node.call("POST", "/v1/backup/archive", status=200, json={"url": "/mnt"} | report)
     for is_sound in (True, False):
         report = {"name": "first", "url": "/mnt", "index": 1, "is_sound": is_sound}
-        await node.call("POST", "/v1/backup/verification", status=200, json=report)
+        level = {"Cute-Level": "9"}
+        await node.call("POST", "/v1/backup/verification", status=200, json=report, headers=level)
     await node.until(lambda: node.replica.status.vitals().measures.checkpoints > 0)
     found = {re.sub(r"_(bucket|sum|count)$", "", name) for name in (await scrape(node)).names}
     documented = {name for name, *_ in declared_metrics()}
