@@ -31,8 +31,6 @@ to the current record.
 """
 LEAVING_S = 10.0
 """Timeout of the final offset commit, when the consumer's `with` block exits."""
-_NOTICE_ITERATIONS = 6
-"""Iterations of the event loop in which a closed connection, also with TLS, reaches its task."""
 
 Start = Literal["earliest", "latest"]
 
@@ -165,7 +163,7 @@ class Consumer:
         return self
 
     async def __anext__(self) -> Record:
-        if self._unread and uptime_s() >= self._yield_at:
+        if uptime_s() >= self._yield_at:
             await self._yield_to_loop()
         while (record := self.take()) is None:
             if not await self.fetch():
@@ -175,8 +173,7 @@ class Consumer:
     async def _yield_to_loop(self) -> None:
         """Let the event loop notice a closed connection, even if the program never awaits."""
         self._finish_record()
-        for _ in range(_NOTICE_ITERATIONS):
-            await asyncio.sleep(0)
+        await self._held.notice_close(since=self._yield_at - NOTICE_S / 2)
         self._yield_at = uptime_s() + NOTICE_S / 2
 
     async def batch(self, size: int = 500, *, timeout: float | None = None) -> list[Record]:
@@ -195,7 +192,7 @@ class Consumer:
         checked_count("size", size, least=1)
         seconds = timeout if timeout in (None, 0) else checked_timeout(timeout)
         self._finish_record()
-        if self._unread and uptime_s() >= self._yield_at:
+        if uptime_s() >= self._yield_at:
             await self._yield_to_loop()
         with suppress(TimeoutError):
             async with asyncio.timeout(seconds):

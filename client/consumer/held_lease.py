@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import secrets
 from contextlib import suppress
 from typing import Any, NoReturn
@@ -38,6 +39,8 @@ POLL_S = 0.25
 """Interval of polling for a lease that another member holds, and of retries of a renewal."""
 NOTICE_S = 0.1
 """Time by which the holder may notice a closed connection later than the leader."""
+_NOTICE_ITERATIONS = 6
+"""Iterations of the event loop in which a closed connection, also with TLS, reaches its task."""
 _WATCHED_POLL_S = 0.005
 """Initial polling interval in `HeldLease.wait_for_renewal`; it doubles after each poll."""
 
@@ -65,6 +68,8 @@ class HeldLease:
         self._holder = f"{self._name}#{secrets.token_hex(4)}"
         self._ends_at = 0.0
         self._renewed = asyncio.Event()
+        self._unnoticed_since = math.inf
+        """The earliest time of a close that is noticed now; infinite if it is noticed at once."""
 
     @property
     def remaining_s(self) -> float:
@@ -73,6 +78,15 @@ class HeldLease:
         It drops when the connection of a renewal closes.
         """
         return self._ends_at - uptime_s()
+
+    async def notice_close(self, since: float) -> None:
+        """Let the event loop notice a closed connection; it may have been blocked since `since`."""
+        self._unnoticed_since = since
+        try:
+            for _ in range(_NOTICE_ITERATIONS):
+                await asyncio.sleep(0)
+        finally:
+            self._unnoticed_since = math.inf
 
     async def wait_until_valid(self) -> None:
         """Wait until `remaining_s` is positive, for at most `POLL_S`."""
@@ -166,7 +180,8 @@ class HeldLease:
             except CuteError as failure:
                 has_failed = True
                 if is_held and isinstance(failure, OutcomeUnknown):
-                    self._ends_at = min(self._ends_at, uptime_s() + AWAY_S - NOTICE_S)
+                    closed_at = min(uptime_s(), self._unnoticed_since)
+                    self._ends_at = min(self._ends_at, closed_at + AWAY_S - NOTICE_S)
                 if not failure.retryable:
                     raise
                 if is_held:

@@ -7,7 +7,6 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Set
-from time import monotonic
 
 from ..uptime import uptime_s
 from .exchange import Report
@@ -94,10 +93,7 @@ class SuspectQueue:
         finally:
             self._has_asked = False
         jobs = self._next_jobs() if self._wanted() else []
-        for job in jobs:
-            job.admitted_at = monotonic()
-        if not jobs or turn.last_attempt is None:
-            self._turns.leave(turn)
+        self._turns.begin(turn, jobs)
         return jobs
 
     def _may_begin(self, job: Job) -> bool:

@@ -307,7 +307,7 @@ class Worker:
             self._ahead = min(2 * self._ahead, AHEAD_MAX)
         running = self._running
         assert running is not None
-        if self._ready and self._turns.is_contended():
+        if self._ready and self._turns.must_wait():
             self._queue_for_turn()
         self._fetching += 1
         self._wanted.set()

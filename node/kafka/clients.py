@@ -143,6 +143,8 @@ def quirks_of(software: str | None, client_id: str, request: str, version: int) 
         return LIBRARIES["librdkafka"]
     if not software and (request, version) == _KAFKAJS_REQUEST:
         return LIBRARIES["kafkajs"]
+    if not software and client_id.startswith("sarama"):
+        return LIBRARIES["sarama"]
     if client_id.startswith(("rdkafka", "sarama")):  # the manual offers this to any client
         return Quirks(adds_to_unknown_offset=True)
     return NO_QUIRKS

@@ -54,7 +54,8 @@ class KnownNodes:
         if self._names is None:
             self._names = members.all
         self._has_lost_one |= not self._names <= members.all
+        self._names &= members.all
         if not self._has_lost_one or members.connected <= self._names:
             return False
-        self._names = (self._names & members.all) | members.connected
+        self._names |= members.connected
         return True

@@ -145,7 +145,8 @@ class Clocks:
             reading = Reading(ahead_ms, now)
         reading.update(ahead_ms, now)
         self._from_leader, self._log_ahead_ms = (term, reading), reading.ahead_ms
-        self._reported_ms = -1  # `log_ms` checks that no applied `Tick` is ahead
+        self._reported_ms = -1
+        self.log_ms()  # checks that no applied `Tick` is ahead, while this term is current
 
     def poll(self, now: float) -> None:
         """Track log time, and recompute the median every `CHECK_S`."""

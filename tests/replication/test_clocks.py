@@ -148,3 +148,11 @@ def test_follower_uses_the_time_of_the_newest_leader(world: World) -> None:
     world.core.term = lambda: 3  # its leader is of an older build
     world.machine.log_time = 400_000
     assert world.clocks.log_ms() == 400_000
+
+
+def test_reported_time_outlasts_a_change_of_term_that_follows_at_once(world: World) -> None:
+    world.core.is_leader = False
+    world.clocks.log_ms()
+    world.clocks.record_leader_time(1, 600_000)
+    world.core.term = lambda: 2
+    assert world.clocks.log_ms() == 600_000

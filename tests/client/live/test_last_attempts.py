@@ -103,6 +103,33 @@ async def test_other_workers_get_a_turn_between_two_last_attempts(log: AsyncClie
             assert job.is_suspect
 
 
+@pytest.mark.parametrize("slow", ["healthy", "suspects"])
+async def test_worker_keeps_its_turn_for_as_long_as_it_has_waited(
+    log: AsyncClient, monkeypatch: pytest.MonkeyPatch, slow: str
+) -> None:
+    """With one job for each turn, a queue of fast jobs would run at the pace of the slow one."""
+    monkeypatch.setattr(turns, "GAP_S", 3600.0)
+    await log.create_stream("suspects")
+    await log.produce("suspects", ["suspect"] * 5)
+    await log.produce("healthy", ["c", "d", "e"])
+    await take_and_fall_silent(log, "suspects", 5)
+    async with log.work("suspects", **LAST) as risky, log.work("healthy", group="g") as healthy:
+        first, second = (healthy, risky) if slow == "healthy" else (risky, healthy)
+        async with await anext(first):
+            waiting = asyncio.ensure_future(anext(second))
+            await until(lambda: second._turns._own)
+            second._turns._own.asked_at -= 600
+        async with await waiting:
+            behind = asyncio.ensure_future(anext(first))
+            await until(lambda: first._turns._own and first._turns._own.is_waiting)
+        for _ in range(3):
+            async with await anext(second):
+                assert not behind.done()
+        monkeypatch.setattr(turns, "GAP_S", 0.0)  # it begins no further job
+        async with await behind:
+            pass
+
+
 async def test_waiting_last_attempt_keeps_its_lease(log: AsyncClient) -> None:
     async with log.work("risky", ttl=3, **LAST) as risky, log.work("healthy", group="g") as healthy:
         async with await anext(healthy):

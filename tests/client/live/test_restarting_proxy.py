@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, aclosing
@@ -140,6 +141,22 @@ async def test_holder_that_never_awaits_notices_a_closed_connection(
                     if orders._held.remaining_s <= 0:
                         paused.reschedule(0)
         await stopping
+        await proxy.start()
+
+
+async def test_holder_that_blocks_the_loop_counts_from_before_it_did(
+    node: Node, proxy: RestartingProxy, log: AsyncClient
+) -> None:
+    """The connection closes while the handler runs, so a standby may have the lease already."""
+    async with log.consume("orders", group="mails") as orders:
+        await orders.batch(2)
+        await until(lambda: node.context.polls)
+        proxy._server.close()
+        for writer in proxy._open:
+            writer.get_extra_info("socket").shutdown(socket.SHUT_RDWR)
+        time.sleep(2 * AWAY_S)  # noqa: ASYNC251
+        assert await orders.batch(2, timeout=0.05) == []
+        await proxy.stop()
         await proxy.start()
 
 

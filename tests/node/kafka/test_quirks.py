@@ -184,3 +184,7 @@ async def test_client_must_know_the_current_epoch_to_fetch(node: Any, software: 
     assert (await fetch(current))["records"]
     for referred in "apache-kafka-java", "sarama":
         assert (await fetch(current - 1, referred))["records"]
+
+
+def test_sarama_without_a_software_name_is_recognized_by_its_client_id() -> None:
+    assert quirks_of(None, "sarama", "Fetch", 10) == LIBRARIES["sarama"]

@@ -63,3 +63,9 @@ async def test_replacement_fails_one_fetch_of_a_consumer_with_epochs(
         await until(is_told_to_refresh)
         assert (await fetch(end, "", epoch=epoch))["records"]
         assert (await fetch(without_epochs, ""))["records"]
+
+
+def test_node_that_is_added_again_under_its_name_counts_as_new() -> None:
+    known, names = KnownNodes(), map(frozenset, ("123", "12", "123", "123"))
+    found = [known.needs_refresh(Members(each, each)) for each in names]
+    assert found == [False, False, True, False]
