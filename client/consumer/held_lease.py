@@ -70,6 +70,8 @@ class HeldLease:
         self._renewed = asyncio.Event()
         self._unnoticed_since = math.inf
         """The earliest time of a close that is noticed now; infinite if it is noticed at once."""
+        self._iterations_left = 0
+        """Iterations that a cancelled `notice_close` leaves to the next one."""
 
     @property
     def remaining_s(self) -> float:
@@ -83,7 +85,9 @@ class HeldLease:
         """Let the event loop notice a closed connection; it may have been blocked since `since`."""
         self._unnoticed_since = since
         try:
-            for _ in range(_NOTICE_ITERATIONS):
+            self._iterations_left = self._iterations_left or _NOTICE_ITERATIONS
+            while self._iterations_left > 0:
+                self._iterations_left -= 1
                 await asyncio.sleep(0)
         finally:
             self._unnoticed_since = math.inf

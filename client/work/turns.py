@@ -5,7 +5,7 @@ attempt waits for earlier turns and for running jobs, and other jobs wait for ea
 Jobs have no time limit and may await each other, so every wait is bounded.
 
 A worker keeps its turn for as long as it has waited for it, provided that it goes on beginning
-jobs. So a queue of fast jobs gets about half of the time, instead of one job for each slow one.
+jobs. So a queue of fast jobs gets a share of the time, instead of one job for each slow one.
 
 Workers may belong to any thread and event loop. There is no lock, which a fork or a signal handler
 could leave held: each side first records what it begins, and then looks at what the others have.
@@ -96,10 +96,18 @@ class Turns:
         """Record that `job` begins; return False instead if it needs a turn. Any thread."""
         if job.admitted_at is None:
             job.admitted_at = monotonic()
-            if _queue and self.must_wait():
-                job.admitted_at = None
-                return False
+            if _queue:
+                self._end_last_attempt()
+                if self.must_wait():
+                    job.admitted_at = None
+                    return False
         return True
+
+    def _end_last_attempt(self) -> None:
+        """Let other workers run beside this one's kept turn, once its last attempt is reported."""
+        turn = self._own
+        if turn is not None and (job := turn.last_attempt) is not None and job.is_noted:
+            turn.last_attempt = None
 
     def has_other_workers(self) -> bool:
         return any(map(self._other_worker, [*_workers]))
@@ -119,7 +127,9 @@ class Turns:
 
     def ask(self, last_attempt: Job | None) -> Turn:
         """Join the queue, or use the turn that this worker has kept."""
-        if (turn := self._kept_turn()) is None:
+        turn = self._kept_turn()
+        # Turns behind an ordinary one may have come already, so it cannot become a last attempt.
+        if turn is None or (last_attempt is not None and turn.last_attempt is None):
             turn = self._own = Turn(last_attempt, monotonic())
         turn.is_waiting, turn.last_attempt, turn.asked_at = True, last_attempt, monotonic()
         _queue[turn] = self._self
@@ -146,7 +156,9 @@ class Turns:
             await asyncio.sleep(POLL_S)
         now = turn.busy_at = monotonic()
         if turn.kept_until is None:
-            turn.kept_until = now + min(now - turn.asked_at, ALONE_S)
+            # Each wait is the sum of the others' turns, which together must stay below `WAIT_S`.
+            turn.kept_until = now + min(now - turn.asked_at, ALONE_S / (len(_workers) or 1))
+        _queue.setdefault(turn, self._self)  # another thread may have taken it for over
 
     def _has_come(self, turn: Turn) -> bool:
         now = monotonic()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import AsyncIterator
+from contextlib import ExitStack
 from typing import Any
 
 import pytest
@@ -128,6 +129,36 @@ async def test_worker_keeps_its_turn_for_as_long_as_it_has_waited(
         monkeypatch.setattr(turns, "GAP_S", 0.0)  # it begins no further job
         async with await behind:
             pass
+
+
+async def test_ordinary_jobs_after_a_last_attempt_keep_no_other_worker_waiting(
+    log: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(turns, "GAP_S", 3600.0)
+    async with log.work("risky", **LAST) as risky, log.work("healthy", group="g") as healthy:
+        async with await anext(healthy):
+            last = asyncio.ensure_future(anext(risky))
+            await until(lambda: risky._turns._own)
+            risky._turns._own.asked_at -= 600
+        async with await last:
+            await log.produce("risky", "ordinary")
+        async with await anext(risky), await anext(healthy) as job:
+            assert job.record.value == b"b"
+
+
+@pytest.mark.parametrize("count", [2, 3, 8])
+async def test_kept_turns_of_all_workers_end_before_the_longest_wait(count: int) -> None:
+    """After that wait, a last attempt would run beside another job."""
+    workers, kept_s = [turns.Turns(list) for _ in range(count)], 0.0
+    with ExitStack() as stack:
+        for worker in workers:
+            stack.enter_context(worker.joined())
+        for worker in workers:
+            turn = worker.ask(None)
+            turn.asked_at -= turns.WAIT_S
+            await worker.wait_for(turn)
+            kept_s += turn.kept_until - turn.busy_at
+    assert kept_s == pytest.approx(turns.ALONE_S)
 
 
 async def test_waiting_last_attempt_keeps_its_lease(log: AsyncClient) -> None:

@@ -160,6 +160,20 @@ async def test_holder_that_blocks_the_loop_counts_from_before_it_did(
         await proxy.start()
 
 
+async def test_calls_that_are_cancelled_on_a_busy_loop_still_get_a_record(log: AsyncClient) -> None:
+    async with log.consume("orders", group="mails") as orders:
+        await anext(orders)
+        for _ in range(5):
+            orders._yield_at = 0.0
+            call = asyncio.ensure_future(anext(orders))
+            for _ in range(4):  # a timeout allows only a few slow iterations
+                await asyncio.sleep(0)
+            if not call.cancel():
+                break
+            await asyncio.wait([call])
+        assert call.result().offset == 1
+
+
 async def test_leader_that_stops_does_not_pause_the_holder(
     node: Node, log: AsyncClient, caplog: pytest.LogCaptureFixture
 ) -> None:
