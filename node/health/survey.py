@@ -21,7 +21,6 @@ from cute_logger.client.models.groups import GroupInfo
 from cute_logger.client.transport.endpoints import without_password
 from cute_logger.client.transport.trust import failure_reason, load_ca_context, system_tls_context
 from cute_logger.common.health.model import CertificateValidity
-from cute_logger.common.tls.expiry import validity_of
 
 from .log_streams import find_log_streams
 
@@ -146,6 +145,8 @@ def _certificate_expiry(url: str) -> CertificateValidity | TlsFailed | None:
     parts = urlsplit(url)
     if parts.scheme != "https" or parts.hostname is None:
         return None
+    from cute_logger.common.tls.expiry import validity_of  # here, to spare commands without TLS
+
     try:
         with (
             socket.create_connection((parts.hostname, parts.port or 443), RESPONSE_S) as plain,
