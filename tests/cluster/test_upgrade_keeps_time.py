@@ -12,6 +12,7 @@ import pytest
 from cute_logger.client import AsyncClient
 from cute_logger.testing.cluster import ProcessCluster
 from support.builds import RELEASE_0_7, command_of
+from support.command import cute_here
 from support.extent import beyond_sample
 from support.processes import PATIENT
 from support.waiting import DEADLINE_S
@@ -55,8 +56,7 @@ async def test_nodes_of_the_other_build_continue_from_the_leaders_time(
             start(name, () if is_upgrade else earlier)
             await nodes.leader()
             if is_upgrade:  # the runbook's next step makes an older leader write its time
-                async with client(leader) as log:
-                    await log.probe_cluster()
+                await cute_here("cluster", "can-stop", leader, f"--server={nodes.url(name)}")
         before_ms = await left_ms(leader)
         nodes.kill(leader)
         assert await left_ms(await nodes.leader()) < before_ms + QUIET_S * 500
