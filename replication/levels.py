@@ -103,6 +103,8 @@ GENERATED_KEYS: Final = 9
 """Transaction keys that the Python client generates do not evict those that programs choose."""
 KAFKA_TAKEOVERS: Final = 9
 """A Kafka transaction with offsets is lost once another member has taken over from its own."""
+EXPIRED_TOKENS: Final = 9
+"""An expired token is remembered after it is dropped, so that its use can be reported."""
 
 
 @cache

@@ -42,6 +42,13 @@ def findings(status: ClusterInfo, views: Sequence[ClusterInfo], now_ms: int) -> 
             f" new one, then run `cute token revoke {name}`"
         )
         yield Finding("token_expires", reason, "root-token")
+    replaced = {name: end for view in views for name, end in view.replaced_tokens.items()}
+    for name, end_ms in sorted(replaced.items()):
+        reason = (
+            f"an earlier token {name} is in use and {_expiry_text(end_ms - now_ms)}: give its"
+            " clients the current token of that name"
+        )
+        yield Finding("token_expires", reason, "root-token")
     yield from _backup_findings(status, now_ms)
     yield from _verification_findings(status, now_ms)
     yield from _archive_findings(status, now_ms)

@@ -233,6 +233,8 @@ class ClusterInfo:
     since the epoch; None if never."""
     certificates: list[CertificateValidity] = field(default_factory=list)
     """Validity of the certificates in the responding node's chain; empty before 0.8.0."""
+    replaced_tokens: dict[str, int] = field(default_factory=dict)
+    """Like `expiring_tokens`, for expired tokens in use whose name a newer token has."""
 
     def __post_init__(self) -> None:
         if isinstance(self.feature_level, list):  # in 0.1.0, `nodes` was the seventh field

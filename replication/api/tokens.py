@@ -8,7 +8,7 @@ from ..errors import UnknownToken
 from ..state.commands import CreateToken, DeleteToken
 from ..state.level_checks import check_level
 from ..state.machine import StateMachine
-from ..state.tokens import Token
+from ..state.tokens import ExpiredToken, Token
 from .reads import Reads
 from .writes import Writes
 
@@ -33,6 +33,10 @@ class Tokens:
         """
         self._reads.check_synced()
         return self._machine.tokens.find(digest)
+
+    def find_expired(self, digest: bytes) -> ExpiredToken | None:
+        """Return what remains of an expired token that `find` no longer returns."""
+        return self._machine.tokens.find_expired(digest)
 
     def all(self) -> list[Token]:
         """Return all tokens, oldest first. Raises NotReady."""

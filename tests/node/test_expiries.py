@@ -19,6 +19,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cute_logger.client import AsyncClient
 from support.certificates import HOST, settings_of
 from support.command import cute_here
+from support.waiting import until
 
 DAY_S = 86_400
 ROOT = "r" * 40
@@ -66,6 +67,40 @@ async def test_token_is_reported_while_it_is_in_use_and_expires_soon(
             assert [*node.context.access.expiries()] == ["billing"]
         await log.revoke_token("billing")
         assert node.context.access.expiries() == {}
+
+
+@pytest.mark.parametrize("new_name", ["build-job", "billing"])
+@pytest.mark.parametrize("was_used", [True, False])
+async def test_expired_token_is_reported_after_another_was_created(
+    start_node: Any, tmp_path: Path, new_name: str, was_used: bool
+) -> None:
+    (tmp_path / "root").write_text(ROOT)
+    node = await start_node(root_token_file=str(tmp_path / "root"))
+
+    async def refusal(secret: str) -> str:
+        headers = {"Authorization": f"Bearer {secret}"}
+        return (await node.call("GET", "/v1/streams", status=401, headers=headers))["detail"]
+
+    async with AsyncClient(node.config.http_url, token=ROOT) as log:
+        old = await log.create_token("billing", "read", expires_in_ms=1)
+        (expiry,) = [each.expires_at for each in await log.tokens()]
+        await until(lambda: node.replica.tokens.now_ms() > expiry, "the token to expire")
+        if was_used:
+            await refusal(old)
+        new = await log.create_token(new_name, "read")
+        node.context.access.evict_revoked_callers()
+        assert len(await findings(node, CUTE_TOKEN=ROOT)) == was_used
+
+        assert await refusal(old) == "the token billing has expired"
+        assert [each.name for each in await log.tokens()] == [new_name]
+        (reason,) = await findings(node, CUTE_TOKEN=ROOT)
+        assert "token billing is in use and expired" in reason
+        assert ("revoke" in reason) == (new_name != "billing"), "it would revoke the new token"
+        assert len(await findings(node, CUTE_TOKEN=new)) == (new_name == "billing")
+
+        await log.revoke_token("billing")
+        assert await refusal(old) == "unknown or revoked token"
+        assert await findings(node, CUTE_TOKEN=ROOT) == []
 
 
 class Issued:

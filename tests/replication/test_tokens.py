@@ -9,7 +9,9 @@ from msgspec.structs import replace
 
 from cute_logger.node.backup.catalog import BackupState
 from cute_logger.node.backup.verify import _describe_difference
+from cute_logger.replication import levels
 from cute_logger.replication.errors import InvalidRequest, NotReady, UnknownToken
+from cute_logger.replication.state import tokens
 from cute_logger.replication.state.batch_cache import BatchCache
 from cute_logger.replication.state.commands import CreateToken, DeleteToken
 from cute_logger.replication.state.machine import StateMachine
@@ -57,6 +59,42 @@ def test_expired_tokens_are_removed_when_another_is_created(applied: Applied) ->
     assert names(applied.machine) == ["short", "long"]
     applied(CreateToken(token("short", "again"), 2_000))
     assert names(applied.machine) == ["long", "short"]
+
+
+def expire(applied: Applied, *names: str) -> None:
+    """Create tokens that have expired, and drop them."""
+    for name in names:
+        applied(CreateToken(token(name, ends_at=1), applied.now))
+    applied(CreateToken(token("next"), applied.now), DeleteToken("next", applied.now))
+
+
+def test_dropped_token_is_remembered_in_checkpoints_until_it_is_revoked(applied: Applied) -> None:
+    expire(applied, "billing")
+    restored = StateMachine(BatchCache(0), 0)
+    restore(list(Snapshot(applied.machine).sections({})), restored)
+    digest = token("billing").digest
+    assert restored.tokens.find(digest) is None
+    assert restored.tokens.find_expired(digest) == tokens.ExpiredToken("billing", digest, 1)
+    assert len(restored.tokens) == 0
+
+    assert applied(DeleteToken("billing", applied.now)) is None
+    assert applied.machine.tokens.find_expired(digest) is None
+    assert isinstance(applied(DeleteToken("billing", applied.now)), UnknownToken)
+
+
+def test_only_the_last_dropped_tokens_are_remembered(
+    applied: Applied, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(tokens, "EXPIRED_TOKENS_MAX", 2)
+    expire(applied, *"abc")
+    assert [each.name for each in applied.machine.tokens.dump_expired()] == ["b", "c"]
+
+
+def test_dropped_token_is_forgotten_while_older_builds_may_be_members() -> None:
+    applied = Applied(level=levels.EXPIRED_TOKENS - 1)
+    expire(applied, "billing")
+    assert applied.machine.tokens.dump_expired() == []
+    assert isinstance(applied(DeleteToken("billing", applied.now)), UnknownToken)
 
 
 def test_token_count_is_bounded(applied: Applied, monkeypatch: pytest.MonkeyPatch) -> None:

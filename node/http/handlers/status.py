@@ -59,6 +59,7 @@ def _with_server_facts(status: ClusterInfo, context: Context) -> ClusterInfo:
         log_problems=context.log_tally.problems(),
         expiring_tokens=expiring,
         short_lived_tokens=context.access.short_lived(expiring),
+        replaced_tokens=context.access.replaced_expiries(),
         overload=load.overload(),
         polls=slot_usage(len(load.polls), config.polls_max, load.polls.values()),
         connections=slot_usage(context.connections, connections_max, load.connections.values()),
@@ -73,6 +74,9 @@ def _visible_to(caller: Caller, status: ClusterInfo) -> ClusterInfo:
 
     def readable(by_stream: dict[str, T]) -> dict[str, T]:
         return {name: each for name, each in by_stream.items() if caller.may("read", stream=name)}
+
+    def own(by_token: dict[str, int]) -> dict[str, int]:
+        return {name: each for name, each in by_token.items() if name == caller.name}
 
     if (shortage := status.space_shortage) and not caller.may("read", stream=shortage.stream):
         shortage = replace(shortage, stream=None)
@@ -102,8 +106,7 @@ def _visible_to(caller: Caller, status: ClusterInfo) -> ClusterInfo:
         polls=polls and replace(polls, streams=readable(polls.streams)),
         connections=connections and replace(connections, streams=readable(connections.streams)),
         log_problems=readable(status.log_problems),
-        expiring_tokens={
-            name: end for name, end in status.expiring_tokens.items() if name == caller.name
-        },
+        expiring_tokens=own(status.expiring_tokens),
+        replaced_tokens=own(status.replaced_tokens),
         short_lived_tokens=[name for name in status.short_lived_tokens if name == caller.name],
     )
