@@ -48,8 +48,20 @@ def test_architecture_map_lists_exactly_the_existing_folders() -> None:
     assert not missing
 
 
+def test_tour_names_only_what_its_files_define() -> None:
+    tour = section("A tour of the core")
+    files = [ROOT / path for path in re.findall(r"\]\((\S+\.py)\)", tour)]
+    source = "".join(file.read_text() for file in files)
+    defined = set(re.findall(r"^ *(?:class|def|async def) (\w+)", source, re.MULTILINE))
+    named = {name for each in re.findall(r"`([\w.]+)`", tour) for name in each.split(".")}
+    assert len(files) == 15
+    assert named
+    assert named <= defined
+
+
 def test_each_where_do_i_change_row_names_one_file() -> None:
-    _, _, *rows = re.findall(r"^\|.*\|$", section("Where do I change …?"), re.MULTILINE)
+    table = section("Where do I change …?").split("| what | where |\n")[1]
+    _, *rows = re.findall(r"^\|.*\|$", table, re.MULTILINE)
     assert len(rows) >= 20
     for row in rows:
         assert len(FILE.findall(row)) == 1, row

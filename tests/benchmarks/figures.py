@@ -36,6 +36,13 @@ BATCH_BYTES = 256 * 1024
 READ_BYTES, READ_RECORDS_MAX = 32 << 20, 100_000
 HEADLINE_RATE = "append 100 B records in batches, records/s"
 HEADLINE_GAP = "pause in writes after `kill -9` of the leader, s"
+HEADLINE_SINGLE = "64 writers, each with one 1 KB append in flight, appends/s"
+HEADLINES = {
+    HEADLINE_RATE: (OURS, "records of 100 bytes a second"),
+    HEADLINE_SINGLE: (OURS, "single appends of 1 KB"),
+    HEADLINE_GAP: ("median", "s after `kill -9`"),
+}
+"""The rows that the README repeats, each with its column and the words that follow it there."""
 
 Rounds = dict[str, dict[str, list[float]]]
 """Each round's result, by row and column."""
@@ -150,9 +157,7 @@ def _cases(seconds: float) -> dict[Case, dict[str, Callable[[Measured], float]]]
     for name, size in SIZES.items():
         stored = case(Kind.CATCH_UP, size, records=min(READ_RECORDS_MAX, READ_BYTES // size))
         cases[stored] = {f"read stored {name} records, records/s": rate}
-    cases[case(Kind.ONE_IN_FLIGHT, 1000, producers=64, warm_up_s=seconds)] = {
-        "64 writers, each with one 1 KB append in flight, appends/s": rate
-    }
+    cases[case(Kind.ONE_IN_FLIGHT, 1000, producers=64, warm_up_s=seconds)] = {HEADLINE_SINGLE: rate}
     cases[case(Kind.ONE_IN_FLIGHT, 1000)] = {
         f"one 1 KB append at a time, {name} ms": lambda one, name=name: one.outcome.latency_ms[name]
         for name in ("p50", "p99")
@@ -274,11 +279,12 @@ def with_blocks(page: str, blocks: Mapping[str, str]) -> str:
     return page
 
 
-def with_headline(readme: str, rate: str, gap: str) -> str:
-    pattern = r"three nodes take \S+( records of 100 bytes a second, and writes resume )\S+ s"
-    updated, count = re.subn(pattern, rf"three nodes take {rate}\g<1>{gap} s", readme)
-    assert count == 1, "the README's sentence with the headline figures has changed"
-    return updated
+def with_headlines(readme: str, figures: Mapping[str, str]) -> str:
+    """Return the README with the given figures, by their rows in `HEADLINES`."""
+    for row, (_, words) in HEADLINES.items():
+        readme, count = re.subn(rf"\S+(?= {re.escape(words)})", figures[row], readme)
+        assert count == 1, f"expected one figure before {words!r} in the README, got {count}"
+    return readme
 
 
 def publish_table(name: str, table: str) -> None:
@@ -294,5 +300,5 @@ def _measured_on() -> str:
 def _publish(blocks: Mapping[str, str], rounds: Rounds) -> None:
     page, readme = ROOT / "docs/figures.md", ROOT / "README.md"
     page.write_text(with_blocks(page.read_text(), blocks))
-    rate, gap = shown(rounds[HEADLINE_RATE][OURS]), shown(rounds[HEADLINE_GAP]["median"])
-    readme.write_text(with_headline(readme.read_text(), rate, gap))
+    figures = {row: shown(rounds[row][column]) for row, (column, _) in HEADLINES.items()}
+    readme.write_text(with_headlines(readme.read_text(), figures))

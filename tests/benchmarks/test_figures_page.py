@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from benchmarks.figures import HEADLINE_GAP, HEADLINE_RATE, ROOT, shown, with_blocks, with_headline
+from benchmarks.figures import HEADLINES, ROOT, shown, with_blocks, with_headlines
 
 
 def test_figure_is_a_rounded_median_and_left_out_when_noisy() -> None:
@@ -22,8 +22,5 @@ def test_run_replaces_only_the_marked_blocks() -> None:
 
 def test_readme_repeats_the_headline_figures_of_the_page() -> None:
     page, readme = (ROOT / "docs/figures.md").read_text(), (ROOT / "README.md").read_text()
-    rate, gap = (
-        re.findall(rf"\| {re.escape(row)} \| (\S+) ", page)[0]
-        for row in (HEADLINE_RATE, HEADLINE_GAP)
-    )
-    assert with_headline(readme, rate, gap) == readme
+    figures = {row: re.findall(rf"\| {re.escape(row)} \| (\S+) ", page)[0] for row in HEADLINES}
+    assert with_headlines(readme, figures) == readme

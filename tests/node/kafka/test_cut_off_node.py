@@ -97,7 +97,7 @@ async def test_request_that_gets_no_referral_ends_the_connection(
 def test_clients_that_know_only_the_cut_off_node_find_the_leader(
     cut_off: URL, refresh_ms: int
 ) -> None:
-    """With librdkafka's default, a consumer in a hundred stalls: see docs/reference/kafka.md."""
+    """With librdkafka's default, 1 % of consumers stall: see docs/reference/kafka-clients.md."""
 
     def consume(number: int) -> None:
         group = settings(cut_off, group_id=f"g{number}", auto_offset_reset="earliest")
