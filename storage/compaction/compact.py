@@ -6,16 +6,22 @@ leader decides, and every node makes the same segments.
 
 from __future__ import annotations
 
-from ..log.log import KEYS_MAX, Log
 from .bitmap import BitmapReader
 from .merge import Merge, swap
 from .planner import PlannedMerge, Planner
+from .source import CompactableLog
 
+KEYS_MAX = 500_000
+"""The most distinct keys that one compaction tracks: 100 MB of memory at most."""
 _PIECE_BYTES = 256 * 1024
 
 
 def compact(
-    log: Log, *, cleaned_until: int = 0, tombstones_below: int = 0, keys_max: int = KEYS_MAX
+    log: CompactableLog,
+    *,
+    cleaned_until: int = 0,
+    tombstones_below: int = 0,
+    keys_max: int = KEYS_MAX,
 ) -> int:
     """Keep only the newest record of each key in the sealed segments, at its offset.
 
@@ -49,7 +55,7 @@ def compact(
     return max(cleaned_until, planner.below)
 
 
-def _merge(log: Log, planned: PlannedMerge) -> None:
+def _merge(log: CompactableLog, planned: PlannedMerge) -> None:
     merge, bitmap = Merge(log, planned.run), BitmapReader(planned.bitmap)
     try:
         while merge.made is None:

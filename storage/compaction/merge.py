@@ -8,7 +8,7 @@ until they are complete and durable; `Log.swap` then renames them and replaces t
 
 The chain is rebuilt: the first batch carries what the run's first one carried, the others their
 predecessor's digest. The batch after the run still carries the digest of a batch that is gone,
-which is therefore kept as the `bridge` (`Compacted` in `log/state.py`).
+which is therefore kept as the `bridge` (`Compacted` in `segments/sealed.py`).
 """
 
 from __future__ import annotations
@@ -19,12 +19,10 @@ from typing import NamedTuple
 from ..batches.batch import Batch
 from ..errors import OffsetOutOfRange
 from ..filesystem import Buffer
-from ..log.log import Log
-from ..log.sealed_segments import SealedSegment
-from ..log.state import Compacted
-from ..log.verify import VerifyCursor, read_verified
 from ..segments.names import SegmentName
+from ..segments.sealed import Compacted, SealedSegment, VerifyCursor
 from .batch_rewriter import BatchRewriter
+from .source import CompactableLog
 
 
 class Run(NamedTuple):
@@ -54,7 +52,7 @@ class MergedSegment(NamedTuple):
 class Merge:
     """The merge of consecutive sealed segments into a new one; at most one at a time per log."""
 
-    def __init__(self, log: Log, run: Run, *, keeps_positions: bool = False) -> None:
+    def __init__(self, log: CompactableLog, run: Run, *, keeps_positions: bool = False) -> None:
         """Create the new segment's temporary files. Raises OSError."""
         self.run = run
         self.made: MergedSegment | None = None
@@ -78,7 +76,7 @@ class Merge:
         log, end_offset = self._log, self.run.end_offset
         if log.first_offset > self.run.base_offset:
             raise OffsetOutOfRange(self.run.base_offset, log.first_offset, log.log_end_offset)
-        self._cursor, batches = read_verified(log, self._cursor, bytes_max, end=end_offset)
+        self._cursor, batches = log.read_verified(self._cursor, bytes_max, end=end_offset)
         self.records_before += sum(batch.count for batch in batches)
         if self._rewriter is None:
             self._rewriter = BatchRewriter(
@@ -114,7 +112,7 @@ class Merge:
         self._writer.abandon()
 
 
-def swap(log: Log, run: Run, made: MergedSegment, *, materializes: bool = False) -> None:
+def swap(log: CompactableLog, run: Run, made: MergedSegment, *, materializes: bool = False) -> None:
     """Replace the segments of `run` with the merged segment `made`.
 
     Set `materializes` if the new segment replaces a segment reference; see `Log.swap`.

@@ -15,13 +15,12 @@ from typing import NamedTuple
 
 from ..batches.segment_reference import is_reference
 from ..errors import OffsetOutOfRange
-from ..log.log import Log
-from ..log.sealed_segments import SealedSegment
-from ..log.verify import VerifyCursor, read_verified
 from ..segments.offset_index import RELATIVE_OFFSET_MAX
+from ..segments.sealed import SealedSegment, VerifyCursor
 from .bitmap import BITMAP_RECORDS_MAX
 from .merge import Run
 from .newest_offsets import NewestOffsets
+from .source import CompactableLog
 
 RUN_SEGMENTS_MAX = 1_000
 
@@ -60,7 +59,7 @@ class Planner:
 
     def __init__(
         self,
-        log: Log,
+        log: CompactableLog,
         *,
         cleaned_until: int,
         end_offset: int,
@@ -94,7 +93,7 @@ class Planner:
         """
         if self._cursor.offset >= self.below:
             return None
-        self._cursor, batches = read_verified(self._log, self._cursor, bytes_max, end=self.below)
+        self._cursor, batches = self._log.read_verified(self._cursor, bytes_max, end=self.below)
         for batch in batches:
             if is_reference(batch):  # a pass includes only trimmed ones, until their files are gone
                 raise OffsetOutOfRange(batch.base_offset, batch.next_offset, self.below)
@@ -120,7 +119,7 @@ class Planner:
             self._open.clear()
             self._evaluating, self._evaluated_until = None, end_offset
             return 0, None
-        self._cursor, batches = read_verified(self._log, self._cursor, bytes_max, end=end_offset)
+        self._cursor, batches = self._log.read_verified(self._cursor, bytes_max, end=end_offset)
         for batch in batches:
             bitmap = self._newest.bitmap(batch, self._tombstones_below)
             self._bitmap += bitmap

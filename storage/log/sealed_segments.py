@@ -9,27 +9,11 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections import OrderedDict
-from typing import NamedTuple
 
 from ..filesystem import FileSystem
-from ..segments.names import SegmentName
+from ..segments.sealed import SealedSegment as SealedSegment
 from ..segments.segment import Segment
 from .idle_segments import IdleSegments
-from .state import Compacted
-
-
-class SealedSegment(NamedTuple):
-    base_offset: int
-    next_offset: int
-    size: int
-    """The size of the segment's data file, in bytes."""
-    generation: int = 0
-    seam: Compacted | None = None
-    """Hash chain digests; None if the segment is not compacted, or no checkpoint stored them."""
-
-    @property
-    def name(self) -> SegmentName:
-        return SegmentName(self.base_offset, self.generation)
 
 
 class SealedSegments:

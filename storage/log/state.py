@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import pairwise
-from typing import Annotated, Any, NamedTuple, TypeAlias
+from typing import Annotated, Any, TypeAlias
 
 import msgspec
 
@@ -13,6 +13,7 @@ from ..batches.batch import CHAIN_START
 from ..numbers import Number
 from ..segments.names import SegmentName
 from ..segments.offset_index import POSITION_MAX
+from ..segments.sealed import Compacted as Compacted
 
 _Size: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=POSITION_MAX)]
 Generation: TypeAlias = Annotated[int, msgspec.Meta(ge=1, le=10**18 - 1)]
@@ -46,20 +47,6 @@ def check_segment_bytes_max(segment_bytes_max: int) -> None:
         raise ValueError(
             f"segment_bytes_max: expected 1 to {POSITION_MAX}, got {segment_bytes_max}"
         )
-
-
-class Compacted(NamedTuple):
-    """The generation and the digests of a segment that compaction made.
-
-    The batch after it is chained to a batch that is gone: it carries `bridge`, not `digest`.
-    """
-
-    base_offset: int
-    generation: int
-    digest: bytes
-    """The digest of the segment's last batch."""
-    bridge: bytes
-    """The digest of the last batch of the segments that compaction replaced with this one."""
 
 
 class _PackedState(msgspec.Struct, array_like=True, forbid_unknown_fields=True):

@@ -13,7 +13,7 @@ from cute_logger.storage.batches.segment_reference import rebase_batch, source_o
 from cute_logger.storage.compaction.merge import MergedSegment
 from cute_logger.storage.errors import OffsetOutOfRange
 from cute_logger.storage.log.log import Log
-from cute_logger.storage.log.verify import VerifyCursor, read_verified
+from cute_logger.storage.log.verify import VerifyCursor
 from cute_logger.storage.segments.names import SegmentName
 
 from ...state.compacted_run import CompactedRun
@@ -72,8 +72,8 @@ class SegmentCopy:
         if staging_log is None:
             raise OffsetOutOfRange(self._cursor.offset, 0, 0)
         with attributed_to_staging(self._staging_id):
-            self._cursor, batches = read_verified(
-                staging_log, self._cursor, STEP_BYTES, end=self._end
+            self._cursor, batches = staging_log.read_verified(
+                self._cursor, STEP_BYTES, end=self._end
             )
         rebased = []
         for batch in batches:
