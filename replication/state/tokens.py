@@ -42,7 +42,7 @@ class Token(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
 
 
 class ExpiredToken(msgspec.Struct, frozen=True, array_like=True):
-    """What remains of a dropped token. It grants nothing, and only names a refused client."""
+    """The remainder of a dropped token. It grants nothing, and only names a refused client."""
 
     name: str
     digest: Digest
