@@ -7,9 +7,10 @@
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections import deque
-from collections.abc import AsyncGenerator, Callable, Sequence
+from collections import Counter, deque
+from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
 from contextlib import aclosing
+from dataclasses import dataclass, field
 from hashlib import sha256
 from itertools import pairwise
 from operator import attrgetter
@@ -34,6 +35,8 @@ State: TypeAlias = Literal["unchanged", "changed", "missing", "removed", "unchec
 Progress: TypeAlias = Callable[[int, int], None]
 """A function that gets the number of records and of bytes that were just hashed."""
 
+_UNREADABLE: Final = "cute-unreadable"
+"""The header of a placeholder for a Kafka record that cannot be decoded."""
 _pack = msgspec.msgpack.Encoder().encode
 
 
@@ -74,8 +77,29 @@ class Finding(msgspec.Struct):
     end: int
     state: State
     """`missing`: the partition ends too early, or is gone. `removed`: before its log start offset.
-    `unchecked`: retained, but the start of their range was removed."""
+    `unchecked`: retained, but the start of their range was removed.
+
+    The offsets are empty if a partition without ranges is gone."""
     last_append_time: int | None
+
+
+@dataclass(slots=True)
+class Coverage:
+    """The records that a check has read, and those that its digest leaves out."""
+
+    records: int = 0
+    placeholders: int = 0
+    """Count of the `records` that stand for unreadable Kafka records."""
+    other_partitions: list[str] = field(default_factory=list)
+    """Partitions of the stream that are not in the digest."""
+    earlier_offsets: dict[str, range] = field(default_factory=dict)
+    """Retained offsets before the digest's first range, by partition."""
+
+    def count(self, records: Sequence[Record]) -> None:
+        self.records += len(records)
+        self.placeholders += sum(
+            _UNREADABLE in (each.headers or ()) for each in records if each.value is None
+        )
 
 
 async def create_digest(
@@ -100,15 +124,20 @@ async def create_digest(
 
 
 async def check_digest(
-    log: AsyncClient, digest: StreamDigest, progress: Progress | None = None
+    log: AsyncClient,
+    digest: StreamDigest,
+    progress: Progress | None = None,
+    coverage: Coverage | None = None,
 ) -> list[Finding]:
     """Compare a stream with its digest; return findings for all digested offsets, in order.
 
-    Raises InvalidRequest for a compacted stream, and what reads raise.
+    `coverage` is filled for `warnings_of`. Raises InvalidRequest for a compacted stream, and what
+    reads raise.
     """
     findings: list[Finding] = []
-    for name, ranges in digest.partitions.items():
-        async for found in _check_partition(log, name, ranges, progress):
+    coverage = coverage or Coverage()
+    for name in digest.partitions:
+        async for found in _check_partition(log, digest, name, progress, coverage):
             last = findings[-1] if findings else None
             if last and (last.partition, last.state) == (name, found.state):
                 last.end, last.last_append_time = found.end, found.last_append_time
@@ -119,10 +148,12 @@ async def check_digest(
 
 def failure_of(digest: StreamDigest, findings: Sequence[Finding], *, is_strict: bool) -> str | None:
     """Return the reason why a check has failed; None if it has passed."""
-    for each in findings:
+    for each in sorted(findings, key=lambda each: each.start == each.end):  # lost records first
         where = f"offsets {each.start} to {each.end - 1} of {each.partition}"
         if each.state == "changed":
             return f"{where} differ from the digest"
+        if each.state == "missing" and each.start == each.end:
+            return f"{each.partition} does not exist"
         if each.state == "missing":
             return f"{where} are missing, in whole or in part"
         if each.state == "removed" and digest.immutable:
@@ -132,6 +163,30 @@ def failure_of(digest: StreamDigest, findings: Sequence[Finding], *, is_strict: 
     if findings and not any(each.state == "unchanged" for each in findings):
         return "nothing could be checked: records were removed from every range"
     return None
+
+
+def warnings_of(findings: Sequence[Finding], coverage: Coverage) -> Iterator[str]:
+    """Yield each reason why a check has compared nothing, or only a part; newer records aside."""
+    sizes = Counter[State]()
+    for each in findings:
+        sizes[each.state] += each.end - each.start
+    total, compared = sizes.total(), sizes.pop("unchanged", 0) + sizes.pop("changed", 0)
+    skipped = ", ".join(f"{size:,} {state}" for state, size in sizes.items() if size)
+    if not (compared and coverage.records) and not any(f.state == "changed" for f in findings):
+        yield f"nothing was compared: {skipped or 'the digest covers no records'}"
+    elif skipped:
+        yield f"only {compared:,} of the digest's {total:,} offsets were compared: {skipped}"
+    if coverage.placeholders:
+        yield (
+            "unreadable Kafka records were compared without their content:"
+            f" {coverage.placeholders:,} with the header {_UNREADABLE}"
+        )
+    for name, offsets in coverage.earlier_offsets.items():
+        where = f"offsets {offsets.start} to {offsets.stop - 1} of {name}"
+        yield f"{where} were not compared: the digest begins after them"
+    if coverage.other_partitions:
+        names = ", ".join(coverage.other_partitions)
+        yield f"partitions that the digest lacks were not compared: {names}"
 
 
 def split_offsets(start: int, end: int) -> list[range]:
@@ -179,17 +234,19 @@ async def _describe(log: AsyncClient, name: str) -> StreamInfo:
 
 
 async def _check_partition(
-    log: AsyncClient, name: str, ranges: Sequence[RangeDigest], progress: Progress | None
+    log: AsyncClient, digest: StreamDigest, name: str, progress: Progress | None, coverage: Coverage
 ) -> AsyncGenerator[Finding, None]:
-    left = deque(ranges)
+    left = deque(digest.partitions[name])
     try:
         info = await _describe(log, name)
     except UnknownStream:
-        if not ranges:
-            raise
-        yield Finding(name, left[0].start, left[-1].end, "missing", left[-1].last_append_time)
+        yield _missing(name, left)
         return
     log_start = info.log_start_offset
+    if name == digest.stream:
+        coverage.other_partitions = [it for it in info.partitions if it not in digest.partitions]
+    if left and (earlier := range(log_start, min(left[0].start, info.high_watermark))):
+        coverage.earlier_offsets[name] = earlier
     while left and left[0].end <= info.high_watermark:
         if left[0].start < log_start:
             cut = left.popleft()
@@ -199,18 +256,28 @@ async def _check_partition(
             continue
         present = [range(each.start, each.end) for each in left if each.end <= info.high_watermark]
         try:
-            async for found in _hash_ranges(log, info, present, progress):
+            async for found in _hash_ranges(log, info, present, progress, coverage):
                 kept = left.popleft()
                 state: State = "unchanged" if found.sha256 == kept.sha256 else "changed"
                 yield Finding(name, kept.start, kept.end, state, kept.last_append_time)
         except OffsetTrimmed as trimmed:
             log_start = trimmed.log_start_offset
     if left:
-        yield Finding(name, left[0].start, left[-1].end, "missing", left[-1].last_append_time)
+        yield _missing(name, left)
+
+
+def _missing(name: str, ranges: Sequence[RangeDigest]) -> Finding:
+    if not ranges:
+        return Finding(name, 0, 0, "missing", None)
+    return Finding(name, ranges[0].start, ranges[-1].end, "missing", ranges[-1].last_append_time)
 
 
 async def _hash_ranges(
-    log: AsyncClient, info: StreamInfo, ranges: Sequence[range], progress: Progress | None
+    log: AsyncClient,
+    info: StreamInfo,
+    ranges: Sequence[range],
+    progress: Progress | None,
+    coverage: Coverage | None = None,
 ) -> AsyncGenerator[RangeDigest, None]:
     """Yield the digest of each of the consecutive `ranges`. Raises OffsetTrimmed, UnknownStream."""
     if not ranges:
@@ -221,6 +288,8 @@ async def _hash_ranges(
         async for page in pages:
             if page.stream_id != info.id:
                 break
+            if coverage is not None:
+                coverage.count(page.records)
             first = 0
             while left:
                 stop = bisect_left(page.records, left[0].stop, key=attrgetter("offset"))

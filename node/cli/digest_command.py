@@ -7,7 +7,15 @@ from typing import Final
 import click
 import msgspec
 
-from ...client.digests import Finding, StreamDigest, check_digest, create_digest, failure_of
+from ...client.digests import (
+    Coverage,
+    Finding,
+    StreamDigest,
+    check_digest,
+    create_digest,
+    failure_of,
+    warnings_of,
+)
 from ...common.moments import moment_text
 from ...common.plain_text import read_plain
 from ...common.units import MiB
@@ -48,11 +56,13 @@ async def digest(
     """Print SHA-256 digests of the stream NAME as JSON, or check earlier ones.
 
     Keep the output where the cluster's operators cannot change it. A check ignores newer records,
-    and reports those that retention or a trim has removed.
+    and reports those that retention or a trim has removed. It warns on stderr if it has compared
+    nothing, or only a part.
     """
     if is_strict and path is None:
         raise click.UsageError("--strict requires --check")
     kept = None if path is None else _read_digest(path, name)
+    coverage = Coverage()
     async with connected_client(server) as client:
         if kept is None:
             with progress("digest") as count_more:
@@ -60,11 +70,13 @@ async def digest(
             print_json(msgspec.to_builtins(created))
             return
         with progress("check") as count_more:
-            findings = await check_digest(client, kept, count_more)
+            findings = await check_digest(client, kept, count_more, coverage)
     failure = failure_of(kept, findings, is_strict=is_strict)
     result = {"stream": name, "failure": failure, "findings": msgspec.to_builtins(findings)}
     text = "\n".join(map(_describe, findings)) or f"{name}: the digest covers no records"
     print_result(result, text, as_json=as_json)
+    for warning in warnings_of(findings, coverage):
+        click.echo(f"cute: warning: {warning}", err=True)
     if failure is not None:
         raise click.ClickException(failure)
 
@@ -80,6 +92,8 @@ def _read_digest(path: str, name: str) -> StreamDigest:
 
 
 def _describe(finding: Finding) -> str:
+    if finding.start == finding.end:
+        return f"{finding.partition}: {finding.state} (it had no records)"
     text = f"{finding.partition}: offsets {finding.start} to {finding.end - 1}: {finding.state}"
     if finding.state == "removed" and finding.last_append_time is not None:
         return f"{text} (appended by {moment_text(finding.last_append_time)})"

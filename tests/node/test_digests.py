@@ -27,7 +27,7 @@ from cute_logger.client.digests import (
 from cute_logger.testing.cluster import ProcessCluster
 from support.command import cute_here
 
-from .kafka.test_appends_as_records import append
+from .kafka.test_appends_as_records import NONSENSE, append
 from .test_header_list import FROM_KAFKA, PAIRS
 
 PAGE = (Path(__file__).parents[2] / "docs/reference/digests.md").read_text()
@@ -155,6 +155,74 @@ async def test_removed_ranges_are_reported_and_the_rest_is_checked(log, digest, 
     assert "nothing could be checked" in (await digest("audit", "--check", file)).stderr
     await log.delete_stream("audit")
     assert "0 to 999 of audit are missing" in (await digest("audit", "--check", file)).stderr
+
+
+@pytest.fixture
+def warnings(digest, tmp_path) -> Callable:
+    """A function that checks a digest, as text and as JSON; returns exit code and warnings."""
+
+    async def check(kept: dict) -> tuple[int, str]:
+        (file := tmp_path / "checked").write_text(json.dumps(kept))
+        text, as_json = [
+            await digest(kept["stream"], "--check", file, *o) for o in ([], ["--json"])
+        ]
+        assert (text.code, text.stderr) == (as_json.code, as_json.stderr)
+        assert bool(json.loads(as_json.stdout)["failure"]) == bool(text.code)
+        return text.code, "\n".join(re.findall(r"^cute: warning: (.*)", text.stderr, re.M))
+
+    return check
+
+
+async def test_check_warns_if_it_compared_nothing_or_a_part(log, digest, warnings) -> None:
+    empty = json.loads((await digest("audit")).stdout)
+    await log.produce("audit", RECORDS)
+    kept = json.loads((await digest("audit")).stdout)
+    await log.produce("audit", "newer")
+    assert await warnings(kept) == (0, "")
+    assert await warnings(empty) == (0, "nothing was compared: the digest covers no records")
+    assert await warnings(kept | {"partitions": {"audit": kept["partitions"]["audit"][2:]}}) == (
+        0,
+        "offsets 0 to 7 of audit were not compared: the digest begins after them",
+    )
+    await log.trim("audit", 101)
+    assert await warnings(kept) == (
+        0,
+        "only 896 of the digest's 1,000 offsets were compared: 101 removed, 3 unchecked",
+    )
+    await log.trim("audit", 999)
+    assert await warnings(kept) == (1, "nothing was compared: 999 removed, 1 unchecked")
+    await log.delete_stream("audit")
+    assert await warnings(kept) == (1, "nothing was compared: 1,000 missing")
+    assert await warnings(empty) == (1, "nothing was compared: the digest covers no records")
+
+
+async def test_check_warns_of_placeholders_and_other_partitions(
+    node, log, digest, warnings
+) -> None:
+    await log.create_stream("topic", partitions=2)
+    await log.produce("topic", "one")
+    count = (await append(node, NONSENSE, stream="topic@1")).count
+    kept = json.loads((await digest("topic")).stdout)
+    code, text = await warnings(kept)
+    assert (code, text.startswith("unreadable Kafka records"), f": {count} " in text) == (0, 1, 1)
+    del kept["partitions"]["topic@1"]
+    assert await warnings(kept) == (
+        0,
+        "partitions that the digest lacks were not compared: topic@1",
+    )
+
+
+async def test_missing_empty_partition_keeps_the_other_findings(node, log, monkeypatch) -> None:
+    monkeypatch.setattr(node.replica.writes, "wall_ms", lambda: NOW)
+    await log.create_stream("topic", partitions=2)
+    await log.produce("topic", RECORDS[:2])
+    kept = await create_digest(log, "topic")
+    await log.delete_stream("topic")
+    assert brief(await check_digest(log, kept)) == [(0, 2, "missing"), (0, 0, "missing")]
+    await log.produce("topic", RECORDS[:2], create=True)
+    findings = await check_digest(log, kept)
+    assert brief(findings) == [(0, 2, "unchanged"), (0, 0, "missing")]
+    assert failure_of(kept, findings, is_strict=False) == "topic@1 does not exist"
 
 
 async def test_trim_that_overtakes_the_reader_is_no_difference(log, monkeypatch) -> None:
