@@ -27,6 +27,7 @@ from ..errors import (
     Throttled,
 )
 from .proxies import is_from_proxy
+from .trust import join_reasons
 
 _CONCLUSIVE = (BatchTooLarge, IdempotencyConflict, InvalidRequest, RecordTooLarge)
 """Refusals that prove that no attempt was applied, because a node refuses every identical request
@@ -127,7 +128,7 @@ def deadline_error(
     if writes and attempts.unanswered:
         return outcome_unknown(failure)
     if told and isinstance(failure, ClusterUnreachable | OutcomeUnknown):
-        reasons = "; ".join(told.values())
+        reasons = join_reasons(told.values())
         if is_linearizable and attempts.unanswered:
             reasons += "; a linearizable read waits for a leader, so the cluster may have none"
         return ClusterUnreachable(f"no node responded in time: {reasons}", facts={"tried": [*told]})

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import ssl
+from collections.abc import Iterable
 from contextlib import suppress
 from functools import cache
 from typing import Final
@@ -67,14 +68,22 @@ def system_tls_context() -> ssl.SSLContext:
 def failure_reason(error: OSError) -> str:
     """Return the reason for a failed connection, in plain words for TLS errors."""
     if isinstance(error, ssl.SSLCertVerificationError):
-        hint = _CA_HINT if error.verify_code in _UNKNOWN_ISSUER else ""
-        return f"certificate verification failed: {error.verify_message}{hint}"
+        cause = _UNKNOWN_CA if error.verify_code in _UNKNOWN_ISSUER else ""
+        return f"{UNVERIFIED}: {error.verify_message}{cause}"
     if isinstance(error, ssl.SSLError) and error.reason in _NO_TLS:
         return "the server does not use TLS: use http:// instead of https://"
     return str(error) or type(error).__name__
 
 
-_CA_HINT = " (in Python, pass the nodes' CA as ca=; a client with URLs ignores CUTE_CA)"
+def join_reasons(reasons: Iterable[str]) -> str:
+    """Return the failures of several nodes as one text, which ends with `CA_HINT` if that helps."""
+    text = "; ".join(reasons)
+    return text + CA_HINT if _UNKNOWN_CA in text else text
+
+
+UNVERIFIED: Final = "certificate verification failed"
+CA_HINT: Final = " (in Python, pass the nodes' CA as ca=; a client with URLs ignores CUTE_CA)"
+_UNKNOWN_CA: Final = ", so its CA is unknown"
 _UNKNOWN_ISSUER = frozenset({18, 19, 20, 21})
 """OpenSSL's verification codes for a certificate that no trusted CA has signed."""
 _NO_TLS = frozenset({"WRONG_VERSION_NUMBER", "PACKET_LENGTH_TOO_LONG", "RECORD_LAYER_FAILURE"})

@@ -261,9 +261,11 @@ def _run_command(arguments: Sequence[str] | None) -> int:
 
 def _error_text(error: Exception) -> str:
     """Return the message for a failure; for an OSError without its errno."""
+    from ...client.transport.trust import CA_HINT  # `_error_hint` has the advice for commands
+
     if isinstance(error, OSError) and type(error).__str__ is OSError.__str__ and error.strerror:
         return ": ".join(str(part) for part in (error.filename, error.strerror) if part is not None)
-    return str(error)
+    return str(error).replace(CA_HINT, "")
 
 
 def _error_hint(error: Exception) -> str | None:

@@ -10,6 +10,7 @@ import ssl
 from collections.abc import Awaitable, Callable
 from datetime import timedelta
 from functools import partial
+from itertools import permutations
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock, call
@@ -26,7 +27,7 @@ from cute_logger.node.config import ConfigError
 from cute_logger.node.service_manager import ServiceManager
 from support.certificates import HOST, certified, files_of, settings_of
 from support.command import cute_here
-from support.waiting import until
+from support.waiting import DEADLINE_S, until
 
 from .conftest import node_config
 
@@ -90,6 +91,50 @@ async def test_client_rejects_a_certificate_from_another_ca(node, tmp_path) -> N
     certified(tmp_path / "other", "n1")
     async with AsyncClient(node.config.http_url, ca=tmp_path / "other" / "ca.pem") as log:
         assert "certificate verification failed" in await why_unreachable(log)
+
+
+async def test_certificate_error_is_logged_at_once_and_retried(
+    node, folder, tmp_path, caplog
+) -> None:
+    certified(tmp_path / "other", "n1")
+    own = tmp_path / "other" / "ca.pem"
+    async with AsyncClient(node.config.http_url, ca=own, timeout=DEADLINE_S) as log:
+        calls = asyncio.gather(log.create_stream("orders"), log.streams())
+        await until(lambda: "certificate verification failed" in caplog.text)
+        with own.open("ab") as file:
+            file.write((folder / "ca.pem").read_bytes())
+        await calls
+    (warning,) = [each for each in caplog.messages if each.startswith("retrying for up to")]
+    assert (node.config.http_url in warning, "Python" in warning) == (True, False)
+
+
+async def test_warning_says_that_the_ca_variable_is_ignored(node, folder, caplog, monkeypatch):
+    monkeypatch.setenv("CUTE_CA", str(folder / "ca.pem"))
+    async with AsyncClient(node.config.http_url, timeout=DEADLINE_S) as log:
+        call = asyncio.create_task(log.streams())
+        await until(lambda: "a client with URLs ignores CUTE_CA" in caplog.text)
+        assert call.cancel()
+
+
+async def test_one_bad_certificate_among_good_ones_is_no_warning(
+    node, start_node, folder, tmp_path, caplog
+) -> None:
+    certified(tmp_path / "other", "n1")
+    bad = await start_node(data=tmp_path / "bad", **settings_of(tmp_path / "other", "n1"))
+    for urls in permutations([bad.config.http_url, node.config.http_url]):
+        async with AsyncClient(urls, ca=folder / "ca.pem", timeout=DEADLINE_S) as log:
+            await log.produce("orders", b"x", create=True)
+    assert "retrying" not in caplog.text
+
+
+async def test_advice_for_an_unknown_ca_is_given_once_and_fits_the_caller(node, caplog) -> None:
+    urls = [node.config.http_url, node.config.http_url.replace(HOST, "localhost")]
+    async with AsyncClient(urls) as log:
+        assert (await why_unreachable(log)).count("in Python, pass the nodes' CA as ca=") == 1
+    caplog.clear()
+    done = await cute_here("stream", "ls", "--server", ",".join(urls))
+    assert (done.code, done.stderr.count("--ca FILE"), "Python" in done.stderr) == (4, 1, False)
+    assert "retrying" not in caplog.text
 
 
 async def test_client_trusts_a_ca_added_while_it_runs(node, folder, tmp_path) -> None:
