@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import re
 import sys
-from collections.abc import Callable, Sequence
-from contextlib import aclosing
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import aclosing, contextmanager
 from dataclasses import asdict
 from typing import TYPE_CHECKING, ParamSpec, TypeVar, get_args
 
@@ -22,6 +23,9 @@ if TYPE_CHECKING:
 
 P = ParamSpec("P")
 T = TypeVar("T")
+
+_JOB_CHARACTERS_MAX = 60
+"""Length at which a job's value is cut in the table."""
 
 _offsets_argument = click.argument("offsets", type=click.IntRange(min=0), nargs=-1)
 _dry_run_option = click.option(
@@ -64,12 +68,14 @@ async def dead_letters(
     server: str | None,
     as_json: bool,
 ) -> None:
-    """List the open dead letters of STREAM, with their errors."""
+    """List the open dead letters of STREAM, with their errors.
+
+    A terminal also shows the beginning of each job; --json has the whole record.
+    """
     selection = _checked(Selection(stream, error, group, until, state))
     async with connected_client(server) as client:
         if not await _list(client, selection, count or sys.maxsize, as_json=as_json):
-            hint = f". Failed jobs go to a stream of their own, such as {stream}.dead"
-            await _explain_no_match(client, selection, "" if "dead" in stream else hint)
+            await _explain_no_match(client, selection)
 
 
 @click.command(epilog="Example: cute group resend jobs.dead --error Timeout --dry-run")
@@ -103,7 +109,9 @@ async def resend(
             await _dry_run(client, selection, offsets, as_json=as_json)
         elif offsets:
             for offset in offsets:
-                _print_receipt(stream, offset, await client.resend(stream, offset), as_json=as_json)
+                with _hinting_at_letters(stream):
+                    receipt = await client.resend(stream, offset)
+                _print_receipt(stream, offset, receipt, as_json=as_json)
         else:
             await _resend_open(client, selection, as_json=as_json)
 
@@ -141,9 +149,12 @@ async def dismiss(
             await _dry_run(client, selection, offsets, as_json=as_json)
             return
         if offsets:
-            dismissed = await client.dismiss(stream, offsets)
+            with _hinting_at_letters(stream):
+                dismissed = await client.dismiss(stream, offsets)
         else:
             dismissed = await client.dismiss_all(stream, error=error, group=group, until=until)
+            if not dismissed:
+                await _explain_no_match(client, selection)
     for offset in sorted({*offsets} - {*dismissed}):
         print(f"{stream} {offset} was already resent or removed", file=sys.stderr)
     text = f"{_letters_text(len(dismissed))} dismissed"
@@ -185,10 +196,12 @@ async def _dry_run(
     for offset in offsets:
         found = await client.dead_letters(stream, state="all", offset=offset, until=offset + 1)
         if not found:
-            raise InvalidRequest(f"{stream} has no dead letter at offset {offset}")
+            raise InvalidRequest(f"{stream} has no dead letter at offset {offset}{_hint(stream)}")
         named += found
     _print_letters(named, as_json=as_json)
     count = len(named) or await _list(client, selection, sys.maxsize, as_json=as_json)
+    if not count:
+        await _explain_no_match(client, selection)
     print(f"dry run: {_letters_text(count)} selected, nothing changed", file=sys.stderr)
 
 
@@ -205,12 +218,30 @@ async def _list(client: DeadLetterCalls, selection: Selection, limit: int, *, as
     return count
 
 
-async def _explain_no_match(client: DeadLetterCalls, selection: Selection, hint: str = "") -> None:
-    """Say why nothing was selected; add `hint` if the stream has no letters in any state."""
+async def _explain_no_match(client: DeadLetterCalls, selection: Selection) -> None:
+    """Say why nothing was selected."""
     stream, kind = selection.stream, ""
     if await client.dead_letters(stream, state="all", limit=1):
         kind = "open " if selection == Selection(stream) else "matching "
-    print(f"{stream} has no {kind}dead letters{'' if kind else hint}", file=sys.stderr)
+    print(f"{stream} has no {kind}dead letters{'' if kind else _hint(stream)}", file=sys.stderr)
+
+
+def _hint(stream: str) -> str:
+    """Return a sentence to append for a user who may have named the queue, not its letters."""
+    if re.search(r"dead(?![a-z])|deadletter", stream, re.IGNORECASE):
+        return ""
+    return f". Failed jobs go to a stream of their own, such as {stream.partition('@')[0]}.dead"
+
+
+@contextmanager
+def _hinting_at_letters(stream: str) -> Iterator[None]:
+    """Add `_hint` to the refusal of a record that is not a dead letter."""
+    try:
+        yield
+    except InvalidRequest as error:
+        if "not a dead letter" not in error.detail:
+            raise
+        raise InvalidRequest(f"{error.detail}{_hint(stream)}") from error
 
 
 def _print_letters(letters: Sequence[DeadLetter], *, as_json: bool) -> None:
@@ -220,7 +251,8 @@ def _print_letters(letters: Sequence[DeadLetter], *, as_json: bool) -> None:
             fields = {name: getattr(each, name) for name in names}
             print_json(fields | {"record": json_shape(each.record)})
     elif letters:
-        rows = [
+        columns = ["OFFSET", "FAILED AT", "STATE", "GROUP", "JOB STREAM", "ERROR"]
+        rows: list[tuple[object, ...]] = [
             (
                 each.offset,
                 Timestamp(each.record.timestamp or 0),
@@ -231,7 +263,15 @@ def _print_letters(letters: Sequence[DeadLetter], *, as_json: bool) -> None:
             )
             for each in letters
         ]
-        print_table(("OFFSET", "FAILED AT", "STATE", "GROUP", "JOB STREAM", "ERROR"), rows)
+        if sys.stdout.isatty():  # scripts rely on the columns of a pipe
+            columns.append("JOB")
+            rows = [(*row, _job_text(each)) for row, each in zip(rows, letters, strict=True)]
+        print_table(columns, rows)
+
+
+def _job_text(letter: DeadLetter) -> str:
+    text = (letter.record.value or b"").decode(errors="replace")
+    return text if len(text) <= _JOB_CHARACTERS_MAX else f"{text[:_JOB_CHARACTERS_MAX]}…"
 
 
 def _print_receipt(stream: str, offset: int, receipt: Receipt, *, as_json: bool) -> None:

@@ -9,13 +9,13 @@ import re
 import shlex
 import sys
 from collections import deque
-from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from contextlib import aclosing, nullcontext
 from dataclasses import dataclass, field
 
 import click
 
-from ...client import BatchingProducer, CuteError, MixedOutcome, OutcomeUnknown
+from ...client import BatchingProducer, CuteError, MixedOutcome, OutcomeUnknown, UnknownStream
 from .connect import async_command, connected_client, json_option, server_option, stream_argument
 from .lines import open_input, read_lines
 from .option_types import LocalPath
@@ -89,6 +89,11 @@ class ProduceTotals:
         if self.failure is None or (is_unknown and not isinstance(self.failure, OutcomeUnknown)):
             self.failure = failure
 
+    @property
+    def found_no_stream(self) -> bool:
+        """Whether the stream was missing from the start, so that its error says everything."""
+        return isinstance(self.failure, UnknownStream) and not self.count
+
     def print(self, *, as_json: bool) -> None:
         """Print the acknowledged records' totals to stdout, and failures to stderr."""
         facts = {
@@ -99,10 +104,10 @@ class ProduceTotals:
         if as_json:
             doubts = {"refused": self.refused, "unknown": self.unknown} if self.failure else {}
             print_json({"stream": self.stream, **facts, **doubts})
-        else:
+        elif not (self.found_no_stream and sys.stdout.isatty()):
             texts = ("-" if value is None else str(value) for value in facts.values())
             print(" ".join(f"{name}={text}" for name, text in zip(facts, texts, strict=True)))
-        if self.failure is not None:
+        if self.failure is not None and not self.found_no_stream:
             upto = "" if self.last_offset is None else f", up to offset {self.last_offset}"
             click.echo(
                 f"cute: {self.count} records acknowledged{upto}; "
@@ -202,7 +207,8 @@ async def produce(
     check = None if fields is None else fields.record_of
     if values and (file != "-" or words or is_rows):
         raise click.UsageError("--value cannot be used with FILE, TEXT or --rows")
-    text = None if values else argument_text(file, words, is_rows=is_rows)
+    notes: list[str] = []
+    text = None if values else argument_text(file, words, is_rows=is_rows, note=notes.append)
     texts = values if text is None else (text,)
     separator = None if key_sep is None else parse_separator(key_sep)
     records = LineRecords(separator, fields, file, is_raw=is_raw or is_rows or bool(values))
@@ -242,20 +248,32 @@ async def produce(
                         await _append_each(producer, tally, lines, records, count_more)
             finally:
                 records.finish()
+                if notes and not tally.found_no_stream:
+                    _print_note(*notes)
                 if not is_atomic or tally.count:
                     tally.print(as_json=as_json)
     if tally.failure is not None:
         raise tally.failure
 
 
-def argument_text(file: str, words: Sequence[str], *, is_rows: bool = False) -> str | None:
+def _print_note(text: str) -> None:
+    click.echo(f"cute: {text}", err=True)
+
+
+def argument_text(
+    file: str,
+    words: Sequence[str],
+    *,
+    is_rows: bool = False,
+    note: Callable[[str], None] = _print_note,
+) -> str | None:
     """Return the arguments as the text of one record; None if they name a file or stdin.
 
-    Notes the interpretation on stderr. Raises click.UsageError if the arguments are ambiguous.
+    `note` gets the interpretation. Raises click.UsageError if the arguments are ambiguous.
     """
     if not words and (file == "-" or os.path.lexists(file)):
         if file == "-" and sys.stdin.isatty():
-            click.echo("cute: type one record per line; press Ctrl-D to finish", err=True)
+            _print_note("type one record per line; press Ctrl-D to finish")
         return None
     given = (file, *words)
     if named := [word for word in given if os.path.exists(word)]:
@@ -270,7 +288,7 @@ def argument_text(file: str, words: Sequence[str], *, is_rows: bool = False) -> 
             f"no such file: {text!r}; to send it as a record: cute produce STREAM --value"
             f" {shlex.quote(text)}"
         )
-    click.echo(f"cute: no file has this name, so sending it as one record: {text}", err=True)
+    note(f"no file has this name, so sending it as one record: {text}")
     return text
 
 

@@ -7,6 +7,7 @@ import json
 from cute_logger.client import AsyncClient, GroupInfo, Record, partitions
 from cute_logger.client.api.groups import GroupCalls
 from support.command import cute_here
+from support.dead_letters import fail_jobs
 
 
 async def test_offsets_are_set_shown_and_removed(url: str) -> None:
@@ -107,6 +108,24 @@ async def test_dead_letters_are_sent_again(url: str) -> None:
         assert (filtered.stdout, filtered.stderr) == (b"", "dead has no matching dead letters\n")
         mistaken = await cute_here("group", "dead-letters", "s", *server)
         assert "such as s.dead" in mistaken.stderr
+
+
+async def test_commands_given_the_queue_point_to_its_dead_letters(url: str) -> None:
+    async with AsyncClient([url]) as log:
+        await fail_jobs(log, "job", stream="deadlines", dead="deadlines.dead")
+    for code, command, *words in (
+        (0, "dead-letters"),
+        (0, "resend"),
+        (0, "resend", "--dry-run"),
+        (0, "dismiss", "--all"),
+        (0, "dismiss", "--error=no", "--json"),
+        (0, "dismiss", "--all", "--dry-run"),
+        (1, "resend", "0"),
+        (1, "resend", "0", "--dry-run"),
+        (1, "dismiss", "0"),
+    ):
+        done = await cute_here("group", command, "deadlines", *words, "--server", url)
+        assert (done.code, "such as deadlines.dead" in done.stderr) == (code, True), (words, done)
 
 
 async def test_missing_or_invalid_arguments_are_usage_errors() -> None:

@@ -9,7 +9,9 @@ import subprocess
 
 import pytest
 
-from support.command import CUTE, cute
+from cute_logger.client import AsyncClient
+from support.command import CUTE, cute, cute_here
+from support.dead_letters import fail_jobs
 
 RED = "\x1b[31mred\tone\nnext\u009b1m"
 SHOWN = r"\u001b[31mred\tone\nnext\u009b1m"
@@ -61,3 +63,26 @@ async def test_a_pipe_gets_values_as_they_are_and_fields_without_tabs(orders) ->
     (line,) = (await cute("group", "ls", *server)).stdout.decode().splitlines()
     assert line.split("\t")[5] == SHOWN
     assert len(line.split("\t")) == 7
+
+
+async def test_a_terminal_shows_the_job_of_a_dead_letter(node, monkeypatch) -> None:
+    monkeypatch.setenv("COLUMNS", "400")
+    async with AsyncClient(node.config.http_url) as log:
+        await fail_jobs(log, "ann@example.org", RED + "x" * 60)
+    words = "group", "dead-letters", "dead", "--server", node.config.http_url
+    heading, short, long = (await asyncio.to_thread(seen, *words)).splitlines()
+    assert ("JOB" in heading.split("STREAM")[1], short.count("ann@example.org")) == (True, 2)
+    assert (long.count(SHOWN), long.count("x…"), "\x1b[31m" in long) == (2, 1, False)
+    assert (await cute_here(*words)).stdout.count(b"\t") == 2 * 5
+
+
+async def test_produce_to_a_missing_stream_begins_with_the_cause(node) -> None:
+    words = "produce", "absent", "hello", "--server", node.config.http_url
+    shown = await asyncio.to_thread(seen, *words)
+    cause, hint = shown.splitlines()[-2:]
+    assert ("absent" in cause, "`cute stream create absent`" in hint) == (True, True)
+    assert "count=" not in shown
+    piped = await cute_here(*words)
+    assert (piped.code, piped.stdout) == (1, b"count=0 first_offset=- last_offset=-\n")
+    assert piped.stderr == f"cute: {cause.partition('cute: ')[2]}\n{hint}\n"
+    assert "sending it as one record" in (await cute_here(*words, "--create")).stderr
