@@ -7,10 +7,13 @@ import json
 import re
 from collections.abc import Callable, Iterator
 from io import StringIO
-from typing import IO, Final
+from itertools import islice
+from typing import IO, Final, NamedTuple
 
 from . import CHUNK_BYTES, LINE_BYTES_MAX
 from .columns import has_value, record_converter
+from .doubts import Doubts
+from .titles import Title, find_second_header, find_title
 
 _SEPARATORS: Final = ",;\t|"
 _NAME: Final = r'(?:"[^"]*"|\w[\w .()/%€&$#-]*)?'
@@ -107,47 +110,148 @@ def _json_values(text: IO[str]) -> Iterator[str]:
             part, at, is_all = part[at:] + (more or "\n"), 0, not more
 
 
-def _read_separator(text: IO[str]) -> tuple[str, bool]:
-    """Return the separator of CSV, and whether a space follows it; leave `text` at the header."""
-    lines = iter(lambda: text.readline(CHUNK_BYTES), "")
-    first = next((line for line in lines if line.strip("\r\n")), "")
+class _Layout(NamedTuple):
+    separator: str
+    is_spaced: bool
+    """True if a space follows each separator of the header."""
+    skipped: int
+    """Number of lines that are not part of the table: `sep=`, and a title."""
+
+
+def _read_layout(text: IO[str], note: Callable[[str], None], as_records: bool) -> _Layout:
+    """Return the layout of CSV, judging by its beginning; leave `text` at its start."""
+    lines = enumerate(iter(lambda: text.readline(CHUNK_BYTES), ""), 1)
+    number, first = next((each for each in lines if each[1].strip("\r\n")), (0, ""))
     if named := _FOR_EXCEL.fullmatch(first):
-        return named[1], False
+        layout, others = _Layout(named[1], False, number), ""
+    else:
+        separator = max(_SEPARATORS, key=_unquoted(first).count)
+        layout = _Layout(separator, _is_spaced(first, separator), 0)
+        others = _SEPARATORS.replace(separator, "")
     text.seek(0)
-    bare = re.sub('"[^"]*"', "", first)
-    separator = max(_SEPARATORS, key=bare.count)
-    return separator, 0 < bare.count(separator) == bare.count(f"{separator} ")
+    beginning = text.read(CHUNK_BYTES)
+    text.seek(0)
+    end = -1 if len(beginning) == CHUNK_BYTES else None  # the last line may be incomplete
+    sample = StringIO(beginning, newline="").readlines()[layout.skipped : end]
+    is_known = as_records and _begins_with_values(sample, layout)
+    title = (
+        None if is_known else find_title(sample, layout.separator, others, as_records=as_records)
+    )
+    if title is not None:
+        header, skipped = sample[title.line_count], layout.skipped + title.line_count
+        note(_title_note(title, header, skipped + 1))
+        if not title.is_certain:
+            return layout
+        layout = _Layout(
+            title.separator, not named and _is_spaced(header, title.separator), skipped
+        )
+        del sample[: title.line_count]
+    if (index := find_second_header(sample, layout.separator)) is not None:
+        number = layout.skipped + index + 1
+        note(f"line {number} looks like a second header or units, and becomes a record")
+    return layout
+
+
+def _begins_with_values(sample: list[str], layout: _Layout) -> bool:
+    """Return whether the first row is a header that `cute import` accepts."""
+    rows = csv.reader(sample, delimiter=layout.separator, skipinitialspace=layout.is_spaced)
+    return has_value(next(filter(any, rows), []))
+
+
+def _title_note(title: Title, header: str, line_number: int) -> str:
+    where = f"line {line_number}, {header.strip()!r:.100}"
+    if not title.is_certain:
+        first = f"{title.text!r:.100}" if title.text else "an empty row"
+        return (
+            f"{first} is read as the header, although {where}, looks like one."
+            f" If it is a title, remove it: tail -n +{line_number}"
+        )
+    what = f"{title.text!r:.100} as a title, and all else" if title.text else "the empty rows"
+    return f"skipped {what} above the header in {where}"
+
+
+def _unquoted(line: str) -> str:
+    return re.sub('"[^"]*"', "", line)
+
+
+def _is_spaced(header: str, separator: str) -> bool:
+    bare = _unquoted(header)
+    return 0 < bare.count(separator) == bare.count(f"{separator} ")
+
+
+class _Reader:
+    """The rows of a CSV file, with the line in which the current one ends."""
+
+    def __init__(self, text: IO[str], layout: _Layout, *, strips_spaces: bool) -> None:
+        self.line = ""
+        self.line_number = layout.skipped
+        self.rows = csv.reader(
+            self._lines(text, layout.skipped),
+            delimiter=layout.separator,
+            skipinitialspace=strips_spaces,
+            strict=True,
+        )
+
+    def _lines(self, text: IO[str], skipped: int) -> Iterator[str]:
+        for line in islice(text, skipped, None):
+            self.line = line
+            self.line_number += 1
+            yield line
 
 
 def _csv_rows(text: IO[str], note: Callable[[str], None], as_records: bool) -> Iterator[str]:
     csv.field_size_limit(LINE_BYTES_MAX)
-    separator, is_spaced = _read_separator(text)
-    rows = csv.reader(
-        text, delimiter=separator, skipinitialspace=as_records and is_spaced, strict=True
-    )
-    count = empty = 0
+    layout = _read_layout(text, note, as_records)
+    reader = _Reader(text, layout, strips_spaces=as_records and layout.is_spaced)
     try:
-        heading = next(filter(any if as_records else None, rows), [])
-        names = [name or f"column {number}" for number, name in enumerate(heading, 1)]
-        if twice := [name for name in names if names.count(name) > 1]:
-            raise InvalidRows(f"duplicate column name {twice[0]!r}: rename one")
-        convert = record_converter(names, note) if as_records else dict
-        for row in rows:
-            if len(row) > len(names):
-                told = f"the row that ends in line {rows.line_num} has {len(row)} fields"
-                raise InvalidRows(f"{told}, but the header has {len(names)}")
-            is_blank = as_records and "".join(row).isspace() and not has_value(names[: len(row)])
-            if any(row) and not is_blank:  # Excel saves rows that were once used as `;;;`
-                count += 1
-                yield json.dumps(convert(dict(zip(names, row, strict=False))), ensure_ascii=False)
-            elif row or len(names) == 1:
-                empty += 1
+        yield from _table_rows(reader, note, as_records)
     except csv.Error as error:
-        raise InvalidRows(f"line {rows.line_num} is not valid CSV: {error}") from error
+        raise InvalidRows(f"line {reader.line_number} is not valid CSV: {error}") from error
     except UnicodeError:
         raise
     except ValueError as error:
-        raise InvalidRows(f"line {rows.line_num}: {error}") from error
+        raise InvalidRows(f"line {reader.line_number}: {error}") from error
+
+
+def _table_rows(reader: _Reader, note: Callable[[str], None], as_records: bool) -> Iterator[str]:
+    heading = next(filter(any if as_records else None, reader.rows), [])
+    names = [name or f"column {number}" for number, name in enumerate(heading, 1)]
+    if twice := [name for name in names if names.count(name) > 1]:
+        raise InvalidRows(f"duplicate column name {twice[0]!r}: rename one")
+    padded = [name for name in names if name != name.strip() and f'"{name}"' not in reader.line]
+    if padded and not as_records:
+        note(
+            f"the names of these columns keep their spaces: {padded!r:.200}, as do the cells."
+            " To avoid that, remove the spaces around the separators"
+        )
+    convert = record_converter(names, note) if as_records else dict
+    count = empty = 0
+    doubts = Doubts(heading)
+    for row in reader.rows:
+        if len(row) > len(names):
+            told = f"the row that ends in line {reader.line_number} has {len(row)} fields"
+            raise InvalidRows(f"{told}, but the header has {len(names)}")
+        if _is_empty(row, reader.line, names, as_records):
+            empty += bool(row) or len(names) == 1
+            continue
+        doubts.examine(row, reader.line, reader.line_number)
+        count += 1
+        yield json.dumps(convert(dict(zip(names, row, strict=False))), ensure_ascii=False)
+    for text in doubts.notes():
+        note(text)
+    _note_counts(names, count, empty, note)
+
+
+def _is_empty(row: list[str], line: str, names: list[str], as_records: bool) -> bool:
+    """Return whether a row, which ends in `line`, is certainly not data."""
+    if not any(row):  # Excel saves rows that were once used as `;;;`
+        return True
+    if as_records:  # a resumed import must get the same records as the first run, of any release
+        return "".join(row).isspace() and not has_value(names[: len(row)])
+    return len(row) == 1 < len(names) and line.isspace()
+
+
+def _note_counts(names: list[str], count: int, empty: int, note: Callable[[str], None]) -> None:
     if len(names) == 1 and count:
         note(f"read as CSV with the one column {names[0]!r:.100}")
     if names and not count:

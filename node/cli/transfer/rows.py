@@ -24,7 +24,7 @@ rows_option = click.option(
     "is_rows",
     "--rows",
     is_flag=True,
-    help="Convert each CSV row (the first line names the columns) or each JSON value (including"
+    help="Convert each CSV row (the header names the columns) or each JSON value (including"
     " array elements and multi-line JSON) to one line of JSON.",
 )
 

@@ -76,6 +76,7 @@ async def test_import_fails_if_some_of_its_earlier_records_were_removed(node, ru
         ("key,value,Shop\nk,v,north\n", {"Shop": "north"}, "'Shop' is stored as a header"),
         ('key,value,headers,b\nk,v,"{""a"":""1""}",2\n', {"a": "1", "b": "2"}, "'b' is stored"),
         ('key, value\n  \nk, "v"\n', {}, "skipped 1 empty row"),
+        ("Orders,\nkey,value\nk,v\n", {}, "skipped 'Orders' as a title"),
         ("index,key,value\n7,k,v\n", {}, "'index' is not stored"),
         ("key,value,value_b64,timestamp\nk,,dg==,\n", {}, "get the current time"),
     ],
@@ -93,7 +94,8 @@ async def test_import_stores_or_reports_every_column(node, run, text, headers, n
         ("value,Value\na,b\n", "both mean value"),
         ("value,headers\na,\nb,c\n", "line 3: headers: expected a JSON object"),
         ('value,headers,a\nv,"{""a"":""1""}",2\n', "has two values"),
-        ("Orders,\nkey,value\nk,v\n", "named value in the first row"),
+        ("Orders,\nkey,text\nk,v\n", "'Orders' is read as the header"),
+        ("key,text\nk,v\n", "named value in the first row"),
         ("id,name\n7,pear\n", "cute produce"),
     ],
 )

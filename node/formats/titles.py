@@ -1,0 +1,154 @@
+"""Recognition of a title, and of other lines above the header of a CSV file.
+
+A narrow first line can also be the header: of one column, or of columns without names. So a title
+is certain only with further evidence, and the caller keeps the first line in all other cases.
+"""
+
+from __future__ import annotations
+
+import csv
+import re
+from collections.abc import Iterator, Sequence
+from itertools import islice
+from typing import Final, NamedTuple
+
+from .columns import has_value
+
+TITLE_ROWS_MAX: Final = 20
+SAMPLE_ROWS: Final = 100
+"""Number of rows that are examined, including those of the title."""
+
+_QUANTITY: Final = re.compile(r"[-+(€$£ ]*[.,]?\d[\d.,:/'\sTZeE+-]*[%€$£)]?")
+"""Matches a number, an amount, a date or a time."""
+_CONSTANTS: Final = frozenset(
+    {"n/a", "#n/a", "na", "nan", "null", "none", "unknown", "true", "false", "-", "?"}
+)
+"""Cells that are values, although they are not quantities."""
+
+
+class Title(NamedTuple):
+    """The lines above a row that looks like a header."""
+
+    text: str
+    """The first line that has text; empty if none has."""
+    line_count: int
+    separator: str
+    """The separator of the table below."""
+    is_certain: bool
+
+
+class _Row(NamedTuple):
+    cells: list[str]
+    start: int
+    """Index of its first line."""
+
+    @property
+    def filled(self) -> list[str]:
+        return [cell for cell in self.cells if cell.strip()]
+
+
+def find_title(
+    lines: Sequence[str], separator: str, others: str, *, as_records: bool
+) -> Title | None:
+    """Return the title at the start of `lines`, or None if their first row is the header.
+
+    `separator` is that of the first row; the table may have one of the `others`. With `as_records`,
+    a column of values identifies the header.
+    """
+    first = next((row.cells for row in _rows(lines, separator) if any(row.cells)), [])
+    titles = []
+    for candidate in separator + others:
+        rows = _rows(lines, candidate)
+        for at in _header_positions(rows):
+            header = rows[at]
+            if candidate != separator and len(first) > 1 and separator in lines[header.start]:
+                continue  # a row of the first line's table, with `candidate` in a cell
+            is_certain = (
+                not "".join(lines[: header.start]).strip(" \r\n")
+                or (as_records and has_value(header.cells))
+                or _is_header(rows, at, is_own_separator=candidate == separator)
+            )
+            above = (lines[row.start] for row in rows[:at] if row.filled)
+            text = next(above, "").strip().rstrip(candidate)
+            titles.append(Title(text, header.start, candidate, is_certain))
+    return max(titles, key=lambda each: each.is_certain, default=None)
+
+
+def find_second_header(lines: Sequence[str], separator: str) -> int | None:
+    """Return the index of the line below the header if it seems to hold more names, or units."""
+    rows = [row for row in _rows(lines, separator) if row.filled]
+    if len(rows) < 4 or any(_QUANTITY.fullmatch(cell.strip()) for cell in rows[1].cells):
+        return None
+    labels = (cell.strip().lower() for cell in _above_quantities(rows[1], rows[2:]))
+    return rows[1].start if any(each and each not in _CONSTANTS for each in labels) else None
+
+
+def _rows(lines: Sequence[str], separator: str) -> list[_Row]:
+    reader, rows, start = csv.reader(lines, delimiter=separator), [], 0
+    for cells in islice(reader, SAMPLE_ROWS):
+        if cells or rows:
+            rows.append(_Row(cells, start))
+        start = reader.line_num
+    return rows
+
+
+def _header_positions(rows: Sequence[_Row]) -> list[int]:
+    """Return the positions after the first at which a table may begin.
+
+    These are the first row with text beyond its first cell, and a row of names after a gap.
+    """
+    top = rows[: TITLE_ROWS_MAX + 1]
+    wide = [at for at, row in enumerate(top) if "".join(row.cells[1:]).strip()]
+    after_gaps = [at for at in wide[1:] if not top[at - 1].filled and _has_only_names(top[at])]
+    positions = []
+    for at in [*wide[:1], *after_gaps[:1]]:
+        width, below = len(rows[at].cells), [row for row in rows[at + 1 :] if row.filled]
+        widths = [len(row.cells) for row in below] or [width]
+        is_table = max(widths) == width and widths.count(width) * 2 >= len(widths)
+        has_signs = at == wide[0] or _has_quantities(rows[at], below)
+        if at and is_table and has_signs and _is_name(rows[at].filled[0]):
+            positions.append(at)
+    return positions
+
+
+def _is_header(rows: Sequence[_Row], at: int, *, is_own_separator: bool) -> bool:
+    """Return whether the row at position `at` is the header beyond reasonable doubt."""
+    above, header, below = rows[:at], rows[at], [row for row in rows[at + 1 :] if row.filled]
+    titles, width = [row for row in above if row.filled], len(header.cells)
+    if not (below and _has_only_names(header)):
+        return False
+    is_double_spaced = not rows[at + 1].filled
+    has_gap = bool(titles) and not above[-1].filled and not is_double_spaced
+    has_quantities = _has_quantities(header, below)
+    if any("".join(row.cells[1:]).strip() for row in titles):  # such as `Account,7`
+        return has_gap and has_quantities and all(len(row.cells) < width for row in titles)
+    if is_own_separator:
+        is_prose = any(cell.startswith(" ") for cell in header.cells)  # such as `Smith, John`
+        return has_quantities or (has_gap and not is_prose)
+    # The file can also be one column whose values contain the separator.
+    is_regular = all(len(row.cells) == width for row in below)
+    return has_quantities and is_regular and (has_gap or len(titles) == 1)
+
+
+def _has_only_names(row: _Row) -> bool:
+    names = row.filled
+    is_full = len(names) * 2 > len(row.cells) and len({*names}) == len(names)
+    return is_full and all(map(_is_name, names))
+
+
+def _has_quantities(header: _Row, below: Sequence[_Row]) -> bool:
+    return any(map(_is_name, _above_quantities(header, below)))
+
+
+def _above_quantities(top: _Row, below: Sequence[_Row]) -> Iterator[str]:
+    """Yield the cells of `top` that have only numbers or times below them."""
+    for column, label in enumerate(top.cells):
+        cells = [cell for row in below for cell in row.cells[column : column + 1] if cell.strip()]
+        if cells and all(_QUANTITY.fullmatch(each.strip()) for each in cells):
+            yield label
+
+
+def _is_name(cell: str) -> bool:
+    text = cell.strip()
+    is_value = text.lower() in _CONSTANTS or _QUANTITY.fullmatch(text)
+    return not is_value and any(map(str.isalpha, text))
