@@ -84,7 +84,8 @@ def find_second_header(lines: Sequence[str], separator: str) -> int | None:
 
 
 def _rows(lines: Sequence[str], separator: str) -> list[_Row]:
-    reader, rows, start = csv.reader(lines, delimiter=separator), [], 0
+    reader, start = csv.reader(lines, delimiter=separator), 0
+    rows: list[_Row] = []
     for cells in islice(reader, SAMPLE_ROWS):
         if cells or rows:
             rows.append(_Row(cells, start))
