@@ -1,4 +1,4 @@
-"""The filter `contains`: a search for text in a record's value, shared by clients and nodes.
+"""The filters `contains` and `excludes`: a search for text in a value, for clients and nodes.
 
 A value matches if its bytes contain the text in UTF-8, as for `grep -F`. A value with JSON in it
 also matches if it contains the text after its escape sequences are decoded, once. Ignoring case
@@ -63,6 +63,13 @@ def contains_filter(text: str, ignore_case: bool) -> Contains:  # a key of the c
         return Contains(text, ignore_case=ignore_case)
     except UnicodeEncodeError:
         raise ValueError(f"expected text in UTF-8, got {text!r:.80}") from None
+
+
+def excluded_text(text: str, ignore_case: bool) -> Contains:
+    """Return the text that `excludes` rejects. Raises ValueError, also if it is empty."""
+    if not text:
+        raise ValueError("expected a text; an empty one would exclude every record with a value")
+    return contains_filter(text, ignore_case)
 
 
 def _unescape_json(text: str) -> str:

@@ -6,16 +6,27 @@ Such a filter keeps its literal meaning. A hint shows the spelling that works.
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+import shlex
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from itertools import islice
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeAlias
 
 import msgspec
 
 from .log_levels import LEVELS, normalized_level
 from .spelling import ALIKE, parts_of, similarity
-from .where import FieldTerm, Groups, TermLiteral, parse_literal, source_named
+from .where import (
+    Comparison,
+    FieldTerm,
+    Groups,
+    TermLiteral,
+    WhereTerm,
+    is_number,
+    parse_literal,
+    source_named,
+)
 
 SAMPLE_RECORDS: Final = 20
 SAMPLE_BYTES: Final = 64 << 10
@@ -26,8 +37,15 @@ _DEPTH_MAX: Final = 3
 _NAME_CHARS_MAX: Final = 250
 _ELEMENT: Final = re.compile(r"/(?:\*|[0-9]+)(?:/|$)")
 _TYPED: Final = re.compile(r"true|false|null|-?[0-9]+(?:\.[0-9]+)?(?:[eE][+-]?[0-9]+)?")
-_NEXT_TERM: Final = re.compile(r"(?<![\s,;&])[\s,;&]++(?=[\w./:-]++!?=)")
+_NEXT_TERM: Final = re.compile(r"(?<![\s,;&])[\s,;&]++(?=[\w./:-]++(?:!?=|[<>]=?-?[0-9]))")
+_FIRST_COMPARISON: Final = re.compile(r"[\w./:-]++[<>]-?[0-9][0-9.]*+[\s,;&]")
+_QUOTED_COMPARISON: Final = re.compile(r'"[^"]*+"[<>]=?-?[0-9][0-9.]*+')
 _PATTERN: Final = re.compile(r"[|*]|\.[+?]|^\^|\$$|\\[bdsw.]|\[\w-\w|^%|%$")
+_CLEAR_PATTERN: Final = re.compile(r"\w\\?\|\w|\.[*+]|^\*\w|\w\*$")
+"""Stricter than `_PATTERN`, for a hint that is shown even if records match."""
+
+Renamed: TypeAlias = Callable[[str], str]
+"""A function that returns the text of one term with another name."""
 
 
 class Hint(NamedTuple):
@@ -43,6 +61,7 @@ def filter_hints(
     sample: Sequence[tuple[Any, Mapping[str, str]]] = (),
     *,
     is_shell: bool,
+    excludes: str | None = None,
     indexes: Collection[str] = (),
     of_types: bool = True,
     of_levels: bool = True,
@@ -60,16 +79,20 @@ def filter_hints(
     known = dict.fromkeys([*names, *_paths(fields)])
     hints = []
     for term in (term for group in groups or () for term in group):
-        if (text := _syntax_hint(term, is_shell)) is not None:
+        if isinstance(term, FieldTerm) and (text := _syntax_hint(term, is_shell)) is not None:
             hints.append(Hint(text, always=True))
             continue
-        text = None if term.name in members else _name_hint(term, members, headers, known)
+        name, renamed = term.name, partial(_renamed, term, is_shell)
+        text = None if name in members else _name_hint(name, renamed, members, headers, known)
         if text:
             hints.append(Hint(text))
         if term.name in arrays:
             path = source_named(term.name, {}).removeprefix("value:")
-            hints.append(Hint(f"{term.name} is an array: write {term._replace(name=f'{path}/*')}"))
-        hints += map(Hint, _value_hints(term, is_shell, of_types and not text, of_levels))
+            hints.append(Hint(f"{term.name} is an array: write {renamed(f'{path}/*')}"))
+        if isinstance(term, FieldTerm):
+            hints += map(Hint, _value_hints(term, is_shell, of_types and not text, of_levels))
+        elif text := _comparison_hint(term, fields, is_shell):
+            hints.append(Hint(text))
     if "level" in headers and (least := normalized_level(level or "")):
         cure = f"header:level={','.join(LEVELS[LEVELS.index(least) :])}"
         text = f"these records have their level in a header: write {cure}"
@@ -78,6 +101,9 @@ def filter_hints(
         hints.append(Hint("the text is literal, not a regular expression or a wildcard"))
     if contains and '": ' in contains:
         hints.append(Hint("stored JSON may have no space after a colon: filter by NAME=VALUE"))
+    if excludes and _CLEAR_PATTERN.search(excludes):
+        text = "the excluded text is literal, not a regular expression or a wildcard"
+        hints.append(Hint(text, always=True))
     return [*dict.fromkeys(hints)][:_HINTS_MAX]
 
 
@@ -98,38 +124,77 @@ def _syntax_hint(term: FieldTerm, is_shell: bool) -> str | None:
         return f"= has no spaces around it: write {meant}"
     if bare.startswith("="):
         return f"a term has a single =: write {head}{bare.lstrip('=')}"
-    if _NEXT_TERM.search(bare) and "?" not in bare:
+    if bare[:1] in ("<", ">") and is_number(bare[1:]) and not term.is_negated:
+        meant_text = _renamed(Comparison("", f"{bare[0]}=", bare[1:]), is_shell, term.name)
+        return f"this matches the text {bare}; to compare numbers, write {meant_text}"
+    if _QUOTED_COMPARISON.fullmatch(head + bare):
+        return f"this is an equality on {term.name}; in a compared name, write = as \\u003d"
+    if (_NEXT_TERM.search(bare) and "?" not in bare) or _FIRST_COMPARISON.match(term.name):
+        terms = _NEXT_TERM.sub(" ", head + bare)
         apart = "are separate arguments, without quotes" if is_shell else "are separated by spaces"
-        return f"this is one term on {term.name}; terms {apart}: {head}{_NEXT_TERM.sub(' ', bare)}"
+        if is_shell and {"<", ">"} & {*terms}:
+            apart, terms = "are separate arguments", shlex.join(terms.split())
+        return f"this is one term on {term.name}; terms {apart}: {terms}"
     return None
 
 
-def _name_hint(
-    term: FieldTerm, members: set[str], headers: set[str], known: Collection[str]
+def _renamed(term: WhereTerm, is_shell: bool, name: str) -> str:
+    """Return the term with another name. A shell takes an unquoted comparison for a redirection."""
+    text = str(term._replace(name=name))
+    return shlex.quote(text) if is_shell and isinstance(term, Comparison) else text
+
+
+def _comparison_hint(
+    term: Comparison, fields: Sequence[tuple[str, Any]], is_shell: bool
 ) -> str | None:
-    name = term.name
+    """Return a hint if the sample has text in the compared field."""
+    for raw in _values_at(source_named(term.name, {}).removeprefix("value:"), fields):
+        if (text := bytes(raw).decode(errors="replace")).startswith('"'):
+            hint = f"{term.name} is text, such as {text:.40}, and only numbers can be compared"
+            option = "--level" if is_shell else "the choice of a lowest level"
+            return f"{hint}; for levels, use {option}" if term.name == "level" else hint
+    return None
+
+
+def _values_at(pointer: str, fields: Sequence[tuple[str, Any]]) -> list[Any]:
+    """Return the undecoded values that a JSON pointer without arrays selects in the fields."""
+    found: list[Any] = []
+    for part in pointer.split("/")[1:]:
+        wanted = part.replace("~1", "/").replace("~0", "~")
+        found = [raw for name, raw in fields if name == wanted]
+        fields = [field for raw in found for field in _document(raw).items()]
+    return found
+
+
+def _name_hint(
+    name: str, renamed: Renamed, members: set[str], headers: set[str], known: Collection[str]
+) -> str | None:
     if name in headers:
-        return f"{name} is a header of these records: write {term._replace(name=f'header:{name}')}"
+        return f"{name} is a header of these records: write {renamed(f'header:{name}')}"
     if name.startswith(("/", "header:", "value:")):
-        return _spelling_hint(term, known)
+        return _spelling_hint(name, renamed, known)
     plain = name.removeprefix("$").lstrip(".").strip()
     if meant := min((each for each in members if each.lower() == plain.lower()), default=None):
-        return f"these records have the field {meant}: write {term._replace(name=meant)}"
+        return f"these records have the field {meant}: write {renamed(meant)}"
     path = re.sub(r"\[([0-9*]*)\]", lambda found: f".{found[1] or '*'}", plain).split(".")
     if path != [name]:
         meant = "/" * (len(path) > 1) + "/".join(path)
-        if meant not in known and "[" not in name and (text := _spelling_hint(term, known)):
+        if (
+            meant not in known
+            and "[" not in name
+            and (text := _spelling_hint(name, renamed, known))
+        ):
             return text
-        return f"dots and brackets are part of a name; for a path write {term._replace(name=meant)}"
-    return _spelling_hint(term, known)
+        return f"dots and brackets are part of a name; for a path write {renamed(meant)}"
+    return _spelling_hint(name, renamed, known)
 
 
-def _spelling_hint(term: FieldTerm, known: Collection[str]) -> str | None:
+def _spelling_hint(name: str, renamed: Renamed, known: Collection[str]) -> str | None:
     """Return a hint with the most similar name, if the records lack the term's own."""
-    name = term.name.removeprefix("value:")
+    name = name.removeprefix("value:")
     if (meant := _similar_name(name, known)) is None:
         return None
-    return f"the newest records have no {name}, but {meant}: write {term._replace(name=meant)}"
+    return f"the newest records have no {name}, but {meant}: write {renamed(meant)}"
 
 
 def similar_field(name: str, sample: Sequence[tuple[Any, Mapping[str, str]]]) -> str | None:

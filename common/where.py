@@ -1,13 +1,17 @@
-"""The filter `where`, such as `level=ERROR,FATAL service!=mail or tag=urgent`: its one parser.
+"""The filter `where`, such as `level=ERROR,FATAL service!=mail or ms>2000`: its one parser.
 
 Terms are joined by spaces or `and`, and `or` starts another group. A name or value in double quotes
 is a JSON string. Whether a bare value is text or a number depends on the field's source, so the
 parser leaves that open.
+
+A word's first `=` makes it an equality, unless `<` or `>` precedes it. So `a>b=1` has the name
+`a>b`, and `a=>1` the value `>1`. Only the remaining words can be comparisons.
 """
 
 from __future__ import annotations
 
 import json
+import math
 import re
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
@@ -26,6 +30,8 @@ NAMES_MAX: Final = 16
 _QUOTED: Final = r'"(?>[^"\\]|\\.)*+"'
 _WORD: Final = re.compile(rf"(?:{_QUOTED}|\S)+", re.DOTALL)
 _TERM: Final = re.compile(rf"({_QUOTED}|[^=]*?)(!?=)(.*)", re.DOTALL)
+_COMPARISON: Final = re.compile(rf"({_QUOTED}|[^<>]*)([<>]=?)(.*)", re.DOTALL)
+_NUMBER: Final = re.compile(r"-?(?:0|[1-9][0-9]*)((?:\.[0-9]+)?(?:[eE][+-]?[0-9]+)?)")
 _VALUE: Final = re.compile(rf"({_QUOTED}|[^,]*)(?:,|\Z)", re.DOTALL)
 _BARE_NAME: Final = re.compile(r'[^\s"=!<>~]+')
 _BARE_VALUE: Final = re.compile(r'[^\s",]*')
@@ -45,18 +51,35 @@ class TermLiteral(NamedTuple):
 
 
 class FieldTerm(NamedTuple):
-    """A term: the field `name` has one of `values`; if `is_negated`, none of them."""
+    """A term: the field `name` has one of `values`; if `is_negated`, none of them.
+
+    Cursors hold a digest of its fields, which must be the same on nodes of all versions.
+    """
 
     name: str
     values: tuple[TermLiteral, ...]
     is_negated: bool = False
 
     def __str__(self) -> str:
-        name = self.name if _BARE_NAME.fullmatch(self.name) else _quote(self.name)
-        return f"{name}{'!=' if self.is_negated else '='}{','.join(map(str, self.values))}"
+        operator = "!=" if self.is_negated else "="
+        return f"{_name_text(self.name)}{operator}{','.join(map(str, self.values))}"
 
 
-Groups: TypeAlias = tuple[tuple[FieldTerm, ...], ...]
+class Comparison(NamedTuple):
+    """A term: the field `name` has a number that is `<`, `<=`, `>` or `>=` the `bound`."""
+
+    name: str
+    operator: str
+    bound: str
+    """A finite number, as JSON writes it."""
+
+    def __str__(self) -> str:
+        # Even within quotes, a `=` would make the word an equality.
+        return _name_text(self.name).replace("=", "\\u003d") + self.operator + self.bound
+
+
+WhereTerm: TypeAlias = FieldTerm | Comparison
+Groups: TypeAlias = tuple[tuple[WhereTerm, ...], ...]
 """A parsed filter: a record matches if it matches all terms of any group."""
 
 
@@ -80,19 +103,22 @@ def parse_where(text: str) -> Groups:
 def parse_words(words: Iterable[str], *, is_text: bool = False) -> Groups:
     """Parse a filter that a shell has split into words. Raises ValueError.
 
-    With `is_text`, all that follows `=` is one text, including its quotes and commas.
+    With `is_text`, all that follows `=` or `!=` is one text, including its quotes and commas.
     """
-    groups: list[list[FieldTerm]] = [[]]
+    groups: list[list[WhereTerm]] = [[]]
     for word in words:
-        if found := _TERM.fullmatch(word):
+        if (found := _TERM.fullmatch(word)) and not found[1].endswith(("<", ">")):
             name, operator, typed = found.groups()
             values = (TermLiteral(typed, True),) if is_text else _parse_values(typed)
             groups[-1].append(FieldTerm(_parse_name(name, word), values, operator == "!="))
+        elif found := _COMPARISON.fullmatch(word):
+            groups[-1].append(_parse_comparison(found))
         elif word.lower() == "or":
             groups.append([])
         elif word.lower() != "and":
             raise ValueError(
-                f"expected NAME=VALUE, NAME!=VALUE or the word `or`, got {word!r:.80}."
+                "expected NAME=VALUE, NAME!=VALUE, a comparison such as NAME>=5 or the word `or`,"
+                f" got {word!r:.80}. An operator has no spaces around it."
                 " Quote a value that has spaces; `contains` searches for text"
             )
     if len(groups) > 1 and not all(groups):
@@ -101,9 +127,28 @@ def parse_words(words: Iterable[str], *, is_text: bool = False) -> Groups:
 
 
 def _parse_name(typed: str, word: str) -> str:
-    if not typed or typed[-1] in "!<>~":
-        raise ValueError(f"expected a name and then = or !=, the only operators; got {word!r:.80}")
+    if not typed or typed[-1] in "!~":
+        raise ValueError(f"expected a name and then =, !=, <, <=, > or >=; got {word!r:.80}")
     return parse_literal(typed).text
+
+
+def _parse_comparison(found: re.Match[str]) -> Comparison:
+    word, (typed, operator, bound) = found[0], found.groups()
+    name = _parse_name(typed, word)
+    if typed != typed.strip() or any(map(str.isspace, bound)):
+        raise ValueError(f"expected one comparison without spaces, as in ms>5; got {word!r:.80}")
+    if not is_number(bound):
+        raise ValueError(
+            f"expected one number after {operator}, such as 500, -0.5 or 1e6, without quotes or a"
+            f" unit; got {word!r:.80}. Only numbers can be compared; a range is two terms"
+        )
+    return Comparison(name, operator, bound)
+
+
+def is_number(text: str) -> bool:
+    """Return whether the text is a JSON number: any integer, or a float that is not infinite."""
+    found = _NUMBER.fullmatch(text)
+    return found is not None and (not found[1] or math.isfinite(float(text)))
 
 
 def _parse_values(typed: str) -> tuple[TermLiteral, ...]:
@@ -125,6 +170,10 @@ def parse_literal(typed: str) -> TermLiteral:
 
 def _quote(text: str) -> str:
     return json.dumps(text, ensure_ascii=False)
+
+
+def _name_text(name: str) -> str:
+    return name if _BARE_NAME.fullmatch(name) else _quote(name)
 
 
 def where_text(groups: Groups) -> str:

@@ -17,7 +17,7 @@ from ..protocol import wire
 from ..transport.call import Call
 from .base import Calls
 from .read_options import CONSISTENCIES, to_epoch_ms
-from .record_filter import NEEDS_NEWER_NODES, checked_text, record_filter
+from .record_filter import NEEDS_NEWER_NODES, RecordFilter, checked_text, record_filter
 
 ENTRIES_MAX = 1_000_000
 
@@ -32,6 +32,7 @@ class CountCalls(Calls):
         where: str | None = None,
         level: str | None = None,
         contains: bytes | str | None = None,
+        excludes: bytes | str | None = None,
         ignore_case: bool = False,
         from_time: int | str | datetime | None = None,
         to_time: int | str | datetime | None = None,
@@ -50,7 +51,7 @@ class CountCalls(Calls):
         UnknownStream, InvalidRequest; ValueError if the result exceeds a million entries.
         """
         checked_choice("consistency", consistency, CONSISTENCIES)
-        wanted = record_filter(contains, ignore_case, where, level)
+        wanted = record_filter(contains, ignore_case, where, level, excludes)
         query = self._consistency_params(consistency) | ({} if wanted is None else wanted.query())
         query |= {
             "from_time": to_epoch_ms("from_time", from_time),
@@ -58,7 +59,7 @@ class CountCalls(Calls):
         }
         query |= {"step": _step_ms(step), "by": checked_text("by", by)}
         sums = CountSums()
-        async with aclosing(self._partial_counts(stream, query, timeout)) as pages:
+        async with aclosing(self._partial_counts(stream, query, timeout, wanted)) as pages:
             async for entries in pages:
                 sums.add(entries)
                 if len(sums) > ENTRIES_MAX:
@@ -79,7 +80,11 @@ class CountCalls(Calls):
         return has_records
 
     async def _partial_counts(
-        self, stream: str, query: dict[str, Any], timeout: float | None
+        self,
+        stream: str,
+        query: dict[str, Any],
+        timeout: float | None,
+        wanted: RecordFilter | None = None,
     ) -> AsyncGenerator[list[Count], None]:
         """Yield the entries of each page, of each stream that the name or pattern selects."""
         if isinstance(stream, str) and ("*" in stream or "," in stream):
@@ -103,6 +108,8 @@ class CountCalls(Calls):
                 except Refused as refusal:
                     if refusal.code == wire.NO_ROUTE:
                         refusal.add_note(NEEDS_NEWER_NODES)
+                    elif wanted is not None:
+                        wanted.explain(refusal)
                     raise
                 self._caller.session.advance(page.index)
                 times = query.get("from_time"), query.get("to_time")

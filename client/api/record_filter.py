@@ -1,30 +1,37 @@
-"""The options `contains`, `ignore_case`, `where` and `level` of reads, tails and searches."""
+"""The options `contains`, `excludes`, `ignore_case`, `where` and `level` of all scans."""
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 
-from ...common.contains import contains_filter
+from ...common.contains import contains_filter, excluded_text
 from ..errors import Refused
 from ..record import Record, utf8
 
 NEEDS_NEWER_NODES = "Filters by fields and counts require nodes of 0.5.0 or later."
+_NEEDS_0_8 = "Comparisons and `excludes` require nodes of 0.8.0 or later."
+_ONLY_EQUALITIES = ("NAME!=VALUE or the word", "the only operators")
+"""Phrases with which nodes that lack comparisons refuse one."""
 
 
 @dataclass(frozen=True, slots=True)
 class RecordFilter:
-    """The text that a call's records must contain, and the fields that they must have."""
+    """The texts that a call's records must and must not contain, and their wanted fields."""
 
     contains: str | None
     ignore_case: bool
     where: str | None = None
     level: str | None = None
+    excludes: str | None = None
 
     def fields(self) -> dict[str, str | bool]:
         """Return the filter as the fields of a request's body."""
-        named = {"contains": self.contains, "where": self.where, "level": self.level}
+        texts = {"contains": self.contains, "excludes": self.excludes}
+        named = texts | {"where": self.where, "level": self.level}
         given: dict[str, str | bool] = {k: text for k, text in named.items() if text is not None}
-        return given | ({} if self.contains is None else {"ignore_case": self.ignore_case})
+        has_text = not self.contains is self.excludes is None
+        return given | ({"ignore_case": self.ignore_case} if has_text else {})
 
     def query(self) -> dict[str, int | str | bytes | None]:
         """Return the filter as query parameters for a `Call`."""
@@ -33,15 +40,21 @@ class RecordFilter:
     def can_fall_back(self, refusal: Refused) -> bool:
         """Return whether the client can `apply` a filter that a node refused as unknown.
 
-        That holds for `contains`, which nodes before 0.4.0 lack. A filter by fields is never left
+        That holds for `contains`, which nodes before 0.4.0 lack. No other filter is ever left
         out: the refusal gets a note instead.
         """
-        field = refusal.facts.get("field")
-        if self.where is None and self.level is None:
-            return field in ("contains", "ignore_case")
-        if field in self.fields() and refusal.detail.startswith(f"{field}: unknown "):
-            refusal.add_note(NEEDS_NEWER_NODES)
+        if self.where is self.level is self.excludes is None:
+            return refusal.facts.get("field") in ("contains", "ignore_case")
+        self.explain(refusal)
         return False
+
+    def explain(self, refusal: Refused) -> None:
+        """Add a note to the refusal of a node that is too old for the filter."""
+        field, detail = refusal.facts.get("field"), refusal.detail
+        if field in self.fields() and detail.startswith(f"{field}: unknown "):
+            refusal.add_note(NEEDS_NEWER_NODES if self.excludes is None else _NEEDS_0_8)
+        elif {"<", ">"} & {*(self.where or "")} and any(p in detail for p in _ONLY_EQUALITIES):
+            refusal.add_note(_NEEDS_0_8)
 
     def apply(self, records: list[Record]) -> list[Record]:
         """Filter records in the client, after `can_fall_back` has returned True."""
@@ -51,24 +64,36 @@ class RecordFilter:
 
 
 def record_filter(
-    contains: object, ignore_case: object, where: object = None, level: object = None
+    contains: object,
+    ignore_case: object,
+    where: object = None,
+    level: object = None,
+    excludes: object = None,
 ) -> RecordFilter | None:
     """Check the options; return None if none filters. Raises TypeError, ValueError."""
-    if contains is None and where is None and level is None:
+    if contains is excludes is where is level is None:
         return None
-    text = None if contains is None else _checked_contains(contains)
-    is_folded = text is not None and bool(ignore_case)
-    return RecordFilter(text, is_folded, checked_text("where", where), checked_text("level", level))
+    return RecordFilter(
+        _checked_search_text("contains", contains, contains_filter),
+        bool(ignore_case) and not contains is excludes is None,
+        checked_text("where", where),
+        checked_text("level", level),
+        _checked_search_text("excludes", excludes, excluded_text),
+    )
 
 
-def _checked_contains(contains: object) -> str:
-    if not isinstance(contains, bytes | str):
-        raise TypeError(f"contains: expected bytes or str, got {type(contains).__name__}")
-    text = contains if isinstance(contains, str) else contains.decode(errors="surrogateescape")
+def _checked_search_text(
+    name: str, given: object, parse: Callable[[str, bool], object]
+) -> str | None:
+    if given is None:
+        return None
+    if not isinstance(given, bytes | str):
+        raise TypeError(f"{name}: expected bytes or str, got {type(given).__name__}")
+    text = given if isinstance(given, str) else given.decode(errors="surrogateescape")
     try:
-        contains_filter(text, False)
+        parse(text, False)
     except ValueError as error:
-        raise ValueError(f"contains: {error}") from None
+        raise ValueError(f"{name}: {error}") from None
     return text
 
 

@@ -56,6 +56,7 @@ class LogCalls(GroupCalls):
         key: bytes | str | None = None,
         headers: Headers | None = None,
         contains: bytes | str | None = None,
+        excludes: bytes | str | None = None,
         ignore_case: bool = False,
         where: str | None = None,
         level: str | None = None,
@@ -87,7 +88,7 @@ class LogCalls(GroupCalls):
             max_lag_ms,
             within,
             cluster,
-            wanted=record_filter(contains, ignore_case, where, level),
+            wanted=record_filter(contains, ignore_case, where, level, excludes),
         ).at(after)
         return await self._log_page(options, timeout)
 
@@ -104,6 +105,7 @@ class LogCalls(GroupCalls):
         key: bytes | str | None = None,
         headers: Headers | None = None,
         contains: bytes | str | None = None,
+        excludes: bytes | str | None = None,
         ignore_case: bool = False,
         where: str | None = None,
         level: str | None = None,
@@ -122,8 +124,8 @@ class LogCalls(GroupCalls):
         first page is read. `timestamp` starts the range, and a datetime or str as `until` ends it,
         at the first record at or after that time. `order` "desc" yields the newest first. `key` and
         `headers` filter: `{"type": ["Paid", "Sent"]}`. So do `where`, `level`, `contains`,
-        `ignore_case`, `from_time` and `to_time`, as in `read_page`. `limit` counts records, but
-        only whole entries are returned, and at least one.
+        `excludes`, `ignore_case`, `from_time` and `to_time`, as in `read_page`. `limit` counts
+        records, but only whole entries are returned, and at least one.
 
         Records share their `index` with all others of their entry, so store a page's `cursor`, and
         pass it as `after`. Unlike a bare index, a cursor also identifies the cluster, and the
@@ -153,7 +155,7 @@ class LogCalls(GroupCalls):
             consistency=consistency,
             max_lag_ms=max_lag_ms,
             cluster=cluster,
-            wanted=record_filter(contains, ignore_case, where, level),
+            wanted=record_filter(contains, ignore_case, where, level, excludes),
             times=(since or None, before),
         ).at(after)
 
@@ -206,6 +208,7 @@ class LogCalls(GroupCalls):
         key: bytes | str | None = None,
         headers: Headers | None = None,
         contains: bytes | str | None = None,
+        excludes: bytes | str | None = None,
         ignore_case: bool = False,
         where: str | None = None,
         level: str | None = None,
@@ -219,7 +222,9 @@ class LogCalls(GroupCalls):
         A quiet reader also gets such a page once 10,000 other streams have been deleted.
         """
         options = replace(_tail_options(streams, after, key, headers, cluster), timestamp=timestamp)
-        options = replace(options, wanted=record_filter(contains, ignore_case, where, level))
+        options = replace(
+            options, wanted=record_filter(contains, ignore_case, where, level, excludes)
+        )
         pages = LogPages(self._followed_pages, options, on_gap)
 
         async def resume() -> AsyncGenerator[LogPage, None]:

@@ -65,7 +65,7 @@ def _parse_step_ms(_: click.Context, __: click.Parameter, text: str | None) -> i
 
 @click.command(
     epilog="Examples: cute count logs service=shop --from -1h --step 1m --by level        "
-    "cute count logs --level error --by service"
+    "cute count logs 'status>=500' --by path"
 )
 @stream_argument
 @terms_argument
@@ -113,6 +113,7 @@ async def count(
     level: str | None,
     is_text: bool,
     contains: str | None,
+    excludes: str | None,
     ignore_case: bool,
     step_ms: int | None,
     by: str | None,
@@ -130,7 +131,7 @@ async def count(
     options: dict[str, Any] = {
         "from_time": option_time_ms("--from", start),
         "to_time": option_time_ms("--to", stop),
-        **build_filters(groups, level, contains, ignore_case=ignore_case),
+        **build_filters(groups, level, contains, excludes, ignore_case=ignore_case),
     }
     by = None if by is None else parse_literal(by).text
     hint = None

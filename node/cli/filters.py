@@ -3,15 +3,26 @@
 from __future__ import annotations
 
 import json
+import shlex
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
+from pathlib import Path
 from typing import Any, TypeAlias, TypeVar
 
 import click
 
 from ...client import AsyncClient, CuteError
+from ...common.contains import excluded_text
 from ...common.filter_hints import SAMPLE_BYTES, SAMPLE_RECORDS, filter_hints
-from ...common.where import Groups, field_names, level_term, parse_where, parse_words, where_text
+from ...common.where import (
+    Groups,
+    field_names,
+    is_number,
+    level_term,
+    parse_where,
+    parse_words,
+    where_text,
+)
 from .option_types import Position
 from .output import escape_controls
 
@@ -39,6 +50,20 @@ def last_value(_: click.Context, option: click.Parameter, values: Sequence[str])
     return values[-1] if values else None
 
 
+def _checked_excludes(_: click.Context, __: click.Parameter, texts: Sequence[str]) -> str | None:
+    if not texts:
+        return None
+    if len({*texts}) > 1:
+        raise click.BadParameter(f"expected one text, got {len({*texts})}")
+    try:
+        excluded_text(texts[0], False)
+    except ValueError as error:
+        raise click.BadParameter(str(error)) from error
+    for hint in filter_hints(None, excludes=texts[0], is_shell=True):
+        click.echo(f"cute: {hint.text}", err=True)
+    return texts[0]
+
+
 _OPTIONS = (
     click.option(
         "--level",
@@ -59,12 +84,21 @@ _OPTIONS = (
         callback=last_value,
         help="Only records whose value contains this text.",
     ),
-    click.option("-i", "--ignore-case", is_flag=True, help="Make --contains ignore case."),
+    click.option(
+        "--excludes",
+        metavar="TEXT",
+        multiple=True,
+        callback=_checked_excludes,
+        help="Only records whose value does not contain this text.",
+    ),
+    click.option(
+        "-i", "--ignore-case", is_flag=True, help="Make --contains and --excludes ignore case."
+    ),
 )
 
 
 def filter_options(command: F) -> F:
-    """Add `--level`, `--text`, `--contains` and `-i` to a command."""
+    """Add `--level`, `--text`, `--contains`, `--excludes` and `-i` to a command."""
     for option in reversed(_OPTIONS):
         command = option(command)
     return command
@@ -77,7 +111,8 @@ def parse_terms(words: Sequence[str], *, is_text: bool) -> Groups | None:
     try:
         groups = parse_words(words, is_text=is_text)
     except ValueError as error:
-        raise click.UsageError(str(error).replace("`contains`", "--contains")) from error
+        message = str(error).replace("`contains`", "--contains")
+        raise click.UsageError(redirection_message(words) or message) from error
     if not all(groups):
         raise click.UsageError("expected a term such as NAME=VALUE")
     for hint in filter_hints(groups, is_shell=True):
@@ -86,25 +121,42 @@ def parse_terms(words: Sequence[str], *, is_text: bool) -> Groups | None:
     return groups
 
 
+def redirection_message(words: Sequence[str]) -> str | None:
+    """Return the error for a comparison without quotes, if the words seem to be what it leaves.
+
+    Of `ms>2000`, a shell passes on the word `ms`, and sends stdout to a file named `2000`.
+    """
+    names = [w for w in words if not ({*"=<>"} & {*w} or w.lower() in ("and", "or"))]
+    file = Path("/dev/stdout").resolve().name
+    if not (names and is_number(file.removeprefix("="))):
+        return None
+    return escape_controls(
+        f"the shell took >{file} for a redirection, and made {file} an empty file."
+        f" Quote a comparison: {shlex.quote(f'{names[-1]}>{file}')}"
+    )
+
+
 def build_filters(
     groups: Groups | None,
     level: str | None,
     contains: str | None,
+    excludes: str | None,
     *,
     ignore_case: bool,
     key: str | None = None,
 ) -> Filters:
     """Return the client's options for a command's filters. Raises UsageError."""
-    if ignore_case and contains is None:
-        raise click.UsageError("-i (--ignore-case) requires --contains")
+    has_text = not contains is excludes is None
+    if ignore_case and not has_text:
+        raise click.UsageError("-i (--ignore-case) requires --contains or --excludes")
     where = None if groups is None else where_text(groups)
     try:
         parse_where(where or "")
     except ValueError as error:
         raise click.UsageError(f"the filter: {error}") from error
-    named = {"key": key, "where": where, "level": level, "contains": contains}
+    named = {"key": key, "where": where, "level": level, "contains": contains, "excludes": excludes}
     given: dict[str, Any] = {name: text for name, text in named.items() if text is not None}
-    return given | ({} if contains is None else {"ignore_case": ignore_case})
+    return given | ({"ignore_case": ignore_case} if has_text else {})
 
 
 def warn_of_scanned(groups: Groups | None, indexed: Iterable[str] = ()) -> None:

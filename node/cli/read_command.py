@@ -165,6 +165,7 @@ async def read(
     level: str | None,
     is_text: bool,
     contains: str | None,
+    excludes: str | None,
     ignore_case: bool,
     count_max: int | None,
     last: int | None,
@@ -180,7 +181,7 @@ async def read(
 ) -> None:
     """Print the records of STREAM from oldest to newest, then exit.
 
-    Terms such as level=ERROR,FATAL service!=mail filter by fields, as in `cute search`.
+    Terms such as level=ERROR,FATAL service!=mail 'ms>2000' filter by fields, as in `cute search`.
 
     With --reverse, from newest to oldest. Records of several partitions are merged by timestamp;
     offsets apply to each partition. A time in --from or --to selects records by timestamp,
@@ -193,7 +194,7 @@ async def read(
     if last is not None and is_reverse:
         count_max, last = last if count_max is None else min(last, count_max), None
     groups = parse_terms(terms, is_text=is_text)
-    filters = build_filters(groups, level, contains, ignore_case=ignore_case, key=key)
+    filters = build_filters(groups, level, contains, excludes, ignore_case=ignore_case, key=key)
     form = _choose_format(stream, form, as_json=as_json, append_time=append_time)
     output = Output(form, count_max, context_counts(**surrounding), is_reverse)
     async with connected_client(server, history) as client:
@@ -424,6 +425,7 @@ async def tail(
     level: str | None,
     is_text: bool,
     contains: str | None,
+    excludes: str | None,
     ignore_case: bool,
     history: str | None,
     skip_gaps: bool,
@@ -434,14 +436,14 @@ async def tail(
 ) -> None:
     """Print the records of STREAM as they arrive, until interrupted.
 
-    Terms such as level=ERROR service!=mail filter by fields, as in `cute search`.
+    Terms such as level=ERROR service!=mail 'ms>2000' filter by fields, as in `cute search`.
 
     A pattern such as 'orders-*' follows several streams in commit order, including streams created
     later. A number in --from is then a Raft index.
     """
     render = FORMATS[_choose_format(stream, form, as_json=as_json, append_time=append_time)]
     groups = parse_terms(terms, is_text=is_text)
-    filters = build_filters(groups, level, contains, ignore_case=ignore_case, key=key)
+    filters = build_filters(groups, level, contains, excludes, ignore_case=ignore_case, key=key)
     on_gap: OnGap = "skip" if skip_gaps else "raise"
     since = None if last is not None else start.timestamp
     source = click.get_current_context().get_parameter_source("start")

@@ -11,7 +11,7 @@ from typing import Annotated, Any, Final, Literal, TypeAlias
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
-from ...common.contains import contains_filter
+from ...common.contains import contains_filter, excluded_text
 from ...common.moments import is_time_not_offset
 from ...common.where import (
     WHERE_CHARS_MAX,
@@ -48,8 +48,13 @@ def parse_filter(asked: Any) -> Filter:
         contains = None if text is UNSET else contains_filter(text, bool(asked.ignore_case))
     except ValueError as error:
         raise invalid("contains", str(error)) from error
+    text = asked.excludes
+    try:
+        excludes = None if text is UNSET else excluded_text(text, bool(asked.ignore_case))
+    except ValueError as error:
+        raise invalid("excludes", str(error)) from error
     key = None if key is UNSET else key.encode(errors="surrogateescape")
-    return Filter(field_filter(asked.where, asked.level), contains, key)
+    return Filter(field_filter(asked.where, asked.level), contains, key, excludes=excludes)
 
 
 def field_filter(where: str | UnsetType, level: str | UnsetType) -> Groups | None:
@@ -160,10 +165,12 @@ class ReadQuery(StreamQuery, frozen=True, kw_only=True, dict=True):
     """Return only records with an earlier time, anywhere in the range."""
     contains: str | UnsetType = UNSET
     """Return only records whose value contains this text, also where JSON has escaped it."""
+    excludes: str | UnsetType = UNSET
+    """Return only records that `contains` would not select for this text."""
     ignore_case: Literal[0, 1] = 0
-    """If 1, `contains` ignores case, by Unicode's case folding."""
+    """If 1, `contains` and `excludes` ignore case, by Unicode's case folding."""
     where: str | UnsetType = UNSET
-    """Return only records whose fields match this filter: `level=ERROR,FATAL service!=mail`."""
+    """Return only records whose fields match this filter: `level=ERROR service!=mail ms>2000`."""
     level: str | UnsetType = UNSET
     """Return only records whose field `level` is this level, such as `warning`, or a higher one."""
     append_time: Literal[0, 1] = 0

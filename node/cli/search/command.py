@@ -15,7 +15,7 @@ from cute_logger.client import AsyncClient, SearchPage
 from cute_logger.client.api.terms import TypedTerm, is_ambiguous
 from cute_logger.client.arguments import checked_patterns
 from cute_logger.common.patterns import Patterns
-from cute_logger.common.where import FieldTerm, Groups, TermLiteral, source_named
+from cute_logger.common.where import Comparison, FieldTerm, Groups, TermLiteral, source_named
 
 from ..connect import (
     async_command,
@@ -32,6 +32,7 @@ from ..filters import (
     filter_options,
     option_time_ms,
     parse_terms,
+    redirection_message,
     terms_argument,
     warn_of_scanned,
 )
@@ -115,6 +116,7 @@ async def search(
     level: str | None,
     is_text: bool,
     contains: str | None,
+    excludes: str | None,
     ignore_case: bool,
     all_partitions: bool,
     is_descending: bool,
@@ -129,7 +131,8 @@ async def search(
 
     A query is a group of NAME=VALUE terms that must all match; `or` starts another group.
     NAME=A,B matches either value; NAME='"A,B"' matches the text including its comma. NAME!=A
-    matches all other records, also those without the field.
+    matches all other records, also those without the field. 'NAME>5' compares numbers, as do >=, <
+    and <=; without the quotes, a shell takes it for a redirection.
 
     NAME is an index of the stream, else a member of the records' JSON values, which is scanned
     for. /request/status names a nested member, and header:type a header. A query that scans
@@ -150,7 +153,7 @@ async def search(
         "from_time": option_time_ms("--from", start, hint),
         "to_time": option_time_ms("--to", stop, hint),
     }
-    filters = build_filters(None, level, contains, ignore_case=ignore_case)
+    filters = build_filters(None, level, contains, excludes, ignore_case=ignore_case)
     options: dict[str, Any] = {
         "order": "desc" if is_descending else "asc",
         "limit": min(1000, count_max or 1000),
@@ -160,7 +163,7 @@ async def search(
     if all_partitions and after is not None:
         raise click.UsageError("--after is an offset in one partition: not with --all-partitions")
     words = [] if index is None else [index, *terms]
-    is_query = index is None or bool(terms) or "=" in index
+    is_query = index is None or bool(terms) or bool({*"=<>"} & {*index})  # no index has these
     if is_query or any(bound is not None for bound in bounds.values()):
         if not ge is lt is prefix is None:
             raise click.UsageError("--ge, --lt and --prefix require one INDEX and no other bound")
@@ -172,7 +175,7 @@ async def search(
         async with connected_client(server) as client:
             if eq is None and after is None and await _is_scanned(client, stream, groups):
                 warn_of_scanned(groups)
-                filters = build_filters(groups, level, contains, ignore_case=ignore_case)
+                filters = build_filters(groups, level, contains, excludes, ignore_case=ignore_case)
                 order = {"is_reverse": is_descending, "consistency": consistency, **filters}
                 some = read_global_order(client, stream, start or Position(), stop, **order)
                 if not await output.print(client, stream, some):
@@ -187,7 +190,8 @@ async def search(
     assert index is not None
     if eq is ge is lt is prefix is None:
         raise click.UsageError(
-            "specify --eq, --ge, --lt, --prefix, or INDEX=VALUE; --contains searches for text"
+            redirection_message(words)
+            or "specify --eq, --ge, --lt, --prefix, or INDEX=VALUE; --contains searches for text"
         )
     async with connected_client(server) as client:
         labels = await _partition_labels(client, stream, all_partitions=all_partitions)
@@ -232,7 +236,10 @@ async def _is_scanned(client: AsyncClient, stream: str, groups: Groups | None) -
 
 def _uses_indexes(groups: Groups | None, indexes: Mapping[str, str]) -> bool:
     terms = [term for group in groups or () for term in group]
-    return bool(terms) and all(term.name in indexes and not term.is_negated for term in terms)
+    return bool(terms) and all(
+        isinstance(term, FieldTerm) and term.name in indexes and not term.is_negated
+        for term in terms
+    )
 
 
 async def _partition_labels(
@@ -271,9 +278,11 @@ def _print_note(text: str) -> None:
 
 
 def _filter_suffix(options: dict[str, Any]) -> str:
-    """Return the end of a note about a search, which names `--contains` and `--level`."""
+    """Return the end of a note about a search, which names its texts and `--level`."""
     text, level = options.get("contains"), options.get("level")
     end = "" if text is None else f", and the text {json.dumps(text, ensure_ascii=False)}"
+    if (excluded := options.get("excludes")) is not None:
+        end += f", without the text {json.dumps(excluded, ensure_ascii=False)}"
     return end if level is None else f"{end}, and the level {level} or above"
 
 
@@ -299,7 +308,7 @@ async def _search_by_query(
         pages = partial(client.query_pages, stream, items, **options)
     else:
         warn_of_scanned(groups, [name for name, on in sources.items() if on in indexes.values()])
-        where = build_filters(groups, None, None, ignore_case=False)
+        where = build_filters(groups, None, None, None, ignore_case=False)
         pages = partial(client.query_pages, stream, [], **options, **where)
     found = _find_matches(pages, labels, is_by_time=True, is_reverse=output.is_reverse)
     count = await output.print(client, stream, found)
@@ -315,7 +324,8 @@ async def _search_by_query(
         )
         _print_note(f"no record{' in that range' * is_bounded} {wanted}")
         await explain_no_match(client, stream, groups, options, indexes=indexes, of_types=False)
-        for name in dict.fromkeys(t.name for t in terms if not (t.name in indexes or t.is_negated)):
+        required = [t.name for t in terms if isinstance(t, Comparison) or not t.is_negated]
+        for name in dict.fromkeys(each for each in required if each not in indexes):
             await _check_field(client, stream, name, options)
 
 

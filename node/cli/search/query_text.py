@@ -10,13 +10,18 @@ from contextlib import suppress
 import msgspec
 
 from cute_logger.client.models.conditions import TermValue
-from cute_logger.common.where import FieldTerm, Groups
+from cute_logger.common.where import Comparison, Groups, WhereTerm
 
 _scalars: msgspec.json.Decoder[TermValue] = msgspec.json.Decoder(str | int | float | bool | None)
 
 
-def term_values(term: FieldTerm, source: str) -> list[TermValue]:
-    """Return a term's values; on a JSON source, a bare one is a JSON scalar if it parses as one."""
+def term_values(term: WhereTerm, source: str) -> list[TermValue]:
+    """Return a term's values; on a JSON source, a bare one is a JSON scalar if it parses as one.
+
+    A comparison has none.
+    """
+    if isinstance(term, Comparison):
+        return []
     is_json = source.startswith("value:")
     return [
         _parse_bare_value(typed, is_json=is_json and not is_text) for typed, is_text in term.values
@@ -37,7 +42,9 @@ def _parse_bare_value(typed: str, *, is_json: bool) -> TermValue:
 def describe_query(groups: Groups, sources: Mapping[str, str]) -> str:
     """Return a query in words, with each value as it was understood."""
 
-    def describe_term(term: FieldTerm) -> str:
+    def describe_term(term: WhereTerm) -> str:
+        if isinstance(term, Comparison):
+            return f"a number {term.operator} {term.bound} in {sources[term.name]}"
         values = " or ".join(map(_format_value, term_values(term, sources[term.name])))
         return f"{'anything but ' * term.is_negated}{values} in {sources[term.name]}"
 

@@ -10,7 +10,7 @@ from msgspec import UNSET
 from cute_logger.client import Record
 from cute_logger.client.api.record_filter import RecordFilter
 from cute_logger.client.global_order.options import Headers
-from cute_logger.common.contains import contains_filter
+from cute_logger.common.contains import contains_filter, excluded_text
 from cute_logger.common.headers import to_stored
 from cute_logger.common.where import field_names, source_named
 from cute_logger.replication.streams.search.filter import Filter
@@ -45,9 +45,11 @@ def predicate(
     items = build_items(where, {name: source_named(name, indexes) for name in field_names(where)})
     query, text = Query(items), wanted.contains
     contains = None if text is None else contains_filter(text, wanted.ignore_case)
+    text = wanted.excludes
+    excludes = None if text is None else excluded_text(text, wanted.ignore_case)
     key = key.encode(errors="surrogateescape") if isinstance(key, str) else key
     named = ((n, frozenset([v] if isinstance(v, str) else v)) for n, v in (headers or {}).items())
-    rest = Filter(None, contains, key, times, frozenset(named))
+    rest = Filter(None, contains, key, times, frozenset(named), excludes)
 
     def accepts(each: Record) -> bool:
         stored = to_stored(each.headers)

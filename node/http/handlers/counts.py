@@ -41,13 +41,15 @@ from .search import (
 
 class CountQuery(TopicQuery, frozen=True, kw_only=True):
     where: str | UnsetType = UNSET
-    """Count only records whose fields match this filter: `level=ERROR,FATAL service!=mail`."""
+    """Count only records whose fields match this filter: `level=ERROR service!=mail ms>2000`."""
     level: str | UnsetType = UNSET
     """Count only records whose field `level` is this level, such as `warning`, or a higher one."""
     contains: str | UnsetType = UNSET
     """Count only records whose value contains this text, also where JSON has escaped it."""
+    excludes: str | UnsetType = UNSET
+    """Count only records that `contains` would not select for this text."""
     ignore_case: Literal[0, 1] = 0
-    """If 1, `contains` ignores case, by Unicode's case folding."""
+    """If 1, `contains` and `excludes` ignore case, by Unicode's case folding."""
     from_time: Count | str | UnsetType = UNSET
     """Count only records with this timestamp or a later one. In ms since the Unix epoch, or as
     text: `2026-01-31T12:00:00Z`, `-10m`."""

@@ -22,6 +22,8 @@ class HintQuery(StreamQuery, frozen=True, kw_only=True):
     """The lowest level, as in a read."""
     contains: str | None = None
     """The text to search for, as in a read."""
+    excludes: str | None = None
+    """The text to exclude, as in a read."""
 
 
 class FilterHints(msgspec.Struct):
@@ -44,7 +46,13 @@ async def get_hints(request: Request, query: HintQuery) -> web.Response:
     sample = [(each.value, each.headers) for each in page.records]
     indexes = context.live_replica().reads.find(info.name).indexes
     hints = filter_hints(
-        groups, query.level, query.contains, sample, is_shell=False, indexes=indexes
+        groups,
+        query.level,
+        query.contains,
+        sample,
+        is_shell=False,
+        indexes=indexes,
+        excludes=query.excludes,
     )
     body = FilterHints([h.text for h in hints if h.always], [h.text for h in hints if not h.always])
     return await deliver_records(request, body, 0)

@@ -61,10 +61,12 @@ class LogQuery(LevelQuery, frozen=True, kw_only=True, dict=True):
     Escape a comma or a backslash in a value with a backslash. Several names must all match."""
     contains: str | UnsetType = UNSET
     """Return only records whose value contains this text, also where JSON has escaped it."""
+    excludes: str | UnsetType = UNSET
+    """Return only records that `contains` would not select for this text."""
     ignore_case: Literal[0, 1] = 0
-    """If 1, `contains` ignores case, by Unicode's case folding."""
+    """If 1, `contains` and `excludes` ignore case, by Unicode's case folding."""
     where: str | UnsetType = UNSET
-    """Return only records whose fields match this filter: `level=ERROR,FATAL service!=mail`."""
+    """Return only records whose fields match this filter: `level=ERROR service!=mail ms>2000`."""
     level: str | UnsetType = UNSET
     """Return only records whose field `level` is this level, such as `warning`, or a higher one."""
     within: str | UnsetType = UNSET

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
 from functools import cached_property
+from operator import not_
 from typing import Final
 
 from cute_logger.storage.batches.record import StoredRecord
@@ -53,6 +54,20 @@ class Term:
     def cells(self) -> frozenset[Cell]:
         """The values, as `columns` returns them."""
         return frozenset(map(to_cell, self.values))
+
+    @property
+    def can_use_index(self) -> bool:
+        """True if the index entries of `points` lead to all matches."""
+        return not self.is_negated
+
+    def accepts(self, values: Collection[Value]) -> bool:
+        """Return whether a record with these values of the source matches."""
+        return self.values.isdisjoint(values) is self.is_negated
+
+    def test_cells(self, cells: Sequence[Cell]) -> Iterable[bool]:
+        """Return the result of `accepts` for each record, given its cell."""
+        found = map(self.cells.__contains__, cells)
+        return map(not_, found) if self.is_negated else found
 
     def include_unknown(self) -> None:
         """Match the placeholders of undecodable records too."""
@@ -122,7 +137,7 @@ class Query:
                 if values is None:
                     values = found[id(term.source)] = term.source.values(record)
                     self.values_seen += len(values)
-                if term.values.isdisjoint(values) is not term.is_negated:
+                if not term.accepts(values):
                     break
             else:
                 return True

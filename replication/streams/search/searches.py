@@ -270,7 +270,7 @@ class Searches:
 
     def _with_index(self, stream: Stream, on: str, term: Term) -> Term:
         """Return the term with the stream's best index on the source `on`, if one can serve it."""
-        if not term.is_negated and (name := index_on(stream, on)) is not None:
+        if term.can_use_index and (name := index_on(stream, on)) is not None:
             term, index_id = copy(term), stream.indexes[name].id
             term.tree = self._indexer.tree(stream, index_id)
             term.filters = self._indexer.filters(stream, index_id)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial, reduce
 from itertools import compress
 from operator import and_, not_, or_
@@ -26,6 +26,8 @@ class Term(Protocol):
     @property
     def cells(self) -> frozenset[Cell]: ...
 
+    def test_cells(self, cells: Sequence[Cell]) -> Iterable[bool]: ...
+
 
 class Sieve:
     """The tests of a query that need no whole record: bytes, times, key, JSON members, text."""
@@ -34,7 +36,9 @@ class Sieve:
         self._filter = wanted
         self._items = [[term for term in item if is_member(term.source)] for item in items]
         self._sources = {term.source.member: term.source for item in self._items for term in item}
-        tested = Filter(wanted.where, wanted.contains, wanted.key, wanted.times)
+        tested = Filter(
+            wanted.where, wanted.contains, wanted.key, wanted.times, excludes=wanted.excludes
+        )
         self.is_exact = tested == wanted and self._items == [*map(list, items)]
         """True if `select` returns only matches; else `Query.accepts` has to confirm them."""
         required = [
@@ -69,14 +73,16 @@ class Sieve:
             numbers = [*compress(numbers, self._test_members(rows.values(numbers)))]
         if wanted.contains is not None:
             numbers = [*compress(numbers, map(wanted.contains.matches, rows.values(numbers)))]
+        if wanted.excludes is not None:
+            found = map(wanted.excludes.matches, rows.values(numbers))
+            numbers = [*compress(numbers, map(not_, found))]
         return numbers if self._items else ()
 
-    def _test_members(self, values: Sequence[bytes | None]) -> Iterator[bool]:
+    def _test_members(self, values: Sequence[bytes | None]) -> Iterable[bool]:
         cells = dict(zip(self._sources, columns([*self._sources.values()], values), strict=True))
 
-        def test(term: Term) -> Iterator[bool]:
-            found = map(term.cells.__contains__, cells[term.source.member])
-            return map(not_, found) if term.is_negated else found
+        def test(term: Term) -> Iterable[bool]:
+            return term.test_cells(cells[term.source.member])
 
         in_item = [reduce(partial(map, and_), map(test, item)) for item in self._items]
         return reduce(partial(map, or_), in_item)

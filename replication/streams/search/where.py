@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from functools import lru_cache
 
-from cute_logger.common.where import FieldTerm, Groups, source_named
+from cute_logger.common.where import Comparison, Groups, WhereTerm, source_named
 from cute_logger.storage.indexes.values import text_value
 
 from ...model.partitions import base_stream_name
 from ...state.stream import Stream
 from ..indexes.tree_content import value_extractor
+from .comparison import ComparisonTerm
 from .query import Term
 
 
@@ -36,8 +37,10 @@ def build_items(
 
 
 @lru_cache(maxsize=128)
-def _parse_term(term: FieldTerm, on: str) -> Term:
+def _parse_term(term: WhereTerm, on: str) -> Term:
     """Return a term without an index. Queries share it, and must not change it."""
     source = value_extractor(on)
+    if isinstance(term, Comparison):
+        return ComparisonTerm(source, term)
     values = [(text_value if v.is_text else source.parse)(v.text.encode()) for v in term.values]
     return Term(source, values, is_negated=term.is_negated)

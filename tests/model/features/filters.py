@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import json
+import math
+import operator
 from collections import Counter
+from contextlib import suppress
 from typing import Any
 
 from ..compare import View, reader
 from ..contents import EPOCH_MS, SPAN_MS
 from ..model import Partition, Row, expect, rows_of, short
 from ..run import listed
-from .indexes import TEXT, Value, scalar_of, some_value, value_of, values_of
+from .indexes import NUMBER, TEXT, Value, scalar_of, some_value, value_of, values_of
 
 DIRECT = {
     "id": "value:/id",
@@ -19,7 +22,9 @@ DIRECT = {
     "header:tags[]": "header:tags[]",
 }
 """The field names that a filter can use without an index."""
-Term = tuple[str, bool, list[Value]]
+COMPARISONS = {"<": operator.lt, "<=": operator.le, ">": operator.gt, ">=": operator.ge}
+Term = tuple[str, str, list[Value]]
+"""A name, an operator, and the values after it."""
 
 
 def _is_text(value: Value) -> bool:
@@ -31,21 +36,42 @@ def _decodes(text: bytes) -> bool:
     return text.decode(errors="replace").encode() == text
 
 
+def _numbers(on: str, values: list[Value]) -> list[Any]:
+    """Return the numbers among the values; in keys and headers, those that the texts spell."""
+    if on.startswith("value:"):
+        return [exact for rank, exact in values if rank == NUMBER]
+    spelled = []
+    for _, text in values:
+        with suppress(ValueError, RecursionError):
+            spelled += [json.loads(text.decode())] if text == text.strip() else []
+    return [each for each in spelled if type(each) in (int, float) and abs(each) < math.inf]
+
+
+def _holds(on: str, found: list[Value], sign: str, values: list[Value]) -> bool:
+    if sign in COMPARISONS:
+        return any(COMPARISONS[sign](each, values[0][1]) for each in _numbers(on, found))
+    return bool({*found} & {*values}) == (sign == "=")
+
+
 def _some_groups(view: View, partition: Partition, sources: dict[str, str]) -> list[list[Term]]:
     random = view.random
 
     def term() -> Term:
         name = random.choice(sorted(sources))
         values = [some_value(view.run, partition, sources[name]) for _ in range(2)]
-        return name, random.random() < 0.4, [*filter(_is_text, values)] or [value_of("x")]
+        if random.random() < 0.3:
+            bounds = [each for each in _numbers(sources[name], values) if abs(each) < math.inf]
+            return name, random.choice([*COMPARISONS]), [value_of(bounds[0] if bounds else 1)]
+        sign = "!=" if random.random() < 0.4 else "="
+        return name, sign, [*filter(_is_text, values)] or [value_of("x")]
 
     return [[term() for _ in range(random.randint(1, 2))] for _ in range(random.randint(1, 2))]
 
 
 def _text_of(groups: list[list[Term]]) -> str:
-    def word(name: str, is_negated: bool, values: list[Value]) -> str:
+    def word(name: str, sign: str, values: list[Value]) -> str:
         spelled = ",".join(json.dumps(scalar_of(each, "value:")) for each in values)
-        return f"{name}{'!=' if is_negated else '='}{spelled}"
+        return f"{name}{sign}{spelled}"
 
     return " or ".join(" ".join(word(*term) for term in group) for group in groups)
 
@@ -72,7 +98,7 @@ async def _check(view: View, partition: Partition, rows: list[Row]) -> None:
         if None in found.values():
             return None
         return any(
-            all(bool({*found[n]} & {*values}) != is_negated for n, is_negated, values in group)
+            all(_holds(sources[n], found[n], sign, values) for n, sign, values in group)
             for group in groups
         )
 

@@ -23,12 +23,14 @@ def _some_text(view: View, rows: list[Row]) -> dict[str, Any]:
     start = random.randrange(len(text))
     part = text[start : start + random.choice([1, 3, 10, 100])].encode(errors="ignore").decode()
     ignore_case = random.random() < 0.5
-    return {"contains": part.upper() if ignore_case else part, "ignore_case": ignore_case}
+    name = "excludes" if part and random.random() < 0.3 else "contains"
+    return {name: part.upper() if ignore_case else part, "ignore_case": ignore_case}
 
 
 def _having(rows: list[Row], options: dict[str, Any]) -> list[Row]:
-    text, ignore_case = options["contains"], options["ignore_case"]
-    return [row for row in rows if contains(row.value, text, ignore_case=ignore_case)]
+    is_wanted, ignore_case = "contains" in options, options["ignore_case"]
+    text = options["contains" if is_wanted else "excludes"]
+    return [row for row in rows if contains(row.value, text, ignore_case=ignore_case) == is_wanted]
 
 
 @reader

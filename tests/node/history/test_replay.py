@@ -81,6 +81,7 @@ def random_options(random: Random) -> dict[str, Any]:
         {"level": "error"},
         {"where": "who=1 or header:type!=a"},
     ]
+    filters += [{"where": "who>0 who<=1"}, {"excludes": "ZOË", "ignore_case": True}]
     filters += [{"contains": "ZOË", "ignore_case": True}, {}, {}, {}, {}]
     chosen = {name: random.choice(some) for name, some in choices.items() if random.random() < 0.35}
     return chosen | random.choice(filters)

@@ -6,6 +6,8 @@ import asyncio
 import json
 import re
 import shlex
+import subprocess
+import sys
 import time
 from collections.abc import AsyncIterator, Iterator
 from contextlib import aclosing
@@ -18,6 +20,7 @@ from cute_logger.client.errors import ClusterUnreachable
 from cute_logger.node.cli.line_format import as_lines
 from cute_logger.node.cli.read_command import Range, _tail_pages
 from cute_logger.replication.levels import NEWEST_LEVEL
+from cute_logger.testing.cluster import CUTE
 from support.command import Finished, cute_here, start_cute
 from support.extent import extent
 
@@ -341,3 +344,45 @@ async def test_tail_from_a_time_outlasts_an_outage_and_reports_a_gap(shell, monk
     await shell.log.trim("logs", 5)
     with pytest.raises(Gap):
         await anext(_tail_pages(shell.log, part, since, {}, "raise"))
+
+
+async def test_commands_compare_numbers_and_exclude_a_text(shell: Shell) -> None:
+    await shell.log.create_index("logs", "n", "value:/n")
+    for command in ("read logs", "read 'log*'", "search logs", "search 'log*'", "tail logs -n 9"):
+        assert await shell.numbers(f"{command} 'n>57'") == "58 59", command
+        assert await shell.numbers(f"{command} 'n>=50' 'n<54' --excludes PAY -i") == "51 52", (
+            command
+        )
+    assert await shell.numbers("search logs --excludes INFO --max 2") == "7 17"
+    assert await shell.numbers("search logs n --ge 55 --excludes INFO") == "57 58"
+    assert await shell.numbers("read logs --excludes INFO --from -2") == "57 58"
+    assert await shell.numbers("read logs 'n<2' service=mail --text") == "1"
+    # Like every filter, the exclusion selects the matches, and not the lines around them.
+    assert await shell.numbers("read logs 'n<10' --excludes INFO -C 1") == "6 7 8"
+    done = await shell.run("count logs 'n<30' --excludes INFO --by service")
+    assert sorted(done.stdout.split(b"\n")) == [b"", b"mail\t1", b"pay\t1", b"shop\t1"]
+
+
+async def test_mistakes_with_comparisons_and_exclusions_are_explained(shell: Shell) -> None:
+    for command, code, said in (
+        ("read logs 'n>2s'", 2, "without quotes or a unit"),
+        ("search logs 'n>5' --eq 1", 2, "--eq requires a single INDEX"),
+        ("search logs 'n>99' --excludes a", 0, 'a number > 99 in value:/n, without the text "a"'),
+        ("search logs 'millis>5'", 1, "none of these records has such a field"),
+        ("count logs 'trace_id>0' 'service>0'", 0, "only numbers can be compared"),
+        ("count logs --excludes a --excludes b", 2, "expected one text, got 2"),
+        ("count logs --excludes ''", 2, "would exclude every record"),
+        ("count logs --excludes 'mail|pay'", 0, "the excluded text is literal"),
+    ):
+        done = await shell.run(command)
+        assert (done.code, said in " ".join(done.stderr.split())) == (code, True), done.stderr
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="other systems do not name stdout's file")
+@pytest.mark.parametrize(("command", "term"), [("count", "n>2000"), ("search", "n>=-0.5")])
+def test_comparison_that_the_shell_took_for_a_redirection(
+    tmp_path, command: str, term: str
+) -> None:
+    typed = f"{shlex.join(CUTE)} {command} logs {term} --server 127.0.0.1:1"
+    done = subprocess.run(["sh", "-c", typed], cwd=tmp_path, capture_output=True, check=False)
+    assert (done.returncode, f"Quote a comparison: '{term}'" in done.stderr.decode()) == (2, True)

@@ -46,6 +46,18 @@ LINE = b'{"level": "ERROR", "service": "shop", "host.name": "a", "req": {"method
         ("service=~shop", "--contains", False),
         ("level=error", "--level error", False),
         ("status=500", "--text", False),
+        ("status=>500", "write 'status>=500'", True),
+        ("status=<500", "write 'status<=500'", True),
+        ("level=ERROR ms>5", "arguments: level=ERROR 'ms>5'", True),
+        ("ms>5 level=ERROR", "arguments: 'ms>5' level=ERROR", True),
+        ('"a=b">5', "write = as \\u003d", True),
+        ("service>5", 'service is text, such as "shop"', False),
+        ("/req/method>5", 'is text, such as "POST"', False),
+        ("level>=3", "use --level", False),
+        ("req.size>5", "write '/req/size>5'", False),
+        ("tags>5", "write '/tags/*>5'", False),
+        ("type>5", "write 'header:type>5'", False),
+        *[(each, None, None) for each in ("ms>5", "a>b=c", "a=<b>", 'a=">1"')],
         *[
             (each, None, None)
             for each in ("service=a", "host.name=b", 'a="=*"', "a=/b?c=d&e=f", "a=YQ==")

@@ -32,6 +32,7 @@ from .test_where_properties import BASE, SOURCES, some_filter, some_record
 
 TEXTS = ["shop", "Straße", "\u212aelvin", "a/b", "a\\b", "😀", "\t", '"quoted" ' + "x" * 40, "100"]
 NUMBERS = ["100", "100.0", "1e2", "1E+2", "1000e-1", "-0", "0.0", "0"]
+OPERATORS = ["<", "<=", ">", ">="]
 INDEXES = ["value:/service", "value:/level", "value:/tags/*", "header:type", "key"]
 
 
@@ -72,6 +73,10 @@ def some_options(random: Random) -> dict[str, Any]:
             {"where": f"level=ERROR /service/*={json.dumps(text)}"},
             {"where": f"service={random.choice(NUMBERS)}"},
             {"where": random.choice(["level=INFO", "level=ERROR header:type=shop"])},
+            {"where": f"service{random.choice(OPERATORS)}{random.choice(NUMBERS)}"},
+            {"where": f"level=ERROR /service/*{random.choice(OPERATORS)}1 or header:type>=1"},
+            {"excludes": text},
+            {"excludes": text.casefold().upper(), "ignore_case": True},
             {"contains": text},
             {"contains": text.casefold().upper(), "ignore_case": True},
             {"from_time": BASE + random.randrange(2500), "to_time": BASE + 4000},

@@ -78,7 +78,11 @@ def test_words_of_a_shell_become_an_equivalent_filter(words: list[str], text: st
         ("where", "timeout", "expected NAME=VALUE"),
         ("where", 'message="no pears', "Quote a value"),
         ("where", "a=1 or", "must be between terms"),
-        ("where", "status>=500", "the only operators"),
+        ("where", "status=~5.. a~=1", "expected a name and then =, !=, <"),
+        ("where", "status>=5xx", "expected one number after >="),
+        ("where", "status >= 500", "no spaces around it"),
+        ("excludes", "", "would exclude every record"),
+        ("excludes", "x" * 4097, "at most 4096 characters"),
         ("where", "=1", "expected a name"),
         ("where", '""=1', "expected a name"),
         ("where", "/a~2=1", "escape ~ as ~0"),
@@ -104,7 +108,10 @@ async def test_invalid_options_are_refused(node, log) -> None:
         problem = await node.refused("GET", f"{LOGS}/counts?{query}", "invalid_request")
         assert problem["field"] == query.partition("=")[0]
     batches = {"Accept": "application/vnd.cute.batch"}
-    await node.refused("GET", f"{LOGS}/records?level=info", "invalid_request", headers=batches)
+    for query in ("level=info", "excludes=a"):
+        await node.refused("GET", f"{LOGS}/records?{query}", "invalid_request", headers=batches)
+    with pytest.raises(ValueError, match="excludes: expected a text"):
+        await log.read("logs", excludes="")
     await node.refused("POST", f"{LOGS}/search", "invalid_request", json={"contains": "a"})
     with pytest.raises(TypeError, match="where: expected str, got dict"):
         await log.read("logs", where={"level": "ERROR"})
@@ -120,9 +127,12 @@ async def test_only_a_search_uses_indexes_and_names_prefer_them(node, log, monke
     assert numbers(await log.read("logs", where="who=mail n=ERROR")) == [6, 18, 30]
     hits = log.search("logs", "who", prefix="ma", where="/n!=6", level="error")
     assert numbers([each async for each in hits]) == [18, 30]
+    hits = log.search("logs", "who", eq="mail", where="/n<10", excludes="warn")
+    assert numbers([each async for each in hits]) == [0, 3, 6]
     monkeypatch.delattr(scan, "matches")
     for where in ("who=mail n=ERROR", "service=mail level!=INFO,warn,DEBUG"):
         assert numbers((await log.query("logs", where=where)).records) == [6, 18, 30]
+    assert numbers((await log.query("logs", where="who=mail /n>33")).records) == [36, 39]
     result = await log.query("logs", {"who": "mail"}, where="/n=3 or /n=4")
     assert numbers(result.records) == [3]
     assert result.condition.items == NoMatch.any({"who": "mail"}).items
@@ -197,12 +207,18 @@ async def test_sync_client_filters_and_counts(node, log) -> None:
     await asyncio.to_thread(ask)
 
 
-async def test_tails_filter_new_records(log) -> None:
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"where": "service!=mail", "level": "warning"},
+        {"where": "n>40 n<=41 or n>=45 n<47", "excludes": "MAIL", "ignore_case": True},
+    ],
+)
+async def test_tails_filter_new_records(log, options: dict[str, Any]) -> None:
     async def two(records: Any) -> list[int]:
         async with aclosing(records):
             return numbers([await anext(records), await anext(records)])
 
-    options = {"where": "service!=mail", "level": "warning"}
     tails = asyncio.gather(
         two(log.tail("logs", COUNT, **options)),
         two(log.tail_log("*", log.session_token, **options)),
@@ -216,6 +232,8 @@ async def test_tails_filter_new_records(log) -> None:
 async def test_event_streams_with_different_filters_share_no_feed(node, log, path: str) -> None:
     path, headers = path.format(after=log.session_token), {"Accept": "application/x-ndjson"}
     filters = {"where=n=43": 43, "where=n=44": 44, "level=warn": 41, "level=error": 42}
+    filters |= {"where=n>42": 43, "where=n>=42": 42, "where=n<42": 40}
+    filters |= {"excludes=INFO": 41, "excludes=shop": 42, "contains=shop": 40}
     responses = [await node.http.get(node.url(f"{path}&{f}"), headers=headers) for f in filters]
     for response in responses:
         assert json.loads(await response.content.readline())["event"] == "heartbeat"
@@ -228,6 +246,15 @@ async def test_event_streams_with_different_filters_share_no_feed(node, log, pat
             response.close()
 
 
+async def test_long_polls_with_different_filters_share_no_page(node, log) -> None:
+    filters = {"": 40, "&contains=shop": 40, "&excludes=shop": 42, "&excludes=INFO": 41}
+    path = f"{LOGS}/records?offset={COUNT}&wait_ms=60000"
+    polls = asyncio.gather(*[node.call("GET", path + each, status=200) for each in filters])
+    await node.call("GET", LOGS, status=200)
+    await log.produce("logs", [*map(line, range(COUNT, COUNT + 5))])
+    assert [page["records"][0]["offset"] for page in await polls] == [*filters.values()]
+
+
 async def test_kafka_batches_are_filtered_and_counted(node, log) -> None:
     server = node.config.http_url.removeprefix("http://")
     async with AIOKafkaProducer(bootstrap_servers=server, compression_type="gzip") as producer:
@@ -237,6 +264,8 @@ async def test_kafka_batches_are_filtered_and_counted(node, log) -> None:
     assert numbers(await log.read("logs", where=where)) == [42, 46]
     assert numbers((await log.query("logs", where=where)).records) == [42, 46]
     assert (await log.count("logs", level="error")).total == 12
+    assert numbers(await log.read("logs", where="n>=44", excludes="mail")) == [44, 46, 47]
+    assert numbers(await log.read("logs", COUNT, contains="ERROR", excludes="mail")) == [46]
 
 
 async def test_compacted_and_trimmed_records_do_not_count(start_node) -> None:
@@ -286,6 +315,7 @@ async def test_scanned_bytes_count_against_a_quota(start_node, tmp_path) -> None
             [
                 (f"{LOGS}/records?contains=none", {}, 200),  # as released
                 (f"{LOGS}/records?where=a=1", {}, 429),
+                (f"{LOGS}/records?excludes=x", {}, 429),
                 (f"{LOGS}/records?where=a=1&key=k", {}, 429),
                 (f"{LOGS}/records?level=info&order=desc", {}, 429),
                 (f"{LOGS}/records?where=a=1&wait_ms=1", {}, 429),

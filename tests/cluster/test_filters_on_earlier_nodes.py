@@ -1,0 +1,86 @@
+"""In a mixed cluster, an older node refuses comparisons and `excludes`, and shares cursors."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from functools import partial
+from urllib.error import HTTPError
+from urllib.request import Request, urlopen
+
+import pytest
+
+from cute_logger import Client, InvalidRequest
+from cute_logger.testing.cluster import ProcessCluster, Site
+from support.builds import RELEASE_0_7, command_of
+
+
+@pytest.fixture(scope="module")
+def urls(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[str, str]]:
+    """The addresses of a node of 0.7.0, and of a node of this build."""
+    folder = tmp_path_factory.mktemp("mixed")
+    sites = {"n1": Site("127.0.0.1", folder, command_of(RELEASE_0_7))}
+    cluster = ProcessCluster(folder, 3, sites=sites)
+    cluster.start()
+    try:
+        asyncio.run(cluster.leader())
+        with Client(cluster.urls) as log:
+            log.produce("s", [f'{{"n": {n}, "k": "a"}}' for n in range(5)], create=True)
+            log.create_index("s", "k", "value:/k")
+        for url in cluster.urls:
+            with Client(url) as log:
+                log.read("s", consistency="linearizable")
+        yield cluster.url("n1"), cluster.url("n2")
+    finally:
+        cluster.stop()
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"where": "n>3"},
+        {"where": "n>=4"},
+        {"where": "k=a n>3 or n<0", "contains": "n"},
+        {"excludes": "b", "where": "n=4"},
+        {"excludes": "3", "contains": "4"},
+    ],
+)
+def test_every_call_is_answered_or_refused(urls: tuple[str, str], options: dict[str, str]) -> None:
+    def calls(log: Client) -> list:
+        return [
+            lambda: log.read("s", **options)[0].offset,
+            lambda: next(log.read_iter("s", order="desc", **options)).offset,
+            lambda: next(log.tail("s", **options)).offset,
+            lambda: log.read_log("s*", **options)[0].offset,
+            lambda: next(log.tail_log("s*", **options)).offset,
+            lambda: log.query("s", **options).records[0].offset,
+            lambda: next(log.search("s", "k", eq="a", **options)).offset,
+            lambda: log.count("s", by="n", **options).entries[0].value,
+        ]
+
+    with Client(urls[0]) as old, Client(urls[1]) as new:
+        assert {call() for call in calls(new)} == {4}
+        for call in calls(old):
+            with pytest.raises(InvalidRequest) as refused:
+                call()
+            assert "nodes of 0.8.0" in refused.value.__notes__[0]
+
+
+@pytest.mark.parametrize("query", ["excludes=a", "where=n%3E3"])
+def test_event_streams_and_batches_are_refused(urls: tuple[str, str], query: str) -> None:
+    for path in ("/v1/streams/s/records", "/v1/log"):
+        for kind in ("text/event-stream", "application/x-ndjson", "application/vnd.cute.batch"):
+            with pytest.raises(HTTPError) as refused:
+                urlopen(Request(f"{urls[0]}{path}?{query}", headers={"Accept": kind}))
+            with refused.value:
+                assert refused.value.code == 400
+
+
+def test_cursor_of_a_released_filter_continues_on_either_version(urls: tuple[str, str]) -> None:
+    with Client(urls[0]) as old, Client(urls[1]) as new:
+        cursor = None
+        for offset, log in enumerate([old, new, old, new]):
+            ask = partial(log.query_page, "s", where="k=a n!=9", limit=1)
+            page = ask(cursor=cursor)
+            assert [each.offset for each in page.records] == [offset]
+            cursor = page.cursor
