@@ -4,7 +4,7 @@ import { Problem, follow, get } from "./api.js";
 import { rest } from "./store.js";
 import { useEffect, useRef, useState } from "./vendor/preact.js";
 import { searchByQuery, timeOf, withFilter } from "./views/query.js";
-import { withText } from "./views/text_search.js";
+import { hasText, withText } from "./views/text_search.js";
 
 const PAGE = 50;
 const BULK_PAGE = 1_000; // Records of a page for a download.
@@ -17,7 +17,7 @@ const READABLE = 100; // Records a second; of more, only the newest are shown.
 export const pathOf = (stream) => `v1/streams/${encodeURIComponent(stream.name)}`;
 
 /**
- * `asked`: `{by, q, index, type, level, from, to, order, contains, ignore_case, all}`, as in the address.
+ * `asked`: `{by, q, index, type, level, from, to, order, contains, excludes, ignore_case, all}`, as in the address.
  *
  * Returns `{records, isBusy, problem, more, pages}`.
  */
@@ -98,9 +98,9 @@ async function fromAll(stream, asked, known, signal) {
 }
 
 async function read(stream, asked, next, signal) {
-  const { by, q, contains, limit = PAGE } = asked;
+  const { by, q, limit = PAGE } = asked;
   const isDown = by === "newest" || by === "key";
-  const query = withText(new URLSearchParams({ limit, max_bytes: contains ? SEARCH_BYTES : PAGE_BYTES }), asked);
+  const query = withText(new URLSearchParams({ limit, max_bytes: hasText(asked) ? SEARCH_BYTES : PAGE_BYTES }), asked);
   if (isDown) query.set("order", "desc");
   if (by === "key") query.set("key", q);
   if (by === "time") query.set("from_time", timeOf(q ?? ""));
@@ -185,7 +185,7 @@ async function lap(stream, from, position, signal, show) {
 }
 
 /**
- * The global order of `asked`: `{streams, q, level, key, contains, ignore_case, until, jump, group, origin}`.
+ * The global order of `asked`: `{streams, q, level, key, contains, excludes, ignore_case, until, jump, group, origin}`.
  * `group` and `origin` select dead letters. A time in `until` selects records by their own time;
  * with `jump` only those before the first later record.
  *
@@ -252,9 +252,9 @@ function beginOf({ until, jump }) {
 
 /** Return the next page of the global order that has records, the newest first, or the last page. */
 async function lookDown(asked, from, signal) {
-  const { streams, q, level, key, contains, until, group, origin } = asked;
+  const { streams, q, level, key, until, group, origin } = asked;
   const query = withFilter(new URLSearchParams({ streams, order: "desc", limit: PAGE, within: "", ...from }), asked);
-  if (contains || q || level) query.set("max_bytes", SEARCH_BYTES);
+  if (hasText(asked) || q || level) query.set("max_bytes", SEARCH_BYTES);
   if (key) query.set("key", key);
   if (group) query.set("header.cute-group", group);
   if (origin) query.set("header.cute-stream", origin);

@@ -15,7 +15,7 @@ import { Histogram, countingStep } from "./histogram.js";
 import { LineList } from "./line.js";
 import { Hints, changed, estimateOf, useTerms, written } from "./query.js";
 import { Removed, startsOf } from "./removed.js";
-import { TextFields, patternOf } from "./text_search.js";
+import { TextFields, patternOf, textsOf } from "./text_search.js";
 import { TopValues } from "./top_values.js";
 
 const RANGES = {
@@ -44,7 +44,7 @@ export async function sampleOf(stream, order, signal) {
 }
 
 /**
- * `query`: `{q, level, contains, ignore_case, from, to, order, top, follow}`, and what `Around` takes.
+ * `query`: `{q, level, contains, excludes, ignore_case, from, to, order, top, follow}`, and what `Around` takes.
  * `sample` has some of the newest records.
  */
 export function Lines({ stream, query, sample }) {
@@ -105,7 +105,7 @@ function Finder({ identity, asked, sample, onFind }) {
   const live = { follow: "1", order: null, to: null, from: range === "custom" || !asked.from ? LIVE_RANGE : asked.from };
   return html`<form class="line-finder" onSubmit=${submit}>
     <div class="finder">
-      ${field("q", "Filter", "Filter: service=shop level!=INFO")}
+      ${field("q", "Filter", "Filter: service=shop level!=INFO status>=500")}
       <${TextFields} asked=${wanted} onInput=${set} />
       <button class="main">Find</button>
     </div>
@@ -167,8 +167,8 @@ function Stored(props) {
 
 function Live(props) {
   const { stream, asked, pattern, actions } = props;
-  const { q, level, contains, ignore_case } = asked;
-  const found = useLog({ streams: stream.all[0].name, q, level, contains, ignore_case }, true);
+  const { q, level } = asked;
+  const found = useLog({ streams: stream.all[0].name, q, level, ...textsOf(asked) }, true);
   const { records, isBusy, hasSkipped, problem } = found;
   return html`<${Results} ...${props} found=${found}>
     <p class="hint" role="status">

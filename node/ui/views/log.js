@@ -10,11 +10,11 @@ import { Download } from "./download.js";
 import { Columns, Outcome, layoutOf } from "./found.js";
 import { Row } from "./record.js";
 import { Removed } from "./removed.js";
-import { TextFields, patternOf } from "./text_search.js";
+import { TextFields, patternOf, textsOf } from "./text_search.js";
 
 export function Log({ query }) {
-  const { q, key, contains, ignore_case, until, jump, group, origin } = query;
-  const asked = { streams: query.streams || "*", q, key, contains, ignore_case, until, jump, group, origin };
+  const { q, key, until, jump, group, origin } = query;
+  const asked = { streams: query.streams || "*", q, key, ...textsOf(query), until, jump, group, origin };
   const isFollowing = query.follow === "1";
   const identity = JSON.stringify([asked, isFollowing]);
   return html`<h1>Log</h1>
@@ -90,7 +90,8 @@ function Found({ asked, isFollowing }) {
 }
 
 const OfGroup = ({ asked }) =>
-  html`Only the dead letters of group ${asked.group}.${" "}
+  html`Only the dead letters of group ${asked.group}${asked.origin && ` from ${asked.origin}`}.${" "}
+    ${asked.origin && html`<a href=${link(["log"], { ...asked, origin: null })}>Show all of the group</a> · `}
     <a href=${link(["log"], { ...asked, group: null, origin: null })}>Show all records</a>${" "}`;
 
 /** Records of an earlier time may be anywhere, and in a long log the search for them takes long. */

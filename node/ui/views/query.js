@@ -3,9 +3,9 @@
 import { get, post } from "../api.js";
 import { list } from "../format.js";
 import { html, useEffect, useState } from "../vendor/preact.js";
-import { withText } from "./text_search.js";
+import { hasText, withText } from "./text_search.js";
 
-const EXAMPLE = "level=error,fatal service!=mail or tag=urgent";
+const EXAMPLE = "level=error,fatal service!=mail or ms>2000";
 const UNITS = { s: 1_000, m: 60_000, h: 3_600_000, d: 86_400_000, w: 604_800_000 };
 
 /** `asked`: `{q, from, to}`; `onInput` gets the one that changed. */
@@ -23,7 +23,7 @@ export function QueryFields({ asked, onInput }) {
     ${field("to", "To", "To: 2026-01-31 12:00")}`;
 }
 
-/** Add `asked`, `{q, level, from, to, contains, ignore_case}`, to a request's parameters. */
+/** Add `asked`, `{q, level, from, to, contains, excludes, ignore_case}`, to a request's parameters. */
 export function withFilter(query, asked) {
   const { q, level, from, to } = asked;
   const given = { where: q, level, from_time: from && timeOf(from), to_time: to && timeOf(to) };
@@ -33,12 +33,14 @@ export function withFilter(query, asked) {
 
 /** Return one page of matches, by default the newest first, and where to continue. */
 export async function searchByQuery(path, asked, cursor, limit, signal) {
-  const { q, level, from, to, contains, ignore_case, order, partition } = asked;
+  const { q, level, from, to, contains, excludes, ignore_case, order, partition } = asked;
   const body = { ...(q ? { where: q } : { any: [[]] }), order: order === "asc" ? "asc" : "desc", limit, cursor };
   if (level) body.level = level;
   if (from) body.from_time = timeOf(from);
   if (to) body.to_time = timeOf(to);
-  if (contains) Object.assign(body, { contains, ignore_case: ignore_case === "1" });
+  if (contains) body.contains = contains;
+  if (excludes) body.excludes = excludes;
+  if (hasText(asked)) body.ignore_case = ignore_case === "1";
   const page = await post(`${path}/search${partition === undefined ? "" : `?partition=${partition}`}`, body, { signal });
   return { records: page.records, next: page.cursor };
 }
@@ -82,9 +84,9 @@ export function Scanned({ stream, q }) {
 }
 
 /** The node's hints for a filter that may be mistyped. Most appear only if `found` has no records. */
-export function Hints({ stream, asked: { q, level, contains }, found }) {
+export function Hints({ stream, asked: { q, level, contains, excludes }, found }) {
   const [known, setKnown] = useState(null);
-  const query = String(withFilter(new URLSearchParams(), { q, level, contains }));
+  const query = String(withFilter(new URLSearchParams(), { q, level, contains, excludes }));
   useEffect(() => {
     if (!query) return undefined;
     const stop = new AbortController();

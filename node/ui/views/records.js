@@ -11,7 +11,7 @@ import { Columns, Outcome, layoutOf } from "./found.js";
 import { Hints, QueryFields, Scanned } from "./query.js";
 import { Row } from "./record.js";
 import { Removed, startsOf } from "./removed.js";
-import { Switch, TextFields, patternOf } from "./text_search.js";
+import { Switch, TextFields, hasText, patternOf, textsOf } from "./text_search.js";
 
 const LITERAL = /^(-?\d[\d.eE+-]*|true|false|null)$/;
 const WAYS = {
@@ -40,11 +40,11 @@ function Finder({ stream, asked }) {
   const [wanted, setWanted] = useState(asked.q ?? "");
   const [index, setIndex] = useState(asked.index ?? "");
   const [times, setTimes] = useState({ from: asked.from, to: asked.to });
-  const { contains, ignore_case, show } = asked;
-  const [text, setText] = useState({ contains, ignore_case });
+  const { show } = asked;
+  const [text, setText] = useState(textsOf(asked));
   const isTopic = stream.all.length > 1 && by !== "offset";
   // A new search covers all partitions; one in the address covers what it says.
-  const [all, setAll] = useState(asked.q || contains ? asked.all : "1");
+  const [all, setAll] = useState(asked.q || hasText(asked) ? asked.all : "1");
   const path = ["streams", stream.name];
   const choose = (event) => {
     setBy(event.target.value);
@@ -59,8 +59,8 @@ function Finder({ stream, asked }) {
   const isFollowing = by === "newest" && asked.follow === "1";
   const filter = filterOf(asked);
   const live =
-    contains || filter
-      ? link(["log"], { streams: stream.name, ...filter, contains, ignore_case, follow: "1" })
+    hasText(asked) || filter
+      ? link(["log"], { streams: stream.name, ...filter, ...textsOf(asked), follow: "1" })
       : link(path, { show, follow: isFollowing ? null : "1" });
   return html`<form class="finder" onSubmit=${submit}>
     <select aria-label="Which records" value=${by} onChange=${choose}>
@@ -119,7 +119,7 @@ function Pages({ stream, asked, opened }) {
     ${found.records.length > 0 && html`<${Download} key=${JSON.stringify(asked)} name=${stream.name} pages=${found.pages} />`}
     <${List} stream=${stream} records=${found.records} opened=${opened} isBusy=${found.isBusy} pattern=${pattern} />
     <${Outcome} found=${found}>
-      ${asked.by === "newest" && !asked.contains ? html`<${First} stream=${stream} />` : noneIn(stream, asked)}
+      ${asked.by === "newest" && !hasText(asked) ? html`<${First} stream=${stream} />` : noneIn(stream, asked)}
     <//>`;
 }
 

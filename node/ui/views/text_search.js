@@ -7,7 +7,7 @@ const LEAD_CHARS = 40; // Shown before the first match.
 const ESCAPE = /\\(?:u[0-9a-fA-F]{4}|["\\/bfnrt])/g;
 const UNIT = new RegExp(`${ESCAPE.source}|[^\\0-\\x7f]`, "gu"); // What decoding or folding can change in length.
 
-/** `asked`: `{contains, ignore_case}`, as in the address; `onInput` gets the one that changed. */
+/** `asked`: `{contains, excludes, ignore_case}`, as in the address; `onInput` gets the one that changed. */
 export const TextFields = ({ asked, onInput }) =>
   html`<input
       type="search"
@@ -17,6 +17,17 @@ export const TextFields = ({ asked, onInput }) =>
       value=${asked.contains ?? ""}
       onInput=${(event) => onInput({ contains: event.target.value })}
     />
+    <label class="excludes">
+      Without
+      <input
+        type="search"
+        aria-label="Without this text"
+        placeholder="this text"
+        size="16"
+        value=${asked.excludes ?? ""}
+        onInput=${(event) => onInput({ excludes: event.target.value })}
+      />
+    </label>
     <${Switch} label="Ignore case" value=${asked.ignore_case} onInput=${(value) => onInput({ ignore_case: value })} />`;
 
 /** A checkbox for a parameter of the address, which is "1" or missing. */
@@ -26,10 +37,17 @@ export const Switch = ({ label, value, onInput }) =>
     ${label}
   </label>`;
 
+/** Return the parameters of an address that select by text. */
+export const textsOf = ({ contains, excludes, ignore_case }) => ({ contains, excludes, ignore_case });
+
+export const hasText = ({ contains, excludes }) => Boolean(contains || excludes);
+
 /** Add the search for text, if there is one, to a request's parameters. */
-export function withText(query, { contains, ignore_case }) {
+export function withText(query, asked) {
+  const { contains, excludes, ignore_case } = asked;
   if (contains) query.set("contains", contains);
-  if (contains && ignore_case === "1") query.set("ignore_case", 1);
+  if (excludes) query.set("excludes", excludes);
+  if (hasText(asked) && ignore_case === "1") query.set("ignore_case", 1);
   return query;
 }
 

@@ -307,3 +307,28 @@ async def test_a_row_shows_its_exception_and_repeats_no_column(single: ProcessCl
     await tab.locator(".message").last.click()
     await tab.locator("dd", has_text="13:00:00,000 ERROR shop: failed").wait_for()
     await shows(await visit(f"{address}?contains=ERROR:root"), ".message", ["ERROR:root:none"])
+
+
+async def test_numbers_are_compared_and_a_text_is_excluded(single: ProcessCluster, visit) -> None:
+    records = [line(f"m{n} {('known', 'new')[n % 2]}", ms=1000 * n) for n in range(6)]
+    address = await stream_of(single, "slow", records)
+    tab = await visit(address)
+    await tab.get_by_label("Filter").fill("ms>2000")
+    await tab.get_by_label("Without this text").fill("KNOWN")
+    await tab.get_by_label("Ignore case").check()
+    await tab.get_by_role("button", name="Find").click()
+    await shows(tab, ".message", ["m5 new", "m3 new"])
+    await counts(tab, 2)
+    await shows(tab, ".top-values li > :is(.data, span:not(.share))", ["shop", "2"])
+    await tab.get_by_role("button", name="Follow live").click()
+    await tab.get_by_text("Live: new lines").wait_for()
+    async with AsyncClient(address.split("/#")[0]) as log:
+        await log.produce("slow", [line("m6 known", ms=6000), line("m7 new", ms=7000)])
+    await shows(tab, ".message", ["m7 new", "m5 new", "m3 new"])
+    await tab.get_by_label("Remove ms>2000").click()
+    await shows(tab, ".message", ["m7 new", "m5 new", "m3 new", "m1 new"])
+    for view in (f"{address}?show=records&", f"{address.split('#')[0]}#/log?streams=slow&"):
+        await tab.goto(f"{view}excludes=new")
+        await tab.get_by_text("m6 known").first.wait_for()
+        assert await tab.locator(".records > li").count() == 4
+        assert await tab.get_by_label("Without this text").input_value() == "new"
