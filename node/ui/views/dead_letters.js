@@ -23,8 +23,11 @@ export function useDeadLetters(isWanted) {
   return usePolled(ask, 2_000, [isWanted]).data ?? { streams: [], is_complete: false };
 }
 
+/** Return the number of a group's open letters; with `origin`, only of that stream's jobs. */
 const countOf = ({ sources }, group, origin) =>
-  sources.find((each) => each.group === group && each.origin === origin)?.open ?? 0;
+  sources
+    .filter((each) => each.group === group && (!origin || each.origin === origin))
+    .reduce((sum, each) => sum + each.open, 0);
 
 /** Links to the open dead letters that a group made of one stream's jobs. */
 export function DeadLetters({ of: { group, stream: origin, jobs }, found }) {
@@ -39,7 +42,7 @@ export function DeadLetters({ of: { group, stream: origin, jobs }, found }) {
   return links.length ? links : html`<i>${found.is_complete ? "none" : "…"}</i>`;
 }
 
-/** A stream's open letters, if it has any; with `group` and `origin`, only theirs. */
+/** A stream's open letters, if it has any; with `group` and perhaps `origin`, only theirs. */
 export function OpenLetters({ stream, group, origin }) {
   const counted = useDeadLetters(true).streams.find((each) => each.stream === stream);
   const open = counted && (group ? countOf(counted, group, origin) : counted.open);
@@ -161,7 +164,7 @@ function Resend({ stream, page, records, ifOpen, onClose }) {
   };
   const origins = [...new Set(records.map(originOf))];
   const title = isOne ? "Resend this record" : `Resend ${plural(records.length, "record")}`;
-  return html`<${Dialog} title=${title} verb="Send" act=${isOne ? resendOne : resendAll} onClose=${onClose}>
+  return html`<${Dialog} title=${title} verb="Resend" act=${isOne ? resendOne : resendAll} onClose=${onClose}>
     <p>
       ${isOne ? "The" : "Each"} record is appended to${" "}
       ${origins.length > 1 ? "its job's stream" : html`<a href=${link(["streams", origins[0]])}>${origins[0]}</a>`},

@@ -103,6 +103,13 @@ async def test_group_links_to_its_dead_letters_with_their_count(
     await tab.get_by_text("2 records in total.").wait_for()
     assert await tab.locator(".tag", has_text="cute-group=archivers").count() == 2
 
+    elsewhere = {"cute-stream": "mails@1", "cute-group": "archivers"}
+    await log.produce("parked", Record("another mail", headers=elsewhere))
+    await tab.get_by_text("Only the dead letters of group archivers from mails.").wait_for()
+    await tab.get_by_role("link", name="Show all of the group").click()
+    await tab.get_by_text("3 records in total.").wait_for()
+    await tab.get_by_role("heading", name="3 open dead letters").wait_for()
+
 
 async def downloaded(tab: Any) -> list[Record]:
     async with tab.expect_download() as download:

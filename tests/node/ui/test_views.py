@@ -103,7 +103,7 @@ async def test_dead_letters_can_be_resent(url: str, visit) -> None:
         await tab.get_by_role("button", name="Resend").click()
         dialog = tab.get_by_role("dialog")
         await dialog.get_by_text("This dead letter stays").wait_for()
-        await dialog.get_by_role("button", name="Send").click()
+        await dialog.get_by_role("button", name="Resend").click()
         await tab.get_by_text(said).wait_for()
 
 
@@ -140,11 +140,11 @@ async def test_failed_job_is_found_read_and_resent_and_the_count_falls(
         )
         row = letters.get_by_role("row", name="no <b>address</b>")
         await row.get_by_role("button", name="Resend").click()
-        await dialog.get_by_role("button", name="Send").click()
+        await dialog.get_by_role("button", name="Resend").click()
         await letters.get_by_role("heading", name="3 open dead letters").wait_for()
         await letters.get_by_role("searchbox").fill("server")
         await letters.get_by_role("button", name="Resend these 2").click()
-        await dialog.get_by_role("button", name="Send").click()
+        await dialog.get_by_role("button", name="Resend").click()
         await letters.get_by_role("heading", name="1 open dead letter").wait_for()
 
         reader = await signed_in(visit, f"{url}/#/streams/jobs-failed", read_token)
