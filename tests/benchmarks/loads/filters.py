@@ -30,6 +30,8 @@ SERVICES = ["shop", "pay", "mail", "auth", "search", "stock", "ship", "web"]
 LEVEL = re.compile(r"\b(?:(error|fatal|severe)|(warn|warning))\b", re.IGNORECASE)
 WHERE = "level=ERROR service=shop"
 JQ_RATIO_MAX, DUCKDB_RATIO_MAX, RANGE_RATIO_MAX, P99_RATIO_MAX = 0.25, 3, 2, 2
+COMPARISON_RATIO_MAX = 1.3
+"""The CPU time of a comparison, relative to an equality that selects the same records."""
 RANGE_READS = 5
 IDLE_S = 0.02
 """CPU time per second below which a node counts as idle."""
@@ -53,7 +55,8 @@ async def filters(
     or else are generated. CPU time covers the node and the Python client; jq, `grep -F` and
     single-threaded DuckDB read the same lines from an uncompressed file. The benchmark also
     compares reading ten minutes from this stream and from one a tenth as long, and the latency of
-    1 KB appends with and without four concurrent scans.
+    1 KB appends with and without four concurrent scans. Lastly, on a fifth as many lines of an
+    access log, it compares `>=` with an equality, and `excludes` with `contains`.
     """
     path = trial.folder / "lines.jsonl"
     async with cute_cluster(trial.folder, 1) as cluster:
@@ -65,6 +68,7 @@ async def filters(
             await _ranges(trial, log, cpu_s, lines, rounds)
             await _beside_appends(trial, log, rounds, seconds, rate)
             await _compare(trial, _methods(log, path), cpu_s, lines, rounds)
+            await _operators(trial, log, cpu_s, lines // 5, rounds)
 
 
 def _lines(logs: str) -> Iterator[Record]:
@@ -189,6 +193,63 @@ async def _compare(
                     ratio = statistics.median(ours / theirs for ours, theirs in pairs)
                     trial.note(f"{name} / {other}", {"ratio": ratio, "bound": bound})
                     trial.expect(ratio <= bound, f"{name} exceeds {bound} times {other}")
+
+
+def _requests() -> Iterator[Record]:
+    random = Random(1)
+    while True:
+        status = 500 if random.random() < 0.01 else random.choice([200, 200, 200, 304, 404])
+        fields = {
+            "service": random.choice(SERVICES),
+            "path": f"/orders/{random.randrange(10_000)}",
+            "status": status,
+            "response": {"status": status},
+            "ms": random.randrange(3000),
+            "message": "request failed" if status == 500 else "request served",
+            "trace_id": f"{random.getrandbits(128):032x}",
+        }
+        yield Record(msgspec.json.encode(fields))
+
+
+async def _operators(
+    trial: Trial, log: AsyncClient, cpu_s: Callable[[], float], lines: int, rounds: int
+) -> None:
+    """Compare pairs of filters that select the same records."""
+    records = islice(_requests(), lines)
+    while batch := [*islice(records, BATCH_RECORDS)]:
+        await log.produce("requests", batch, create=True)
+
+    async def read(**options: str) -> int:
+        return sum([len(page.records) async for page in log.read_pages("requests", **options)])
+
+    async def counted(**options: str) -> int:
+        return (await log.count("requests", **options)).total
+
+    pairs = [
+        *[
+            (method, {"where": f"{name}=500"}, {"where": f"{name}>=500"})
+            for method, name in ((read, "status"), (counted, "status"), (read, "/response/status"))
+        ],
+        (read, {"contains": "failed"}, {"excludes": "served"}),
+    ]
+    for method, *filters in pairs:
+        names = [
+            f"{method.__name__} {key} {text}" for each in filters for key, text in each.items()
+        ]
+        ratios, totals = [], set()
+        for _ in range(rounds):
+            costs = []
+            for name, options in zip(names, filters, strict=True):
+                before_s = cpu_s()
+                totals.add(await method(**options))
+                costs.append(1e6 * (cpu_s() - before_s) / lines)
+                trial.note(name, {"µs of CPU per line": costs[-1]})
+            ratios.append(costs[1] / costs[0])
+        trial.expect(len(totals) == 1, f"{names[1]} selects other records than {names[0]}")
+        if "where" in filters[0]:
+            ratio, bound = statistics.median(ratios), COMPARISON_RATIO_MAX
+            trial.note(f"{names[1]} / equality", {"ratio": ratio, "bound": bound})
+            trial.expect(ratio <= bound, f"{names[1]} exceeds {bound} times an equality")
 
 
 async def _ranges(
