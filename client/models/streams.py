@@ -65,7 +65,7 @@ class Page:
     stream_id: str | None = None
     """Id of the stream, which differs if the stream is recreated; None from an older node."""
     more: bool | None = None
-    """Whether a read with `contains` has more of its range to scan; None in other reads, and from
+    """Whether a read by text or fields has more of its range to scan; None in other reads, and from
     an older node.
     """
 

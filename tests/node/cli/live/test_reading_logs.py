@@ -21,7 +21,7 @@ from cute_logger.node.cli.line_format import as_lines
 from cute_logger.node.cli.read_command import Range, _tail_pages
 from cute_logger.replication.levels import NEWEST_LEVEL
 from cute_logger.testing.cluster import CUTE
-from support.command import Finished, cute_here, start_cute
+from support.command import Finished, cute, cute_here, start_cute
 from support.extent import extent
 
 from .test_terminals import seen
@@ -201,7 +201,7 @@ async def test_value_that_no_filter_can_hold_does_not_end_a_read(shell: Shell, v
 
 async def test_invalid_arguments_are_usage_errors() -> None:
     for words in (
-        *("read s timeout", "read s a=1 or", "read s and", "read s a>=1", "read s --same service"),
+        *("read s timeout", "read s a=1 or", "read s and", "read s a>=b", "read s --same service"),
         *("read s --level loud", "count s --step 5", "count s --from 10", "search s --from -1h"),
     ):
         assert (await cute_here(*words.split())).code == 2, words
@@ -348,11 +348,15 @@ async def test_tail_from_a_time_outlasts_an_outage_and_reports_a_gap(shell, monk
 
 async def test_commands_compare_numbers_and_exclude_a_text(shell: Shell) -> None:
     await shell.log.create_index("logs", "n", "value:/n")
-    for command in ("read logs", "read 'log*'", "search logs", "search 'log*'", "tail logs -n 9"):
+    for command in ("read logs", "read 'log*'", "search logs", "search 'log*'"):
         assert await shell.numbers(f"{command} 'n>57'") == "58 59", command
         assert await shell.numbers(f"{command} 'n>=50' 'n<54' --excludes PAY -i") == "51 52", (
             command
         )
+    done = await cute(
+        "tail", "logs", "n<57", "--excludes", "INFO", "-n", "1", "--server", shell.url
+    )
+    assert json.loads(done.stdout)["n"] == 47
     assert await shell.numbers("search logs --excludes INFO --max 2") == "7 17"
     assert await shell.numbers("search logs n --ge 55 --excludes INFO") == "57 58"
     assert await shell.numbers("read logs --excludes INFO --from -2") == "57 58"
