@@ -185,8 +185,9 @@ def _pattern_hint(error: Exception) -> str | None:
         return None
     pattern, key = shlex.quote(given), shlex.quote(context.params.get("key") or "KEY")
     wanted = f"--key {key}"
-    if (text := context.params.get("contains")) is not None:
-        wanted = f"--contains {shlex.quote(text)}{' -i' if context.params['ignore_case'] else ''}"
+    texts = {name: context.params.get(name) for name in ("contains", "excludes")}
+    if options := [f"--{name} {shlex.quote(text)}" for name, text in texts.items() if text]:
+        wanted = " ".join(options) + " -i" * context.params["ignore_case"]
     read = (
         f"`cute read {pattern} {escape_controls(wanted)}` searches them all;"
         " add `-n 1` for the newest"
