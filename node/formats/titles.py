@@ -46,6 +46,11 @@ class _Row(NamedTuple):
     def filled(self) -> list[str]:
         return [cell for cell in self.cells if cell.strip()]
 
+    @property
+    def is_wide(self) -> bool:
+        """True if the row has text beyond its first cell."""
+        return any(cell.strip() for cell in self.cells[1:])
+
 
 def find_title(
     lines: Sequence[str], separator: str, others: str, *, as_records: bool
@@ -63,7 +68,7 @@ def find_title(
             header = rows[at]
             if candidate != separator and len(first) > 1 and separator in lines[header.start]:
                 continue  # a row of the first line's table, with `candidate` in a cell
-            is_certain = (
+            is_certain = not _is_table(_rows(lines[: header.start], separator)) and (
                 not "".join(lines[: header.start]).strip(" \r\n")
                 or (as_records and has_value(header.cells))
                 or _is_header(rows, at, is_own_separator=candidate == separator)
@@ -99,7 +104,7 @@ def _header_positions(rows: Sequence[_Row]) -> list[int]:
     These are the first row with text beyond its first cell, and a row of names after a gap.
     """
     top = rows[: TITLE_ROWS_MAX + 1]
-    wide = [at for at, row in enumerate(top) if "".join(row.cells[1:]).strip()]
+    wide = [at for at, row in enumerate(top) if row.is_wide]
     after_gaps = [at for at in wide[1:] if not top[at - 1].filled and _has_only_names(top[at])]
     positions = []
     for at in [*wide[:1], *after_gaps[:1]]:
@@ -112,6 +117,16 @@ def _header_positions(rows: Sequence[_Row]) -> list[int]:
     return positions
 
 
+def _is_table(rows: Sequence[_Row]) -> bool:
+    """Return whether the rows may be a header and its data, which must not be skipped."""
+    filled = [row for row in rows if row.filled]
+    if len(filled) < 2:
+        return False
+    first, *data = filled
+    has_columns = first.is_wide and data[0].is_wide and _has_only_names(first)
+    return has_columns or (len(data) > 1 and _has_quantities(first, data))
+
+
 def _is_header(rows: Sequence[_Row], at: int, *, is_own_separator: bool) -> bool:
     """Return whether the row at position `at` is the header beyond reasonable doubt."""
     above, header, below = rows[:at], rows[at], [row for row in rows[at + 1 :] if row.filled]
@@ -121,8 +136,10 @@ def _is_header(rows: Sequence[_Row], at: int, *, is_own_separator: bool) -> bool
     is_double_spaced = not rows[at + 1].filled
     has_gap = bool(titles) and not above[-1].filled and not is_double_spaced
     has_quantities = _has_quantities(header, below)
-    if any("".join(row.cells[1:]).strip() for row in titles):  # such as `Account,7`
+    if any(row.is_wide for row in titles):  # such as `Account,7`
         return has_gap and has_quantities and all(len(row.cells) < width for row in titles)
+    if len(titles) > max(2, len(below)) or sum(row.is_wide for row in below) * 2 <= len(below):
+        return False  # a list with a few remarks beside it
     if is_own_separator:
         is_prose = any(cell.startswith(" ") for cell in header.cells)  # such as `Smith, John`
         return has_quantities or (has_gap and not is_prose)

@@ -135,6 +135,31 @@ def test_possible_title_stays_the_header(tmp_path: Path, capsys, saved, first, c
 
 
 @pytest.mark.parametrize(
+    "saved",
+    [
+        "task,\nshop,\ncall Bob,urgent\npay rent,\nwalk,\nvote,2026-01-03\n",
+        "task,\nshop,\n,\ncall Bob,urgent\npay rent,\n",
+        "name,\nAnn,\nBob,\nCy,\nDi,absent\nEd,3\n",
+        "amount,,\n10,,\n20,,\n,,\nchecked,by,Ann\nlow,1,2\nmid,3,4\nhigh,5,6\n",
+        f"{WORDS}\nitem;price\npear;1\nfig;2\nplum;3\n",
+        "name\nAnn\nBob\n\nitem;price\npear;1\n",
+    ],
+)
+def test_rows_above_a_row_of_words_are_not_a_title(tmp_path: Path, saved: str) -> None:
+    header, *lines = [line for line in saved.splitlines() if line.strip(",")]
+    rows = map(json.loads, rows_in(tmp_path, saved.encode()))
+    assert [row[header.split(",")[0]] for row in rows] == [line.split(",")[0] for line in lines]
+
+
+def test_first_of_two_tables_is_not_a_title(tmp_path: Path, capsys) -> None:
+    saved = f"{WORDS}\nkey,value,count\npear,green,2\nfig,red,3\n".encode()
+    for as_records in (False, True):
+        with pytest.raises(click.ClickException, match="line 5 has 3 fields"):
+            rows_in(tmp_path, saved, as_records=as_records)
+        assert "If it is a title, remove it: tail -n +5" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
     ("saved", "count"),
     [
         ("a,b,c\nshort\nx,y,z\n1,2,3\n", 3),
