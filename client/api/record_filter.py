@@ -10,7 +10,7 @@ from ..errors import Refused
 from ..record import Record, utf8
 
 NEEDS_NEWER_NODES = "Filters by fields and counts require nodes of 0.5.0 or later."
-_NEEDS_0_8 = "Comparisons and `excludes` require nodes of 0.8.0 or later."
+NEEDS_0_8_NODES = "Comparisons and `excludes` require nodes of 0.8.0 or later."
 _ONLY_EQUALITIES = ("NAME!=VALUE or the word", "the only operators")
 """Phrases with which nodes that lack comparisons refuse one."""
 
@@ -52,9 +52,9 @@ class RecordFilter:
         """Add a note to the refusal of a node that is too old for the filter."""
         field, detail = refusal.facts.get("field"), refusal.detail
         if field in self.fields() and detail.startswith(f"{field}: unknown "):
-            refusal.add_note(NEEDS_NEWER_NODES if self.excludes is None else _NEEDS_0_8)
+            refusal.add_note(NEEDS_NEWER_NODES if self.excludes is None else NEEDS_0_8_NODES)
         elif {"<", ">"} & {*(self.where or "")} and any(p in detail for p in _ONLY_EQUALITIES):
-            refusal.add_note(_NEEDS_0_8)
+            refusal.add_note(NEEDS_0_8_NODES)
 
     def apply(self, records: list[Record]) -> list[Record]:
         """Filter records in the client, after `can_fall_back` has returned True."""

@@ -11,6 +11,7 @@ from urllib.request import Request, urlopen
 import pytest
 
 from cute_logger import Client, InvalidRequest
+from cute_logger.node.cli.main import run
 from cute_logger.testing.cluster import ProcessCluster, Site
 from support.builds import RELEASE_0_7, command_of
 
@@ -64,6 +65,12 @@ def test_every_call_is_answered_or_refused(urls: tuple[str, str], options: dict[
             with pytest.raises(InvalidRequest) as refused:
                 call()
             assert "nodes of 0.8.0" in refused.value.__notes__[0]
+
+
+@pytest.mark.parametrize("words", [["read", "s", "n>3"], ["count", "s", "--excludes", "3"]])
+def test_command_names_the_release_that_it_requires(urls: tuple[str, str], words, capsys) -> None:
+    assert run([*words, "--server", urls[0]]) == 1
+    assert "require nodes of 0.8.0" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("query", ["excludes=a", "where=n%3E3"])
