@@ -6,12 +6,21 @@ from random import Random
 from typing import Any
 
 import pytest
+from crc32c import crc32c
 
-from cute_logger.storage.batches.batch import BATCH_HEADER_SIZE, Batch, build_batch, size_of
+from cute_logger.storage.batches.batch import (
+    BATCH_HEADER_SIZE,
+    VIEW_BYTES_MIN,
+    Batch,
+    build_batch,
+    parse_batch,
+    size_of,
+)
 from cute_logger.storage.batches.bundle import parse_bundle
 from cute_logger.storage.batches.codec import CODEC_KAFKA, CODEC_ZSTD, compress
 from cute_logger.storage.batches.record import encode_rows, encode_sparse_rows
 from cute_logger.storage.batches.runs import RUN_BYTES_MAX, join_runs
+from cute_logger.storage.errors import CorruptBatch
 from cute_logger.storage.segments.store import parse_all
 from support.kafka_batches import kafka_batch
 from support.seeds import seeds
@@ -117,3 +126,30 @@ def test_any_damaged_or_missing_byte_ends_the_batches_before_it() -> None:
             assert parse_all(chunk)[0] == batches[:3]
             assert parse_bundle(chunk, 0, range(40), ALL).data == good
     assert parse_bundle(whole, 1, range(1, 40), ALL) is None, "the offset index was wrong"
+
+
+def test_damage_at_any_position_among_large_and_small_batches_is_reported() -> None:
+    sizes = [VIEW_BYTES_MIN, 10, VIEW_BYTES_MIN, VIEW_BYTES_MIN, 10]
+    batches = [single(at, Random(at).randbytes(size)) for at, size in enumerate(sizes)]
+    whole = stored(batches)
+    for number, batch in enumerate(batches):
+        start = size_of(batches[:number])
+        for at in range(start, start + batch.size):
+            damaged = whole[:at] + bytes([whole[at] ^ 1 << at % 8]) + whole[at + 1 :]
+            found, end, error = parse_all(damaged)
+            assert (found, end, error.position) == (batches[:number], start, start)
+
+
+@pytest.mark.parametrize("size", [10, VIEW_BYTES_MIN])
+def test_header_with_a_matching_checksum_is_judged_as_in_a_single_batch(size: int) -> None:
+    good, refused = single(0, bytes(size)), 0
+    for at in range(4, BATCH_HEADER_SIZE):
+        for value in 0, 1, 2, 255:
+            rest = good.data[4:at] + bytes([value]) + good.data[at + 1 :]
+            changed = crc32c(rest).to_bytes(4, "little") + rest
+            try:
+                expected = [good, parse_batch(changed)]
+            except CorruptBatch:
+                expected, refused = [good], refused + 1
+            assert parse_all(good.data + changed)[0] == expected
+    assert refused > 30

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 import pytest
 from crc32c import crc32c
 
 from cute_logger.replication.streams.disk.stream_files import StreamFiles
 from cute_logger.replication.streams.repair.scrub import Scrub
 from cute_logger.storage.batches.batch import Batch, batch_size, parse_batch
+from cute_logger.storage.errors import CorruptBatch
 from cute_logger.storage.segments import store
 
 from .registry import mutation
@@ -30,4 +33,13 @@ def _(patch: pytest.MonkeyPatch) -> None:
         data[:4] = crc32c(bytes(data[4:])).to_bytes(4, "little")
         return parse_batch(data)
 
+    def parse_all(chunk: bytes) -> tuple[list[Batch], int]:
+        found, position = [], 0
+        with suppress(CorruptBatch):
+            while True:
+                found.append(parse(memoryview(chunk), position))
+                position += found[-1].size
+        return found, position
+
     patch.setattr(store, "parse_batch", parse)
+    patch.setattr(store, "parse_batches", parse_all)
