@@ -15,8 +15,8 @@ SIZE: Final = struct.Struct(">i")
 """The size field that precedes each request and response."""
 KIND: Final = struct.Struct(">ih")
 """The start of a request: its size and its API key."""
-_HEAD: Final = struct.Struct(">hhi")
-_TEXT_SIZE: Final = struct.Struct(">h")
+_HEAD: Final = struct.Struct(">hhih")
+"""A request's API key, version and correlation id, and the length of its client id."""
 _RESPONSE_HEAD: Final = struct.Struct(">ii")
 
 
@@ -72,9 +72,8 @@ def parse_produce_head(reader: Reader) -> Request:
 
 def _parse_head(reader: Reader) -> Request:
     """Parse a request's header, and set the reader to its version if that is known."""
-    key, version, correlation = _HEAD.unpack(reader.take(_HEAD.size))
-    name = bytes(reader.take(max(reader.number(_TEXT_SIZE), 0)))
-    client = name.decode(errors="replace")[:_CLIENT_CHARS_MAX]
+    key, version, correlation, length = reader.numbers(_HEAD)
+    client = str(reader.take(length), "utf-8", "replace")[:_CLIENT_CHARS_MAX]
     message = MESSAGES.get(key)
     if message is None:
         raise UnsupportedRequest(f"API key {key}, version {version}")
@@ -104,7 +103,7 @@ def encode_request(message: Message, version: int, client: str, fields: Values) 
     """Encode a request to another node as a list of buffers."""
     writer = Writer(version, is_flexible=version >= message.flexible)
     name = client.encode()
-    head = (_HEAD.pack(message.key, version, 0), _TEXT_SIZE.pack(len(name)), name)
+    head = (_HEAD.pack(message.key, version, 0, len(name)), name)
     writer.tags()
     message.request.write(writer, fields)
     size = sum(map(len, head)) + sum(map(len, writer.parts))

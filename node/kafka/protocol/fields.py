@@ -13,7 +13,10 @@ from __future__ import annotations
 
 import struct
 import uuid
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from functools import cache
+from itertools import groupby
+from operator import itemgetter
 from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 
 from cute_logger.storage.filesystem import Buffer
@@ -24,7 +27,8 @@ LATEST: Final = 99
 _SIZE: Final = struct.Struct(">i")
 _SHORT: Final = struct.Struct(">h")
 _PRESENCE: Final = struct.Struct(">b")
-_VARINT_BYTES_MAX: Final = 5
+_VARINT_SHIFTS: Final = (0, 7, 14, 21, 28)
+"""The position of each byte's seven bits in a varint."""
 
 Values: TypeAlias = dict[str, Any]
 """A structure's fields by name."""
@@ -40,7 +44,7 @@ class Reader:
     __slots__ = ("_data", "_members_left", "at", "is_flexible", "version")
 
     def __init__(self, data: bytes) -> None:
-        self._data = data
+        self._data = memoryview(data)
         self._members_left = MEMBERS_MAX
         self.at = 0
         self.version = 0
@@ -50,55 +54,62 @@ class Reader:
         """Set the API version in which the remaining bytes are decoded."""
         self.version, self.is_flexible = version, version >= flexible_since
 
-    def number(self, form: struct.Struct) -> int:
+    def numbers(self, form: struct.Struct) -> tuple[int, ...]:
         try:
-            value: int = form.unpack_from(self._data, self.at)[0]
+            values = form.unpack_from(self._data, self.at)
         except struct.error:
-            raise MalformedRequest(f"request is truncated at byte {len(self._data)}") from None
+            raise self._truncated_error() from None
         self.at += form.size
-        return value
+        return values
+
+    def number(self, form: struct.Struct) -> int:
+        return self.numbers(form)[0]
 
     def read_varint(self) -> int:
         value = 0
-        for nth in range(_VARINT_BYTES_MAX):
-            if self.at >= len(self._data):
-                raise MalformedRequest(f"request is truncated at byte {len(self._data)}")
-            byte = self._data[self.at]
+        for shift in _VARINT_SHIFTS:
+            try:
+                byte = self._data[self.at]
+            except IndexError:
+                raise self._truncated_error() from None
             self.at += 1
-            value |= (byte & 0x7F) << (7 * nth)
             if byte < 0x80:
-                return value
-        raise MalformedRequest(f"varint exceeds {_VARINT_BYTES_MAX} bytes")
+                return value | byte << shift
+            value |= (byte & 0x7F) << shift
+        raise MalformedRequest(f"varint exceeds {len(_VARINT_SHIFTS)} bytes")
 
     def length(self, form: struct.Struct) -> int:
         """Return the length of a string, bytes or an array; negative means null."""
-        return self.read_varint() - 1 if self.is_flexible else self.number(form)
+        return self.read_varint() - 1 if self.is_flexible else self.numbers(form)[0]
 
     def take(self, size: int) -> memoryview:
-        start, self.at = self.at, self.at + size
+        """Return the next `size` bytes; none for a negative size."""
+        start = self.at
+        if size > 0:
+            self.at += size
         if self.at > len(self._data):
             raise MalformedRequest(
                 f"{size}-byte field at byte {start} exceeds the request size {len(self._data)}"
             )
-        return memoryview(self._data)[start : self.at]
+        return self._data[start : self.at]
 
-    def array_length(self) -> int:
-        """Read the length of an array; negative means null."""
-        return self._checked_count(self.length(_SIZE))
-
-    def _checked_count(self, count: int) -> int:
-        self._members_left -= max(count, 0)
+    def count_members(self, count: int) -> range:
+        """Check a number of array members or tagged fields against the limits; return its range."""
+        self._members_left -= count
         if count > len(self._data) - self.at or self._members_left < 0:
             raise MalformedRequest(
                 f"invalid array length {count} at byte {self.at} of {len(self._data)}"
             )
-        return count
+        return range(count)
 
     def skip_tags(self) -> None:
-        if self.is_flexible:
-            for _ in range(self._checked_count(self.read_varint())):
+        if self.is_flexible and (count := self.read_varint()):
+            for _ in self.count_members(count):
                 self.read_varint()
                 self.take(self.read_varint())
+
+    def _truncated_error(self) -> MalformedRequest:
+        return MalformedRequest(f"request is truncated at byte {len(self._data)}")
 
 
 class Writer:
@@ -137,14 +148,31 @@ class FieldType(Protocol):
 
 
 class _Number:
-    def __init__(self, form: str) -> None:
-        self._form = struct.Struct(form)
+    def __init__(self, code: str) -> None:
+        self.code = code
+        """The type's format character in `struct`."""
+        self._form = struct.Struct(f">{code}")
 
     def read(self, reader: Reader) -> int:
-        return reader.number(self._form)
+        return reader.numbers(self._form)[0]
 
     def write(self, writer: Writer, value: int) -> None:
         writer.parts.append(self._form.pack(value))
+
+
+class _Numbers:
+    """Two or more adjacent numeric fields of a structure, which are read and written at once."""
+
+    def __init__(self, codes: dict[str, str]) -> None:
+        self._names = tuple(codes)
+        self._select = itemgetter(*codes)
+        self._form = struct.Struct(">" + "".join(codes.values()))
+
+    def read(self, reader: Reader) -> Iterable[tuple[str, int]]:
+        return zip(self._names, reader.numbers(self._form))  # noqa: B905  # the keyword is slow
+
+    def write(self, writer: Writer, value: Values) -> None:
+        writer.parts.append(self._form.pack(*self._select(value)))
 
 
 class _Uuid:
@@ -183,7 +211,7 @@ class _Bytes:
     """Kafka's BYTES type, read as a memoryview and written from buffers, without copying."""
 
     def read(self, reader: Reader) -> memoryview:
-        return reader.take(max(reader.length(_SIZE), 0))
+        return reader.take(reader.length(_SIZE))
 
     def write(self, writer: Writer, value: Sequence[Buffer]) -> None:
         writer.length(_SIZE, sum(map(len, value)))
@@ -203,21 +231,33 @@ class Field(NamedTuple):
 class Structure:
     def __init__(self, *fields: Field) -> None:
         self.fields = fields
+        self._defaults = {field.name: field.default for field in fields}
+        self._steps = cache(self._steps_in)
+
+    def _steps_in(self, version: int) -> list[tuple[str | None, FieldType]]:
+        """Return the name and type of each field of a version; `_Numbers` have no name."""
+        steps: list[tuple[str | None, FieldType]] = []
+        present = [field for field in self.fields if field.since <= version <= field.until]
+        for _, group in groupby(present, lambda field: isinstance(field.kind, _Number)):
+            kinds = {field.name: field.kind for field in group}
+            codes = {name: kind.code for name, kind in kinds.items() if isinstance(kind, _Number)}
+            steps += [(None, _Numbers(codes))] if len(codes) > 1 else kinds.items()
+        return steps
 
     def read(self, reader: Reader) -> Values:
-        version = reader.version
-        values = {
-            name: kind.read(reader) if since <= version <= until else default
-            for name, kind, since, until, default in self.fields
-        }
+        values = self._defaults.copy()
+        for name, kind in self._steps(reader.version):
+            if name is None:
+                values.update(kind.read(reader))
+            else:
+                values[name] = kind.read(reader)
         reader.skip_tags()
         return values
 
     def write(self, writer: Writer, value: Values) -> None:
-        version = writer.version
-        for name, kind, since, until, default in self.fields:
-            if since <= version <= until:
-                kind.write(writer, value.get(name, default))
+        values = self._defaults | value
+        for name, kind in self._steps(writer.version):
+            kind.write(writer, values if name is None else values[name])
         writer.tags()
 
 
@@ -239,12 +279,12 @@ class Array:
         self._may_be_null = may_be_null
 
     def read(self, reader: Reader) -> list[Any] | None:
-        count = reader.array_length()
+        count = reader.length(_SIZE)
         if count < 0:
             if not self._may_be_null:
                 raise MalformedRequest(f"expected an array at byte {reader.at}, got null")
             return None
-        return [self.member.read(reader) for _ in range(count)]
+        return [self.member.read(reader) for _ in reader.count_members(count)]
 
     def write(self, writer: Writer, value: Sequence[Any] | None) -> None:
         writer.length(_SIZE, -1 if value is None else len(value))
@@ -253,11 +293,11 @@ class Array:
 
 
 KINDS: Final[Mapping[str, FieldType]] = {
-    "bool": _Number(">?"),
-    "int8": _Number(">b"),
-    "int16": _Number(">h"),
-    "int32": _Number(">i"),
-    "int64": _Number(">q"),
+    "bool": _Number("?"),
+    "int8": _Number("b"),
+    "int16": _Number("h"),
+    "int32": _Number("i"),
+    "int64": _Number("q"),
     "uuid": _Uuid(),
     "text": _Text(may_be_null=False),
     "text?": _Text(may_be_null=True),
