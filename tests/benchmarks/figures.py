@@ -287,6 +287,24 @@ def publish_table(name: str, table: str) -> None:
     page.write_text(with_blocks(page.read_text(), {name: f"{table}\n{_measured_on()}.\n"}))
 
 
+def publish_rows(name: str, table: str, subject: str) -> None:
+    """Like `publish_table`, but keep the other rows; `subject` names the new ones."""
+    page = ROOT / "docs/figures.md"
+    page.write_text(with_rows(page.read_text(), name, table, subject, _measured_on()))
+
+
+def with_rows(page: str, name: str, table: str, subject: str, measured: str) -> str:
+    """Return the page with the rows of `table` in its block `name`, and their own date."""
+    block = page.partition(f"<!-- {name} -->\n")[2].partition("<!-- end -->")[0]
+    rows = {row.split("|")[1]: row for row in table.splitlines()}
+    lines = [
+        rows.get(line.split("|")[1], line) if line.startswith("|") else line
+        for line in block.strip().splitlines()
+        if not line.startswith(f"{subject}: ")
+    ]
+    return with_blocks(page, {name: "\n".join([*lines, f"{subject}: {measured}.\n"])})
+
+
 def _measured_on() -> str:
     return f"Measured on {time.strftime('%Y-%m-%d')}: {report.described(machine.description())}"
 

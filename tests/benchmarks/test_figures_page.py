@@ -4,7 +4,15 @@ from __future__ import annotations
 
 import re
 
-from benchmarks.figures import HEADLINE_GAP, HEADLINE_RATE, ROOT, shown, with_blocks, with_headline
+from benchmarks.figures import (
+    HEADLINE_GAP,
+    HEADLINE_RATE,
+    ROOT,
+    shown,
+    with_blocks,
+    with_headline,
+    with_rows,
+)
 
 
 def test_figure_is_a_rounded_median_and_left_out_when_noisy() -> None:
@@ -17,6 +25,15 @@ def test_run_replaces_only_the_marked_blocks() -> None:
     page = "a\n<!-- one -->\nold\n<!-- end -->\nb\n<!-- two -->\n<!-- end -->\n"
     assert with_blocks(page, {"one": "1\n", "two": "2\n"}) == (
         "a\n<!-- one -->\n\n1\n\n<!-- end -->\nb\n<!-- two -->\n\n2\n\n<!-- end -->\n"
+    )
+
+
+def test_run_of_some_rows_keeps_the_others_and_their_date() -> None:
+    page = "| b | 0 |\n<!-- t -->\n\n| a | 1 |\n| b | 2 |\n\nMonday.\n\n<!-- end -->\n"
+    for figure, day in (3, "Tuesday"), (4, "Friday"):
+        page = with_rows(page, "t", f"| b | {figure} |\n", "B", day)
+    assert page == (
+        "| b | 0 |\n<!-- t -->\n\n| a | 1 |\n| b | 4 |\n\nMonday.\nB: Friday.\n\n<!-- end -->\n"
     )
 
 

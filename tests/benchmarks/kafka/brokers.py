@@ -21,7 +21,7 @@ from confluent_kafka.admin import (
     NewTopic,
 )
 
-from benchmarks.figures import OURS, check_idle, publish_table, table_of
+from benchmarks.figures import OURS, check_idle, publish_rows, publish_table, table_of
 from benchmarks.tools.processes import rss_mib_of
 from benchmarks.tools.trial import Trial
 from campaigns.kafka import java
@@ -137,12 +137,17 @@ def kafka_brokers(
     seconds: float = 2.0,
     kills: int = 3,
     write: int = 1,
+    only: str = "",
 ) -> None:
     """Compare three nodes with three Kafka brokers, with and without `flush.messages=1`.
 
     The systems take each load in random order, after `warm_ups` rounds that do not count. With
-    `--write 1`, docs/figures.md is updated; that needs an idle machine.
+    `--write 1`, docs/figures.md is updated; that needs an idle machine. `--only read` measures and
+    updates only the rows that begin with that word.
     """
+    rows = {row: load for row, load in ROWS.items() if row.startswith(only)}
+    if not rows:
+        raise SystemExit(f"no row begins with {only!r}")
     if not java.is_installed():
         raise SystemExit("this benchmark needs Java 17 and Maven")
     if write:
@@ -168,18 +173,25 @@ def kafka_brokers(
         warm_up = Trial(trial.folder)
         for results in warm_ups * [warm_up] + rounds * [trial]:
             print("Warming up:" if results is warm_up else "Measuring:")
-            for row, load in ROWS.items():
+            for row, load in rows.items():
                 rates = {name: rate(name, load) for name in random.sample([*systems], len(systems))}
                 results.note(row, {name: rates[name] for name in systems})
-        memory = {name: rss_mib_of(system.pids()) for name, system in systems.items()}
-        trial.note("memory of the three servers after these loads, MiB", memory)
-        for _ in range(kills):
-            pauses = {
-                name: pause_s(client, systems[name], FLUSH_MESSAGES[name]) for name in systems
-            }
-            trial.note("producer's pause after `kill -9` of the leader, s", pauses)
-    if write:
+        if not only:
+            note_memory_and_pauses(trial, client, systems, kills)
+    if write and only:
+        publish_rows("kafka", table_of(trial.rounds), f"Rows that begin with *{only}*")
+    elif write:
         publish_table("kafka", table_of(trial.rounds))
+
+
+def note_memory_and_pauses(
+    trial: Trial, client: JavaClient, systems: dict[str, Nodes | Kafka], kills: int
+) -> None:
+    memory = {name: rss_mib_of(system.pids()) for name, system in systems.items()}
+    trial.note("memory of the three servers after these loads, MiB", memory)
+    for _ in range(kills):
+        pauses = {name: pause_s(client, systems[name], FLUSH_MESSAGES[name]) for name in systems}
+        trial.note("producer's pause after `kill -9` of the leader, s", pauses)
 
 
 def pause_s(client: JavaClient, system: Nodes | Kafka, flush_messages: int | None) -> float:
