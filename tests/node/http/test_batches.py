@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import socket
+import os
 import struct
 from collections.abc import Callable
 from typing import Any
@@ -388,19 +388,16 @@ async def test_page_arrives_whole_however_much_one_system_call_sends(
     """The parameter None simulates a full socket."""
     values, offered = [bytes([number]) * 150_000 for number in range(3)], []
 
-    def sendmsg(plain: socket.socket, buffers: Any) -> int:
-        buffers = [*buffers]
-        if offered:  # a later call is asyncio's own
-            return plain.send(b"".join(buffers))
+    def writev(descriptor: int, buffers: Any) -> int:
         offered.append(len(buffers))
         if taken is None:
             raise BlockingIOError
-        return plain.send(buffers[0] if taken == "a batch" else b"".join(buffers)[:taken])
+        return os.write(descriptor, buffers[0] if taken == "a batch" else b"".join(buffers)[:taken])
 
     async with AsyncClient(orders.config.http_url) as log:
         for value in values:
             await log.produce("orders", value)
-        monkeypatch.setattr(socket.socket, "sendmsg", sendmsg)
+        monkeypatch.setattr(os, "writev", writev)
         for _ in range(2):  # the connection stays usable
             assert [record.value for record in await log.read("orders")] == values
-    assert offered == [3]
+    assert offered == [3, 3]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import cProfile
+import ssl
 import threading
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -13,11 +14,13 @@ from typing import Any
 import pytest
 from aiokafka.record.memory_records import MemoryRecords
 
+from cute_logger.client import AsyncClient
 from cute_logger.common.units import KiB, MiB
 from cute_logger.node.kafka.handlers import fetch as handler
 from cute_logger.replication.api import batch_reads
 from cute_logger.replication.streams.disk.stream_files import StreamFiles
 from cute_logger.storage.batches.batch import BATCH_HEADER_SIZE
+from support.certificates import certified, settings_of
 from support.kafka import KafkaEnd, batch, kafka, of, one
 
 RECORDS = 1000
@@ -175,6 +178,11 @@ async def test_stalled_disk_delays_no_fetch_from_memory(
     assert positions["a"] > 0
 
 
+def only_segment(folder: Path) -> Path:
+    (path,) = folder.glob("**/streams/*/*.log")
+    return path
+
+
 async def test_damage_at_any_position_of_a_read_is_never_served(
     start_node: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
@@ -187,7 +195,7 @@ async def test_damage_at_any_position_of_a_read_is_never_served(
             topics = of("orders", records=[batch(value)])
             await end.ask("Produce", 4, acks=-1, timeout_ms=60_000, topics=topics)
     await node.restart()
-    (path,) = tmp_path.glob("**/streams/*/*.log")
+    path = only_segment(tmp_path)
     good = path.read_bytes()
     assert len(good) == sum(BATCH_HEADER_SIZE + len(batch(value)) for value in values)
     async with kafka(node.config.http) as end:
@@ -246,3 +254,34 @@ async def test_partitions_with_a_backlog_advance_equally(end: KafkaEnd, file_rea
         assert await fetch(end, positions, 280 * KiB, shares=2) == 0
     assert positions["a"] == positions["b"] == positions["c"] > 0
     assert len(file_reads) == len(set(file_reads))
+
+
+@pytest.mark.parametrize("is_secure", [False, True], ids=["plain", "TLS"])
+async def test_large_responses_reach_a_client_that_stalls(
+    start_node: Any, tmp_path: Path, is_secure: bool
+) -> None:
+    certified(tmp_path / "certs", "n1")
+    node = await start_node(**(settings_of(tmp_path / "certs", "n1") if is_secure else {}))
+    tls = ssl.create_default_context(cafile=node.config.tls_ca) if is_secure else None
+    end = KafkaEnd(*await asyncio.open_connection(*node.config.http, ssl=tls))
+    async with AsyncClient(node.config.http_url, ca=node.config.tls_ca, timeout=120) as log:
+        await log.create_stream("orders")
+    values = [Random(offset).randbytes(100_000) for offset in range(30)]
+    try:
+        for value in values:
+            topics = of("orders", records=[batch(value)])
+            await end.ask("Produce", 4, acks=-1, timeout_ms=60_000, topics=topics)
+        end.writer.transport.pause_reading()
+        sent = [end.send("Fetch", 4, **asking({"orders": at}, 4 * MiB)) for at in range(8)]
+        connections = node.context.binary_connections
+        await node.until(lambda: any(each._is_write_paused for each in connections))
+        end.writer.transport.resume_reading()
+        for at, each in enumerate(sent):
+            records = records_in(one((await end.answer(each))["topics"]))
+            assert [record.value for record in records] == values[at:]
+        for _ in range(8):  # the client leaves while these are being sent
+            end.send("Fetch", 4, **asking({"orders": 0}, 4 * MiB))
+        await end.reader.readexactly(1)
+    finally:
+        end.writer.transport.abort()
+    await node.until(lambda: not connections and not node.held_for_requests())
