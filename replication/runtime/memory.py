@@ -8,7 +8,8 @@ import os
 from typing import Final
 
 BURST_BYTES: Final = 16 << 20
-_KEPT_BYTES: Final = 2 << 20
+_KEPT_BYTES: Final = 4 << 20
+"""Half of the free memory that glibc keeps at the end of a heap; the size of a full Fetch."""
 _CHECK_S: Final = 1.0
 
 
@@ -28,7 +29,8 @@ async def trim_after_bursts() -> None:
     Large messages get memory of their own, and the few objects that outlive them pin it.
     """
     # Freeing a large block raises glibc's dynamic thresholds (see mallopt(3)). Until then it
-    # returns the buffers of each decompressed batch to the system, which doubles a scan's cost.
+    # returns the buffers of each decompressed batch and each large response to the system, which
+    # doubles a scan's cost.
     bytes(_KEPT_BYTES)
     needed = _resident_bytes()
     while True:
