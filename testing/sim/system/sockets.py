@@ -6,6 +6,7 @@ import errno
 import os
 import select
 import socket
+from collections.abc import Sequence
 from typing import Any, Final, NoReturn, Self
 
 from .kernel import kernel
@@ -18,6 +19,7 @@ endpoints: Final[dict[int, Endpoint]] = {}
 """Open sockets by descriptor."""
 _makefile: Final = socket.socket.makefile
 _dup: Final = os.dup
+_writev: Final = os.writev
 
 
 def _error(number: int) -> OSError:
@@ -258,6 +260,15 @@ def dup(descriptor: int) -> int:
     return _descriptor_for(endpoints[descriptor]) if descriptor in endpoints else _dup(descriptor)
 
 
+def writev(descriptor: int, buffers: Sequence[bytes]) -> int:
+    """Write to a file, or to a simulated socket as a non-blocking one."""
+    if descriptor not in endpoints:
+        return _writev(descriptor, buffers)
+    with Socket(fileno=dup(descriptor)) as duplicate:
+        duplicate.setblocking(False)
+        return duplicate.send(b"".join(buffers))
+
+
 def getaddrinfo(
     host: str | bytes | None,
     port: str | bytes | int | None,
@@ -284,4 +295,4 @@ def install() -> None:
         getnameinfo=lambda address, flags: (address[0], str(address[1])),
         has_ipv6=False,
     )
-    vars(os).update(dup=dup)
+    vars(os).update(dup=dup, writev=writev)

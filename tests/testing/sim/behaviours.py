@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import errno
+import os
 import queue
 import select
 import socket
@@ -50,6 +51,13 @@ async def bytes_keep_their_order() -> object:
             writer.write(piece)
         writer.close()
         return await reader.read() == b"".join(pieces)
+
+
+async def writev_sends_on_a_socket() -> object:
+    async with connection() as ((_, writer), (reader, _)):
+        sent = os.writev(writer.get_extra_info("socket").fileno(), [b"one", b"", b"two"])
+        writer.close()
+        return sent, await reader.read()
 
 
 async def both_ends_know_their_addresses() -> object:
@@ -208,6 +216,7 @@ def threads_share_locks_and_queues() -> object:
 
 CASES: list[Callable[[], object]] = [
     bytes_keep_their_order,
+    writev_sends_on_a_socket,
     both_ends_know_their_addresses,
     a_half_closed_connection_answers,
     a_writer_waits_for_its_reader,
