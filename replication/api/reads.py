@@ -27,6 +27,7 @@ from ..model.partitions import partition_name, partitions_of
 from ..model.types import ReadResult, Receipt, StreamConfig, StreamInfo
 from ..raft.core import RaftCore
 from ..raft.fence import why_fenced
+from ..state.batch_cache import from_offset
 from ..state.duplicates import receipt
 from ..state.stream import Stream, describe
 from ..streams.global_order.order import GlobalOrder
@@ -39,6 +40,7 @@ from .scan_slots import ScanSlots
 _RETRY_S = 0.02
 _GIVE_WAY_S = 0.001
 _GIVE_WAY_TIMES = 4
+_SMALL_BYTES = 8 << 10
 EXACT_BYTES_MAX = 64 << 20
 """Size of a stream up to which `lower_bound_for_time` is exact."""
 _TIME_READ_BYTES = 1 << 16
@@ -129,7 +131,7 @@ class Reads(BatchReads):
 
     def check_synced(self) -> None:
         """Raise NotReady until this node has caught up."""
-        if not self.is_synced:
+        if not self._core.synced:
             if self._core.members.fenced_by is not None:
                 raise NotReady(why_fenced(self._core.members.fenced_by))
             raise NotReady("this node has not caught up since it started")
@@ -185,6 +187,19 @@ class Reads(BatchReads):
         """Raise OffsetTrimmed, BeyondHighWatermark or UnknownStream if `offset` is invalid."""
         check_offset(self.find(name), offset)
 
+    def is_small(self, stream: Stream, offsets: range) -> bool:
+        """Return whether the batches of `offsets` are in memory, small and uncompressed."""
+        batches, size = self._machine.cache.of(stream.id), 0
+        if not batches or offsets.start < batches[0].base_offset:
+            return False
+        for batch in from_offset(batches, offsets.start):
+            size += batch.size
+            if batch.codec or size > _SMALL_BYTES:
+                return False
+            if batch.next_offset >= offsets.stop:
+                break
+        return True
+
     async def read(
         self,
         name: str,
@@ -206,9 +221,10 @@ class Reads(BatchReads):
         start = stream.log_start_offset if offset is None else offset
         if start < 0:
             start = await self.tail_offset(name, -start)
+            stream = self.find(name, stream.identity)
         if start == stream.next_offset and wait_ms > 0:
             await self.wait_changed([stream.name], wait_ms / 1000)
-        stream = self.find(name, stream.identity)
+            stream = self.find(name, stream.identity)
         check_offset(stream, start)
         if bundle_end:
             batches = await self.bundled(stream, start, bytes_max, bundle_end)
