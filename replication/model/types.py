@@ -350,8 +350,7 @@ class TransactionReceipt:
     """`quorum`: the transaction is on the disks of a majority."""
 
 
-@dataclass(frozen=True, slots=True)
-class ReadResult:
+class ReadResult(msgspec.Struct, frozen=True):
     """Whole batches that cover the requested range: the first may begin before `offset`."""
 
     id: str

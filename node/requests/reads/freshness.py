@@ -85,24 +85,19 @@ async def authenticate(context: Context, secret: str | None) -> Caller:
         elif context.fenced_by:
             raise Problem("unauthenticated", _ONLY_ROOT)
     try:
-        return await _look_up(context, secret)
+        try:
+            return access.caller(secret)
+        except Problem as problem:
+            if secret is None or problem.code != "unauthenticated":
+                raise
+        # The token may be new, and even a leader may have been replaced without knowing it.
+        await context.live_replica().reads.barrier(timeout_s=_SECOND_CHECK_S)
+        return access.caller(secret)
     except (NotReady, NoLeader):
         if context.live_replica().status.is_fenced:
             # The usual text names the new cluster. Not 401: the token may be valid there.
             raise NotReady(_ONLY_ROOT) from None
         raise
-
-
-async def _look_up(context: Context, secret: str | None) -> Caller:
-    access = context.access
-    try:
-        return access.caller(secret)
-    except Problem as problem:
-        if secret is None or problem.code != "unauthenticated":
-            raise
-    # The token may be new, and even a leader may have been replaced without knowing it.
-    await context.live_replica().reads.barrier(timeout_s=_SECOND_CHECK_S)
-    return access.caller(secret)
 
 
 def check_lag(query: LevelQuery, lag_ms: int) -> None:
