@@ -1,4 +1,4 @@
-"""The number of Python calls for one small append, which is less noisy than its time."""
+"""The number of Python calls for one small append or read, which is less noisy than its time."""
 
 from __future__ import annotations
 
@@ -34,6 +34,8 @@ BY_HTTP_MAX = [
 ]
 """Tuples of path, concurrent requests and call limit. The limit covers `node/` and aiohttp, or all
 layers if there are many requests."""
+READ_MAX = {1: 235, 10: 305}
+"""Call limit of a read in all layers but asyncio, by its number of records."""
 FOR_A_BATCH_MAX = 13
 """Maximum number of calls to read one batch."""
 RECORDS = 200
@@ -102,6 +104,28 @@ async def test_a_request_by_http_takes_few_calls(node, path, together, calls_max
             responses = [await reader.read(1 << 16) for reader, _ in ends]
         assert all(each.startswith(b"HTTP/1.1 200") for each in responses)
         counts.append(calls.count / together)
+    for _, writer in ends:
+        writer.close()
+    assert min(counts) <= calls_max, min(counts)
+
+
+@pytest.mark.parametrize(("limit", "calls_max"), READ_MAX.items())
+async def test_a_small_read_takes_few_calls(node, limit, calls_max) -> None:
+    """Fifty connections read other offsets each, so they share no page and no parsed query."""
+    await node.create("orders")
+    append = Append("orders", encode_records([Record(b"x" * 200)]), 1, 200)
+    await asyncio.gather(
+        *(node.replica.writes.append(append, timeout_s=DEADLINE_S) for _ in range(RECORDS))
+    )
+    ends, counts = [await asyncio.open_connection(*node.config.http) for _ in range(50)], []
+    for attempt in range(10):
+        with Calls(*OURS, "aiohttp", "urllib") as calls:
+            for offset, (_, writer) in enumerate(ends):
+                query = f"offset={offset}&limit={limit}&max_bytes={10**6 + attempt}"
+                writer.write(f"GET {RECORDS_PATH}?{query} HTTP/1.1\r\nHost: x\r\n\r\n".encode())
+            responses = [await reader.read(1 << 16) for reader, _ in ends]
+        assert all(each.count(b'"offset"') == limit for each in responses)
+        counts.append(calls.count / len(ends))
     for _, writer in ends:
         writer.close()
     assert min(counts) <= calls_max, min(counts)
