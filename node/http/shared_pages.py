@@ -2,14 +2,13 @@
 
 An append wakes all long polls of its stream together, and only the first has to read and encode.
 Each request still passes its own checks of token and consistency, and pays its own quota.
-Reads that differ share only the heads of their responses.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Hashable
-from typing import Any, Final, TypeAlias, TypeVar, cast
+from typing import Final, TypeAlias
 
 from aiohttp import web
 
@@ -19,9 +18,8 @@ from ..requests.admission.context import Context
 SHARED_BYTES_MAX: Final = 64 * KiB
 """Largest shared body; a connection's write buffer may hold this much without a charge."""
 
-Send: TypeAlias = Callable[[Any], web.Response]
-"""A function that sends one encoded page as the response to a request."""
-H = TypeVar("H")
+Send: TypeAlias = Callable[..., web.Response]
+"""A function that sends an encoded page as the response to a request."""
 
 
 class SharedPages:
@@ -30,15 +28,7 @@ class SharedPages:
     def __init__(self, context: Context) -> None:
         self._budget = context.responses
         self._pages: dict[Hashable, Send] = {}
-        self._heads: dict[int, Any] = {}
         self._held_bytes = 0
-
-    def heads(self, index: int, create: Callable[[], H]) -> H:
-        """Return this iteration's cache of response heads for the pages read at Raft `index`."""
-        if index not in self._heads:
-            self._schedule_clear()
-            self._heads[index] = create()
-        return cast("H", self._heads[index])
 
     def get(self, key: Hashable) -> Send | None:
         return self._pages.get(key)
@@ -47,17 +37,13 @@ class SharedPages:
         """Keep a page of `size` bytes, if there is room. `key` must include the Raft index."""
         if self._budget.taken + size > self._budget.bytes_max // 2:
             return
-        self._schedule_clear()
+        if not self._pages:
+            asyncio.get_running_loop().call_soon(self._clear)
         self._budget.take(size)
         self._held_bytes += size
         self._pages[key] = send
-
-    def _schedule_clear(self) -> None:
-        if not (self._heads or self._pages):
-            asyncio.get_running_loop().call_soon(self._clear)
 
     def _clear(self) -> None:
         self._budget.give_back(self._held_bytes)
         self._held_bytes = 0
         self._pages.clear()
-        self._heads.clear()

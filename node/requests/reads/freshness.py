@@ -18,6 +18,7 @@ from cute_logger.replication.errors import (
     UnknownStream,
 )
 from cute_logger.replication.model.types import StreamInfo
+from cute_logger.replication.state.stream import Stream, describe
 
 from ..admission.access import Caller
 from ..admission.context import Context
@@ -115,16 +116,21 @@ def check_lag(query: LevelQuery, lag_ms: int) -> None:
 async def stream_or_catch_up(
     context: Context, name: str, stream_id: str | None = None
 ) -> StreamInfo:
-    """Return a stream's description, after catching up if it seems missing.
+    """Like `find_stream`, but return the stream's description."""
+    return describe(await find_stream(context, name, stream_id))
+
+
+async def find_stream(context: Context, name: str, stream_id: str | None) -> Stream:
+    """Return a stream, after catching up if it seems missing.
 
     Raises UnknownStream; StreamReplaced if its id is not `stream_id`.
     """
-    replica = context.live_replica()
+    reads = context.live_replica().reads
     try:
-        return replica.reads.stream(name, stream_id)
+        return reads.find(name, stream_id)
     except (UnknownStream, StreamReplaced):
         await catch_up_before_refusing(context)
-    return replica.reads.stream(name, stream_id)
+    return reads.find(name, stream_id)
 
 
 async def find_or_catch_up(context: Context, find: Callable[[], T], missing: type[Exception]) -> T:
