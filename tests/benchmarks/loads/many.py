@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
+import json
 import os
 import random
 import re
 import socket
 import subprocess
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import AsyncExitStack, ExitStack, closing
 from functools import partial
 from select import EPOLLIN, epoll
@@ -37,8 +39,8 @@ class Protocol(NamedTuple):
     """A protocol as raw bytes, so that the load generator is equally cheap for every system."""
 
     greeting: Callable[[int], bytes]
-    request: Callable[[int], bytes]
-    """Returns the append request for the connection with the given number."""
+    request: Callable[[int], bytes | Iterator[bytes]]
+    """Returns the request for the connection with the given number, or its series of requests."""
     is_complete: Callable[[bytes], bool]
     """Returns whether a whole response has arrived; fails if it is an error."""
 
@@ -80,8 +82,13 @@ def protocols() -> dict[str, Protocol]:
     }
 
 
+def nats_greeting(number: int, token: str | None = None) -> bytes:
+    options = json.dumps({"verbose": False} | ({"auth_token": token} if token else {}))
+    return b"CONNECT %b\r\nSUB inbox.%d 1\r\nPING\r\n" % (options.encode(), number)
+
+
 NATS = Protocol(
-    lambda n: b'CONNECT {"verbose":false}\r\nSUB inbox.%d 1\r\nPING\r\n' % n,
+    nats_greeting,
     lambda n: b"PUB orders inbox.%d %d\r\n%b\r\n" % (n, len(VALUE), VALUE),
     _is_nats,
 )
@@ -176,16 +183,22 @@ async def _measure(
     return {"appends/s": len(taken) / took_s} | latencies(taken) | shared
 
 
-def repeat(requests: dict[socket.socket, bytes], protocol: Protocol, seconds: float) -> list[float]:
+def repeat(
+    requests: Mapping[socket.socket, bytes | Iterator[bytes]], protocol: Protocol, seconds: float
+) -> list[float]:
     """Repeat each connection's request for `seconds`, at least once; return the latencies."""
     ends = {end.fileno(): end for end in requests}
+    series = {
+        end: itertools.repeat(each) if isinstance(each, bytes) else each
+        for end, each in requests.items()
+    }
     received, sent_at, taken = dict.fromkeys(ends, b""), {}, []
     stop_at = time.monotonic() + seconds
     with closing(epoll()) as poll:
         for number, end in ends.items():
             poll.register(number, EPOLLIN)
             sent_at[number] = time.monotonic()
-            end.sendall(requests[end])
+            end.sendall(next(series[end]))
         while sent_at:
             ready, now = poll.poll(RESPONSE_S), time.monotonic()
             assert ready, f"no response in {RESPONSE_S} s"
@@ -200,7 +213,7 @@ def repeat(requests: dict[socket.socket, bytes], protocol: Protocol, seconds: fl
                 taken.append(now - sent_at.pop(number))
                 if now < stop_at:
                     sent_at[number] = now
-                    end.sendall(requests[end])
+                    end.sendall(next(series[end]))
     return taken
 
 

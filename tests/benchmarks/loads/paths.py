@@ -12,8 +12,9 @@ import socket
 import ssl
 import statistics
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import AsyncExitStack, ExitStack
+from functools import partial
 from operator import methodcaller
 from typing import Any
 
@@ -25,13 +26,14 @@ from benchmarks.loads.many import (
     RESPONSE_S,
     Protocol,
     is_http,
+    nats_greeting,
     nats_ports,
     repeat,
     start_nats,
 )
 from benchmarks.tools import report
+from benchmarks.tools.figures import started
 from benchmarks.tools.processes import cpu_s_of
-from benchmarks.tools.systems import System
 from benchmarks.tools.trial import Trial
 from cute_logger.client import AsyncClient
 from cute_logger.common.units import MiB
@@ -43,6 +45,9 @@ from support.kafka import kafka, of, one
 HOST = "127.0.0.1"
 LEADER, FOLLOWER, ALL = [0], [1], [0, 1, 2]
 PAGE_RECORDS = 5_000
+SMALL_STREAMS = [f"small-{number}" for number in range(50)]
+SMALL_RECORDS = 100
+"""Number of single appends in each of the `SMALL_STREAMS`."""
 AT_A_TIME = 25
 SETTLE_S = 0.2
 """Time for the servers of NATS to learn of new inboxes; responses are lost until then."""
@@ -50,7 +55,8 @@ PATIENT = "--election-timeout-min=3s", "--election-timeout-max=4s", "--check-quo
 Result = dict[str, float]
 COLUMNS = "result", "CPU µs"
 
-PLAIN, COMPARED, TLS = [OURS], [OURS, "NATS"], ["TLS"]
+PLAIN, COMPARED, TLS, SECURED = [OURS], [OURS, "NATS"], ["TLS"], ["TLS", "NATS with TLS"]
+ANY_RECORD = methodcaller("any_record")
 ROWS: dict[str, tuple[list[str], Callable[[Any], Awaitable[Result]]]] = {
     "256 writers at the leader, appends/s": (COMPARED, methodcaller("appends", 256, LEADER)),
     "256 writers through a follower, appends/s": (COMPARED, methodcaller("appends", 256, FOLLOWER)),
@@ -61,6 +67,8 @@ ROWS: dict[str, tuple[list[str], Callable[[Any], Awaitable[Result]]]] = {
     "the same through a follower, lines/s": (PLAIN, methodcaller("lines", FOLLOWER)),
     "64 readers of the last record at a follower, reads/s": (COMPARED, methodcaller("last")),
     "the same, linearizable, reads/s": (PLAIN, methodcaller("last", "linearizable")),
+    "64 readers of any record of 50 streams at a follower, reads/s": (COMPARED, ANY_RECORD),
+    "the same with TLS and a token for each stream, reads/s": (SECURED, ANY_RECORD),
     "append to one subscriber at a follower, p50 ms": (COMPARED, methodcaller("subscriber")),
     "append to the last of 1,000 long polls, p50 ms": (COMPARED, methodcaller("polls", 1_000)),
     "replay of single appends, records/s": (COMPARED, methodcaller("replay")),
@@ -95,6 +103,11 @@ async def paths(
             subjects[name] = Cute(await stack.enter_async_context(running), seconds, values)
         if nats := await start_nats(trial, stack):
             subjects["NATS"] = Nats(*nats, seconds, values)
+            secure = type(nats[0])(trial.folder / "TLS" / "certificates", os.urandom(16).hex())
+            (folder := trial.folder / "nats-tls").mkdir()
+            admin, _ = await stack.enter_async_context(started(secure, folder))
+            await admin.create("orders")
+            subjects["NATS with TLS"] = Nats(secure, admin, seconds, values)
         for subject in subjects.values():
             await subject.fill()
         for row, (names, measure) in rounds * [*ROWS.items()]:
@@ -110,7 +123,7 @@ async def paths(
 def publish(rounds: dict[str, dict[str, list[float]]]) -> None:
     rows = []
     for row, (names, _) in ROWS.items():
-        both = rounds[f"{row}: {names[0]}"], rounds.get(f"{row}: NATS")
+        both = rounds[f"{row}: {names[0]}"], rounds[f"{row}: {names[1]}"] if names[1:] else None
         rows.append(
             [row, *(shown(each[name]) if each else "" for name in COLUMNS for each in both)]
         )
@@ -122,6 +135,10 @@ def _log_line(number: int) -> bytes:
     """Return about 200 bytes of JSON."""
     fields = {"level": "INFO", "message": os.urandom(70).hex(), "order": f"order-{number:07}"}
     return json.dumps(fields).encode()
+
+
+def _is_line(data: bytes) -> bool:
+    return b'"order-' in data
 
 
 def _receive(end: socket.socket, mark: bytes, count: int = 1) -> None:
@@ -140,6 +157,8 @@ class Subject:
     ports: list[int]
     pids: list[int]
     writer: Protocol
+    reader: Protocol
+    """The protocol of reads whose response is one log line."""
 
     def __init__(self, seconds: float, values: list[bytes]) -> None:
         self.sockets = ExitStack()
@@ -174,6 +193,15 @@ class Subject:
 
     async def appends(self, count: int, nodes: Sequence[int]) -> Result:
         return await self.requests(self.writer, count, nodes)
+
+    async def random_reads(self, read: Callable[[int, int, int], bytes]) -> Result:
+        """Time reads at a follower; `read` takes the numbers of connection, stream and record."""
+
+        def requests(number: int) -> Iterator[bytes]:
+            places = itertools.product(range(len(SMALL_STREAMS)), range(SMALL_RECORDS))
+            return itertools.cycle([read(number, *each) for each in random.sample([*places], 500)])
+
+        return await self.requests(self.reader._replace(request=requests), 64, FOLLOWER)
 
     async def deliveries(
         self,
@@ -212,15 +240,29 @@ class Cute(Subject):
         self.writer = Protocol(
             lambda _: greeting, lambda _: self._append(os.urandom(500).hex().encode()), is_http
         )
+        self.reader = self.writer._replace(
+            is_complete=lambda data: is_http(data) and _is_line(data)
+        )
+        self._read_tokens = [self._token] * len(SMALL_STREAMS)
 
     def _client(self) -> AsyncClient:
         ca = self._cluster.variables.get("CUTE_CA")
-        return AsyncClient(self._cluster.urls, token=self._token, ca=ca)
+        return AsyncClient(self._cluster.urls, token=self._token, ca=ca, timeout=120)
 
-    def _request(self, query: str = "", header: str = "Accept: */*", body: bytes = b"") -> bytes:
-        lines = [f"{'POST' if body else 'GET'} /v1/streams/orders/records?{query} HTTP/1.1", header]
+    def _request(
+        self,
+        query: str = "",
+        header: str = "Accept: */*",
+        body: bytes = b"",
+        stream: str = "orders",
+        token: str | None = None,
+    ) -> bytes:
+        lines = [
+            f"{'POST' if body else 'GET'} /v1/streams/{stream}/records?{query} HTTP/1.1",
+            header,
+        ]
         lines += ["Host: localhost", f"Content-Length: {len(body)}"]
-        lines += [f"Authorization: Bearer {self._token}"] if self._token else []
+        lines += [f"Authorization: Bearer {token or self._token}"] if self._token else []
         return "\r\n".join([*lines, "", ""]).encode() + body
 
     def _append(self, value: bytes) -> bytes:
@@ -237,6 +279,7 @@ class Cute(Subject):
         async with self._client() as log:
             for stream in "orders", "single", "batched", "kafka":
                 await log.create_stream(stream)
+            await asyncio.gather(*(self._fill_small(log, n) for n in range(len(SMALL_STREAMS))))
             if self.tls:
                 return
             async with door(address) as frames, kafka(address) as end:
@@ -248,6 +291,23 @@ class Cute(Subject):
                     if not at % 2_500:
                         topics = of("kafka", records=[kafka_batch(*self.values[at : at + 2_500])])
                         await end.ask("Produce", 7, acks=-1, timeout_ms=60_000, topics=topics)
+
+    async def _fill_small(self, log: AsyncClient, number: int) -> None:
+        await log.create_stream(name := SMALL_STREAMS[number])
+        if self._token:
+            self._read_tokens[number] = await log.create_token(name, "read", streams=[name])
+        for value in self.values[:SMALL_RECORDS]:
+            await log.produce(name, value)
+
+    async def any_record(self) -> Result:
+        def read(_: int, stream: int, offset: int) -> bytes:
+            # A node caches parsed queries, and real offsets repeat less than these.
+            query = f"offset={offset}&limit=1&max_bytes={MiB + stream}"
+            return self._request(
+                query, stream=SMALL_STREAMS[stream], token=self._read_tokens[stream]
+            )
+
+        return await self.random_reads(read)
 
     async def lines(self, nodes: Sequence[int]) -> Result:
         line = self._request("", "Content-Type: application/x-ndjson", self.values[0] + b"\n")
@@ -336,11 +396,11 @@ def _publication(subject: str, inbox: int, body: bytes) -> bytes:
 
 
 class Nats(Subject):
-    writer = NATS
-
-    def __init__(self, system: System, admin: Any, seconds: float, values: list[bytes]) -> None:
+    def __init__(self, system: Any, admin: Any, seconds: float, values: list[bytes]) -> None:
         super().__init__(seconds, values)
-        self._system, self._admin, self.pids = system, admin, system.pids
+        self._system, self._admin, self.pids, self.tls = system, admin, system.pids, system.trust
+        self.writer = NATS._replace(greeting=partial(nats_greeting, token=system.token))
+        self.reader = self.writer._replace(is_complete=_is_line)
         self._consumers: list[tuple[str, str]] = []
 
     async def prepare(self) -> None:
@@ -353,14 +413,20 @@ class Nats(Subject):
 
     async def fill(self) -> None:
         context = await self._admin.stream_context()
-        config = (await context.stream_info("orders")).config
-        await context.update_stream(config, allow_direct=True)
-        await self._admin.create("single")
+        for stream in "single", *SMALL_STREAMS:
+            await self._admin.create(stream)
+        for stream in "orders", *SMALL_STREAMS:
+            config = (await context.stream_info(stream)).config
+            await context.update_stream(config, allow_direct=True)
         await self.prepare()
+        parts = [(stream, self.values[:SMALL_RECORDS]) for stream in SMALL_STREAMS]
+        if not self.tls:
+            parts += [
+                ("single", self.values[at : at + 500]) for at in range(0, len(self.values), 500)
+            ]
         with self.connect(0) as end:
-            for at in range(0, len(self.values), 500):
-                some = self.values[at : at + 500]
-                end.sendall(b"".join(_publication("single", 0, each) for each in some))
+            for stream, some in parts:
+                end.sendall(b"".join(_publication(stream, 0, each) for each in some))
                 _receive(end, b'"seq"', len(some))
 
     async def _add_consumers(self, stream: str, count: int, **config: object) -> list[str]:
@@ -381,6 +447,13 @@ class Nats(Subject):
             is_complete=lambda data: len(data) > len(self.values[0]),
         )
         return await self.requests(reader, 64, FOLLOWER)
+
+    async def any_record(self) -> Result:
+        def read(inbox: int, stream: int, offset: int) -> bytes:
+            subject = f"$JS.API.DIRECT.GET.{SMALL_STREAMS[stream]}"
+            return _publication(subject, inbox, b'{"seq":%d}' % (offset + 1))
+
+        return await self.random_reads(read)
 
     async def subscriber(self) -> Result:
         end = self.connect(1)

@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 import json
 import shutil
+import ssl
 import sys
 import uuid
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path
+from typing import Any
 
 import nats
 from nats.aio.client import Client
@@ -33,8 +35,10 @@ port: {port}
 host: 127.0.0.1
 server_name: {name}
 jetstream {{ store_dir: {folder}, sync_interval: always }}
-cluster {{ name: bench, host: 127.0.0.1, port: {cluster_port}, routes: [{routes}] }}
+cluster {{ name: bench, host: 127.0.0.1, port: {cluster_port}, routes: [{routes}], {route_tls} }}
+{security}
 """
+FILES = 'cert_file: "{0}/n{1}.pem", key_file: "{0}/n{1}-key.pem", ca_file: "{0}/ca.pem"'
 
 
 def why_not() -> str | None:
@@ -47,6 +51,13 @@ class System(ThreeNodes):
     durability = "sync always, three replicas"
     worker: Sequence[str] = worker_of("nats")
 
+    def __init__(self, certificates: Path | None = None, token: str | None = None) -> None:
+        """`certificates` is a folder of `cute certs init`, for TLS on all connections."""
+        super().__init__()
+        self._certificates = certificates
+        self.trust = certificates and ssl.create_default_context(cafile=certificates / "ca.pem")
+        self.token = token
+
     @property
     def servers(self) -> list[str]:
         return [f"nats://127.0.0.1:{port}" for port in self._ports[:3]]
@@ -55,6 +66,9 @@ class System(ThreeNodes):
         name = f"n{i}"
         routes = ", ".join(f"nats://127.0.0.1:{port}" for port in self._ports[3:])
         config = self._folder / f"{name}.conf"
+        files = self._certificates and FILES.format(self._certificates, i + 1)
+        security = [f"tls {{ {files}, handshake_first: true }}"] if files else []
+        security += [f'authorization {{ token: "{self.token}" }}'] if self.token else []
         config.write_text(
             CONFIG.format(
                 port=self._ports[i],
@@ -62,13 +76,16 @@ class System(ThreeNodes):
                 folder=self._folder / name,
                 cluster_port=self._ports[3 + i],
                 routes=routes,
+                route_tls=f"tls {{ {files} }}" if files else "",
+                security="\n".join(security),
             )
         )
         assert SERVER is not None
         self._processes.start(name, [SERVER, "-c", str(config)], self._folder / f"{name}.log")
 
     def target(self) -> Target:
-        return Target(self.servers, ADMIN)
+        secure = {"tls": self.trust, "tls_handshake_first": True} if self.trust else {}
+        return Target(self.servers, ADMIN, token=self.token, **secure)
 
     async def kill_leader(self) -> None:
         target = self.target()
@@ -86,8 +103,9 @@ async def _ignore(error: Exception) -> None:
 
 
 class Target:
-    def __init__(self, servers: Sequence[str], case: Case) -> None:
+    def __init__(self, servers: Sequence[str], case: Case, **options: Any) -> None:
         self._case = case
+        self._options = options
         self._servers = [*servers]
         self._client: Client | None = None
         self._opening = asyncio.Lock()
@@ -103,6 +121,7 @@ class Target:
                     reconnect_time_wait=0.05,
                     max_reconnect_attempts=-1,
                     error_cb=_ignore,
+                    **self._options,
                 )
             return self._client
 
