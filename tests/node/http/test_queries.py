@@ -3,12 +3,15 @@ from __future__ import annotations
 import asyncio
 import time
 from typing import Any
+from urllib.parse import parse_qsl
 
 import pytest
 from aiohttp.test_utils import make_mocked_request
+from hypothesis import given
+from hypothesis import strategies as st
 from msgspec import UNSET
 
-from cute_logger.node.http.request import read_query
+from cute_logger.node.http.request import _parse_query, read_query
 from cute_logger.node.requests.problems import Problem
 from cute_logger.node.requests.queries import Query, ReadQuery, WriteQuery
 from cute_logger.node.requests.reads.log_query import LogQuery
@@ -34,6 +37,18 @@ def test_integers_become_integers_and_text_stays_text() -> None:
 def test_a_key_may_be_empty_or_any_text() -> None:
     assert parse("key=").key == ""
     assert parse("key=gr%C3%BCn%20%26").key == "grün &"
+
+
+@given(st.lists(st.sampled_from([*"&=+%;a é\udcff", "%26", "%3D", "%C3", "%A9"]), max_size=50))
+def test_query_string_is_split_as_by_the_standard_library(pieces: list[str]) -> None:
+    raw = "".join(pieces)
+    assert _parse_query(raw) == parse_qsl(raw, keep_blank_values=True, errors="surrogateescape")
+
+
+def test_query_string_has_at_most_100_parameters() -> None:
+    assert parse("&" * 99 + "limit=1").limit == 1
+    with pytest.raises(Problem, match="expected at most 100"):
+        parse("&" * 100 + "limit=1")
 
 
 def test_redirect_is_known_to_every_request() -> None:
