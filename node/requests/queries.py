@@ -170,7 +170,9 @@ class ReadQuery(StreamQuery, frozen=True, kw_only=True, dict=True):
     """If 1, each record has `append_time`. Unlike `timestamp`, a writer cannot set it."""
 
     def __post_init__(self) -> None:
-        parse_filter(self)
+        wanted = parse_filter(self)
+        if self.from_time is self.to_time is UNSET:
+            self.__dict__["filter"] = wanted  # the value of the cached property
         if self.until is not UNSET and is_time_not_offset(self.until, self.offset or None):
             raise invalid("until", f"{OFFSET_HINTS['until']}; got {self.until}")
 
