@@ -34,7 +34,7 @@ BY_HTTP_MAX = [
 ]
 """Tuples of path, concurrent requests and call limit. The limit covers `node/` and aiohttp, or all
 layers if there are many requests."""
-READ_MAX = {1: 235, 10: 305}
+READ_MAX = {1: 185, 10: 232}
 """Call limit of a read in all layers but asyncio, by its number of records."""
 FOR_A_BATCH_MAX = 13
 """Maximum number of calls to read one batch."""
