@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Hashable
-from typing import Any, Final, TypeAlias
+from typing import Final, TypeAlias
 
 from aiohttp import web
 
@@ -18,8 +18,8 @@ from ..requests.admission.context import Context
 SHARED_BYTES_MAX: Final = 64 * KiB
 """Largest shared body; a connection's write buffer may hold this much without a charge."""
 
-Send: TypeAlias = Callable[[Any], web.Response]
-"""A function that sends one encoded page as the response to a request."""
+Send: TypeAlias = Callable[..., web.Response]
+"""A function that sends an encoded page as the response to a request."""
 
 
 class SharedPages:
@@ -35,7 +35,7 @@ class SharedPages:
 
     def offer(self, key: Hashable, send: Send, size: int) -> None:
         """Keep a page of `size` bytes, if there is room. `key` must include the Raft index."""
-        if size > SHARED_BYTES_MAX or self._budget.taken + size > self._budget.bytes_max // 2:
+        if self._budget.taken + size > self._budget.bytes_max // 2:
             return
         if not self._pages:
             asyncio.get_running_loop().call_soon(self._clear)

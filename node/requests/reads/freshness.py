@@ -18,6 +18,7 @@ from cute_logger.replication.errors import (
     UnknownStream,
 )
 from cute_logger.replication.model.types import StreamInfo
+from cute_logger.replication.state.stream import Stream, describe
 
 from ..admission.access import Caller
 from ..admission.context import Context
@@ -85,24 +86,19 @@ async def authenticate(context: Context, secret: str | None) -> Caller:
         elif context.fenced_by:
             raise Problem("unauthenticated", _ONLY_ROOT)
     try:
-        return await _look_up(context, secret)
+        try:
+            return access.caller(secret)
+        except Problem as problem:
+            if secret is None or problem.code != "unauthenticated":
+                raise
+        # The token may be new, and even a leader may have been replaced without knowing it.
+        await context.live_replica().reads.barrier(timeout_s=_SECOND_CHECK_S)
+        return access.caller(secret)
     except (NotReady, NoLeader):
         if context.live_replica().status.is_fenced:
             # The usual text names the new cluster. Not 401: the token may be valid there.
             raise NotReady(_ONLY_ROOT) from None
         raise
-
-
-async def _look_up(context: Context, secret: str | None) -> Caller:
-    access = context.access
-    try:
-        return access.caller(secret)
-    except Problem as problem:
-        if secret is None or problem.code != "unauthenticated":
-            raise
-    # The token may be new, and even a leader may have been replaced without knowing it.
-    await context.live_replica().reads.barrier(timeout_s=_SECOND_CHECK_S)
-    return access.caller(secret)
 
 
 def check_lag(query: LevelQuery, lag_ms: int) -> None:
@@ -120,16 +116,21 @@ def check_lag(query: LevelQuery, lag_ms: int) -> None:
 async def stream_or_catch_up(
     context: Context, name: str, stream_id: str | None = None
 ) -> StreamInfo:
-    """Return a stream's description, after catching up if it seems missing.
+    """Like `find_stream`, but return the stream's description."""
+    return describe(await find_stream(context, name, stream_id))
+
+
+async def find_stream(context: Context, name: str, stream_id: str | None) -> Stream:
+    """Return a stream, after catching up if it seems missing.
 
     Raises UnknownStream; StreamReplaced if its id is not `stream_id`.
     """
-    replica = context.live_replica()
+    reads = context.live_replica().reads
     try:
-        return replica.reads.stream(name, stream_id)
+        return reads.find(name, stream_id)
     except (UnknownStream, StreamReplaced):
         await catch_up_before_refusing(context)
-    return replica.reads.stream(name, stream_id)
+    return reads.find(name, stream_id)
 
 
 async def find_or_catch_up(context: Context, find: Callable[[], T], missing: type[Exception]) -> T:
