@@ -4,27 +4,27 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import itertools
+import time
 from collections.abc import AsyncIterator
-from dataclasses import dataclass, field
 
-from cute_logger.client import AsyncClient, OutcomeUnknown, Receipt, Refused
+from cute_logger.client import AsyncClient, OutcomeUnknown, Refused
 from cute_logger.testing.cluster import ProcessCluster
+from cute_logger.testing.sim.engine.checks import history as checks
+from cute_logger.testing.sim.engine.checks.history import Operation, Outcome
 from support.waiting import DEADLINE_S
 
 
-@dataclass
 class History:
     """Continuously appends unique values through all nodes, and records every response."""
 
-    urls: list[str]
-    stream: str
-    acknowledged: dict[bytes, Receipt] = field(default_factory=dict)
-    refused: set[bytes] = field(default_factory=set)
-    unknown: set[bytes] = field(default_factory=set)
-    given_up: int = 0
-    """Number of appends whose outcome their client did not learn."""
-    _numbers: itertools.count[int] = field(default_factory=itertools.count)
+    def __init__(self, urls: list[str], stream: str) -> None:
+        self.urls = urls
+        self.stream = stream
+        self.acknowledged: list[Operation] = []
+        self.refused: list[Operation] = []
+        self.given_up = 0
+        """Number of appends whose outcome their client did not learn."""
+        self._checker = checks.History()
 
     async def run(self, writers: int, timeout_s: float) -> None:
         """Append until cancelled; each writer has one append in flight."""
@@ -33,19 +33,26 @@ class History:
 
     async def _write(self, client: AsyncClient, timeout_s: float) -> None:
         while True:
-            value = b"value %d" % next(self._numbers)
-            self.unknown.add(value)
-            try:
-                receipt = await client.produce(self.stream, value, timeout=timeout_s)
-            except Refused:
-                self.refused.add(value)
-                self.unknown.discard(value)
-                await asyncio.sleep(0.01)
-            except OutcomeUnknown:
-                self.given_up += 1
-            else:
-                self.acknowledged[value] = receipt
-                self.unknown.discard(value)
+            await self.append(client, timeout_s)
+
+    async def append(self, client: AsyncClient, timeout_s: float) -> None:
+        """Append the next value, and record its outcome."""
+        number = len(self._checker.operations)
+        value = b"value %d" % number
+        operation = Operation(number, self.stream, [value], b"", time.monotonic())
+        self._checker.operations.append(operation)
+        try:
+            operation.receipt = await client.produce(self.stream, value, timeout=timeout_s)
+        except Refused:
+            operation.outcome = Outcome.REFUSED
+            self.refused.append(operation)
+            await asyncio.sleep(0.01)
+        except OutcomeUnknown:
+            operation.outcome = Outcome.UNKNOWN
+            self.given_up += 1
+        else:
+            operation.outcome, operation.ended_at = Outcome.ACKED, time.monotonic()
+            self.acknowledged.append(operation)
 
     async def wait_acknowledged(self, count: int, deadline_s: float = DEADLINE_S) -> None:
         async with asyncio.timeout(deadline_s):
@@ -53,15 +60,18 @@ class History:
                 await asyncio.sleep(0.01)
 
     def check(self, served: list[bytes | None]) -> None:
-        """Check that acknowledged values are at their offsets, and that no value is duplicated.
+        """Check that acknowledged values are at their offsets and in order, and none is doubled.
 
         Refused values, and values that were never sent, must be absent.
         """
-        for value, receipt in self.acknowledged.items():
-            assert served[receipt.first_offset] == value
-        assert len(served) == len(set(served)), "a value is there twice"
-        assert not self.refused & set(served), "a refused value was written"
-        assert set(served) <= set(self.acknowledged) | self.unknown
+        found: list[str] = []
+        self._checker.check(
+            lambda kind, text: found.append(f"{kind}: {text}"),
+            {self.stream: dict(enumerate(served))},
+        )
+        sent = {operation.values[0] for operation in self._checker.operations}
+        found += [f"never sent: {value!r}" for value in served if value not in sent]
+        assert not found, "\n".join(found[:20])
 
 
 async def served_by(url: str, stream: str) -> list[bytes | None]:
