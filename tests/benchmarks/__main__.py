@@ -1,6 +1,6 @@
 """Run one benchmark on a new cluster, and report the results.
 
-    python -m benchmarks LOAD [--quick] [--help]
+    python -m benchmarks LOAD [--quick] [--against CHECKOUT] [--help]
 
 The report is printed and written to `build/benchmarks/LOAD.md`, and each round's results to
 `LOAD.json`. Exits with 1 if data was lost, or if a result exceeds one of the benchmark's limits.
@@ -20,7 +20,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from benchmarks.tools import machine, report
+from benchmarks import former
+from benchmarks.tools import against, machine, report
 from benchmarks.tools.trial import Trial
 
 
@@ -29,7 +30,7 @@ class Load(NamedTuple):
     """The module that defines the benchmark, imported only when it runs: dependencies differ.
 
     The benchmark is the function with its name (`_` for `-`). That function takes a `Trial`; its
-    other parameters become command-line arguments, and its docstring heads the report.
+    other parameters become command-line options, and its docstring heads the report.
     """
     quick: str
     """The options that `--quick` implies. They give a smoke test, not meaningful results."""
@@ -50,9 +51,6 @@ LOADS = {
     "millions": Load("benchmarks.loads.millions", "--records 20000 --restarts 1 --reads 100"),
     "keys": Load("benchmarks.loads.keys", "--streams 6"),
     "streams": Load("benchmarks.loads.streams", "--count 3000 --idle-s 5"),
-    "indexes": Load(
-        "benchmarks.loads.indexes", "--records 30000 --segment 1MiB --rounds 1 --seconds 0.5"
-    ),
     "log-view": Load("benchmarks.loads.log_view", "--lines 20000 --rounds 1"),
     "contains": Load("benchmarks.loads.contains", "--lines 20000 --rounds 1 --seconds 0.5"),
     "scans": Load("benchmarks.loads.scans", "--lines 1000 --readers 20 --rounds 1 --seconds 0.3"),
@@ -73,17 +71,9 @@ LOADS = {
     "sends": Load("benchmarks.loads.appends", "--records 5000 --rounds 1"),
     "restarts": Load("benchmarks.loads.appends", "--rounds 1 --rate 20 --quiet-s 1"),
     "slow-nodes": Load("benchmarks.loads.slow_nodes", "--rounds 1 --seconds 10"),
-    "many": Load("benchmarks.loads.many", "--rounds 1 --seconds 0.5 --connections 4"),
     "paths": Load("benchmarks.loads.paths", "--rounds 1 --seconds 0.2 --pages 1 --write 0"),
-    "small": Load("benchmarks.loads.turns", "--rounds 1"),
-    "tls": Load("benchmarks.loads.turns", "--rounds 1"),
-    "builds": Load("benchmarks.loads.builds", "--rounds 1 --only kill"),
-    "copies": Load(
-        "benchmarks.loads.copies", "--rounds 1 --partitions 50 --stored 50 --streams 100"
-    ),
-    "counts": Load("benchmarks.loads.counts", "--appends 20 --only frames"),
+    "copies": Load("benchmarks.loads.copies", "--rounds 1 --streams 100"),
     "floods": Load("benchmarks.loads.floods", "--seconds 1 --only 'silence,no certificate'"),
-    "neighbour": Load("benchmarks.loads.neighbour", "--mib 8 --rate 20 --rounds 1"),
     "far-learner": Load("benchmarks.loads.far_learner", "--rounds 1 --seconds 3 --mb-per-s 1"),
     "second-site": Load("campaigns.drills.second_site", "--mib 16 --steady-s 2 --cut-s 7"),
     "simulation": Load("benchmarks.loads.simulation", "--seeds 2 --again 1 --only shop"),
@@ -91,12 +81,9 @@ LOADS = {
         "benchmarks.kafka.brokers", "--rounds 1 --warm-ups 0 --seconds 0.3 --kills 1 --write 0"
     ),
     "kafka-clients": Load("benchmarks.kafka.clients", "--kills 1 --only aiokafka"),
-    "kafka-cpu": Load("benchmarks.kafka.cpu", "--rounds 1 --seconds 0.2"),
-    "kafka-speed": Load("benchmarks.kafka.speed", "--rounds 1 --megabytes 1 --seconds 0.5"),
     "kafka-transactions": Load(
         "benchmarks.kafka.transactions", "--rounds 1 --megabytes 6 --small 5"
     ),
-    "event-stores": Load("benchmarks.peers.event_stores", "--rounds 1 --seconds 0.3 --writers 2"),
     "disaster": Load("campaigns.drills.disaster", "--outage-s 2"),
     "demo": Load("campaigns.drills.demo", "--kills 1 --lines-per-s 2000"),
     "failovers": Load("campaigns.drills.failovers", "--kills 1"),
@@ -108,35 +95,60 @@ def function_of(name: str) -> Callable[..., Any]:
     return getattr(importlib.import_module(LOADS[name].module), name.replace("-", "_"))
 
 
-def parser_of(name: str, function: Callable[..., Any]) -> argparse.ArgumentParser:
-    """Build a benchmark's command-line parser from the signature of its function.
-
-    A parameter with a default becomes an option; one without becomes a positional path.
-    """
-    parser = argparse.ArgumentParser(f"benchmarks {name}", description=inspect.getdoc(function))
-    for each in [*inspect.signature(function).parameters.values()][1:]:
-        if each.default is each.empty:
-            parser.add_argument(each.name, type=Path)
-        else:
-            report.add_option(parser, each.name, each.default)
+def parser_of(name: str) -> argparse.ArgumentParser:
+    """Build a benchmark's command-line parser, with an option for each of its parameters."""
+    parser = argparse.ArgumentParser(
+        f"benchmarks {name}", description=inspect.getdoc(function_of(name))
+    )
+    for option, default in defaults_of(name).items():
+        parser.add_argument(
+            flag_of(option), type=type(default), default=default, help="default: %(default)r"
+        )
     parser.add_argument("--quick", action="store_true", help=f"the same as {LOADS[name].quick}")
-    report.add_folders(parser)
+    parser.add_argument("--against", metavar="CHECKOUT", help="compare with another build")
+    parser.add_argument("--turns", type=int, default=3, help="runs of each build; default: 3")
+    parser.add_argument("--data", type=Path, default=report.BUILD, help="where nodes write")
+    parser.add_argument("--results", type=Path, default=report.RESULTS, help="the report's folder")
     return parser
 
 
-def main(words: list[str]) -> int:
-    if not words or words[0] not in LOADS:
-        print(f"{__doc__}\nLoads: {', '.join(LOADS)}", file=sys.stderr)
-        return 2
-    name, *given = words
-    function = function_of(name)
+def defaults_of(name: str) -> dict[str, Any]:
+    _, *parameters = inspect.signature(function_of(name)).parameters.values()
+    return {each.name: each.default for each in parameters}
+
+
+def flag_of(option: str) -> str:
+    return f"--{option.replace('_', '-')}"
+
+
+def parse(asked: str, given: list[str]) -> tuple[str, argparse.Namespace]:
+    """Return the load that a name or an alias stands for, and its arguments."""
+    name, *implied = shlex.split(former.ALIASES.get(asked, asked))
+    parser = parser_of(name)
+    if option := former.ARGUMENTS.get(asked):
+        parser.add_argument(option, nargs="?", default=argparse.SUPPRESS, help=argparse.SUPPRESS)
     quick = shlex.split(LOADS[name].quick) if "--quick" in given else []
-    options = vars(parser_of(name, function).parse_args([*quick, *given]))
-    data, results, _ = (options.pop(each) for each in ("data", "results", "quick"))
+    arguments = parser.parse_args([*implied, *quick, *given])
+    if arguments.against is not None and not Path(arguments.against, "replication").is_dir():
+        parser.error(f"--against: expected a checkout of Cute Logger, got {arguments.against!r}")
+    if arguments.turns < 1:
+        parser.error(f"--turns: expected at least 1, got {arguments.turns}")
+    return name, arguments
+
+
+def run(name: str, arguments: argparse.Namespace) -> int:
+    """Run a load, or compare two builds with it; write the report, and return the exit code."""
+    function = function_of(name)
+    options = {option: getattr(arguments, option) for option in defaults_of(name)}
     busy = os.getloadavg()[0]
-    with report.scratch(data, name) as folder:
+    with report.scratch(arguments.data, name) as folder:
         trial = Trial(folder)
-        if inspect.iscoroutine(running := function(trial, **options)):
+        if arguments.against is not None:
+            if "write" in options:
+                options["write"] = 0  # the manual has only this build's figures
+            words = [name, *(f"{flag_of(option)}={value}" for option, value in options.items())]
+            against.compare(trial, words, Path(arguments.against).resolve(), arguments.turns)
+        elif inspect.iscoroutine(running := function(trial, **options)):
             asyncio.run(running)
     text = (
         f"# {name}, {time.strftime('%Y-%m-%d')}\n\n{inspect.getdoc(function)}\n\n"
@@ -144,9 +156,22 @@ def main(words: list[str]) -> int:
         f" {report.described(machine.description())}; load before the start {busy:.1f}.\n\n"
         + trial.text()
     )
-    path = report.write(results, name, text, trial.rounds, {})
+    path = report.write(arguments.results, name, text, trial.rounds)
     print(f"\n{text}\n{os.path.relpath(path)}")
     return int(trial.has_failed)
+
+
+def main(words: list[str]) -> int:
+    asked, *given = words or [""]
+    if asked in former.DESCRIBED:
+        print(f"`{asked}` is no longer a benchmark: see {former.DESCRIPTION}")
+        return 0
+    if asked in former.ALIASES:
+        print(f"`{asked}` runs `{former.ALIASES[asked]}`", flush=True)
+    elif asked not in LOADS:
+        print(f"{__doc__}\nLoads: {', '.join(LOADS)}", file=sys.stderr)
+        return 2
+    return run(*parse(asked, given))
 
 
 if __name__ == "__main__":

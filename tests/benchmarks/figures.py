@@ -10,6 +10,8 @@ import statistics
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AsyncExitStack
+from functools import partial
+from operator import attrgetter
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -18,20 +20,22 @@ from benchmarks.loads.events import aggregates
 from benchmarks.loads.jobs import jobs
 from benchmarks.loads.millions import millions
 from benchmarks.loads.order import order
-from benchmarks.peers.peers import systems_of
+from benchmarks.peers.installed import Workers, installed
 from benchmarks.tools import machine, report
 from benchmarks.tools.figures import Measured, fail_over, run_case, started
 from benchmarks.tools.processes import rss_mib_of
-from benchmarks.tools.systems import CuteByHttp, CuteSystem, System
+from benchmarks.tools.systems import CuteSystem
 from benchmarks.tools.trial import Trial
 from cute_logger.node.bench.case import Case, Kind
 
 ROOT = Path(__file__).parents[2]
 OURS = CuteSystem.name
+PEERS = "nats,etcd"
 BUSY_MAX = 0.1
 NOISE_MAX = 2.0
 """A result is omitted if the ratio of its upper to its lower quartile exceeds this."""
 SIZES = {"100 B": 100, "1 KB": 1000, "10 KB": 10_000}
+PERCENTILES = "p50", "p99"
 BATCH_BYTES = 256 * 1024
 READ_BYTES, READ_RECORDS_MAX = 32 << 20, 100_000
 HEADLINE_RATE = "append 100 B records in batches, records/s"
@@ -46,6 +50,8 @@ HEADLINES = {
 
 Rounds = dict[str, dict[str, list[float]]]
 """Each round's result, by row and column."""
+Cases = dict[Case, dict[str, Callable[[Measured], float]]]
+"""Each case's rows, with the functions that compute them."""
 
 
 class Feature(NamedTuple):
@@ -111,29 +117,56 @@ FEATURES = (
 
 
 async def figures(
-    trial: Trial, rounds: int = 5, seconds: float = 1.5, failovers: int = 5, write: int = 1
+    trial: Trial,
+    rounds: int = 5,
+    seconds: float = 1.5,
+    failovers: int = 5,
+    peers: str = PEERS,
+    nodes: int = 3,
+    matrix: int = 0,
+    only: str = "",
+    write: int = 1,
 ) -> None:
-    """Run the benchmarks for docs/figures.md: comparison with NATS and etcd, failover, features.
+    """Run the benchmarks for docs/figures.md: cases beside NATS and etcd, failover, features.
 
-    With `--write 1`, the page and the README are updated; that needs an idle machine.
+    `--matrix 1` adds cases with larger batches, more producers, streams and subscribers, and the
+    CPU time of nodes and clients per record. `nodes` is our cluster's size in cases and failovers.
+    `only` selects rows by substrings, separated by commas, or the parts `cases`, `failover` and
+    `features`. With `--write 1`, a run of exactly the page's rows updates the page and the README;
+    that needs an idle machine.
     """
-    if write:
+    if nodes < 3:
+        raise SystemExit(f"expected at least 3 nodes, got {nodes}")
+    is_published = write and failovers and (peers, nodes, matrix, only) == (PEERS, 3, 0, "")
+    if is_published:
         check_idle()
-    fsync_ms = machine.limits(trial.folder, 500)["append 4 KB + fdatasync, p50 ms"]
-    makers, missing = systems_of(["nats", "etcd"])
+    fsync_ms = machine.fsync_ms(trial.folder)
+    others, missing = installed(filter(None, peers.split(",")))
+    workers = {CuteSystem(nodes): [CuteSystem.worker], **others}
+    cases = {
+        case: rows
+        for case, rows in (_matrix(seconds) if matrix else _cases(seconds)).items()
+        if is_selected(only, "cases", case.name, *rows)
+    }
     tables = {
-        "peers": await _beside_peers(trial, makers, rounds, seconds),
-        "failover": await _failover(trial, failovers),
-        "features": await _features(trial, seconds, rounds),
+        "peers": await _beside_peers(trial, workers, cases, rounds) if cases else {},
+        "failover": await _failover(trial, CuteSystem(nodes), failovers, only),
+        "features": await _features(trial, seconds, rounds, only),
     }
     trial.rounds |= {row: cells for table in tables.values() for row, cells in table.items()}
+    trial.expect(bool(trial.rounds), f"no row matches {only!r}")
     for name, why in missing.items():
         trial.remark(f"Not measured: {name}, {why}.")
-    trial.expect(not (write and missing), "the page needs every peer and client")
-    if write and not trial.has_failed:
+    trial.expect(not (is_published and missing), "the page needs every peer and client")
+    if is_published and not trial.has_failed:
         blocks = {name: table_of(table) for name, table in tables.items()}
         blocks["machine"] = f"{_measured_on()}; an fsync takes {shown([fsync_ms], 2)} ms.\n"
         _publish(blocks, trial.rounds)
+
+
+def is_selected(only: str, *names: str) -> bool:
+    """Return whether a name contains one of the comma-separated texts in `only`."""
+    return any(text in name for text in only.split(",") for name in names)
 
 
 def check_idle() -> None:
@@ -141,63 +174,83 @@ def check_idle() -> None:
         raise SystemExit(f"expected an idle machine, but {busy:.0%} of its CPU time is in use")
 
 
-def _cases(seconds: float) -> dict[Case, dict[str, Callable[[Measured], float]]]:
-    """Return the compared loads, each with its table rows and the functions that compute them."""
-
-    def case(kind: Kind, value_bytes: int, **settings: Any) -> Case:
-        return Case(kind, value_bytes, **{"seconds": seconds, "warm_up_s": seconds / 4} | settings)
-
-    def rate(measured: Measured) -> float:
-        return measured.outcome.records_per_s
-
-    cases: dict[Case, dict[str, Callable[[Measured], float]]] = {}
+def _cases(seconds: float) -> Cases:
+    """Return the cases of the page."""
+    case = partial(Case, seconds=seconds, warm_up_s=seconds / 4)
+    cases: Cases = {}
     for name, size in SIZES.items():
         batches = case(Kind.PIPELINED, size, batch_bytes=BATCH_BYTES)
-        cases[batches] = {f"append {name} records in batches, records/s": rate}
+        cases[batches] = {f"append {name} records in batches, records/s": _rate}
     for name, size in SIZES.items():
         stored = case(Kind.CATCH_UP, size, records=min(READ_RECORDS_MAX, READ_BYTES // size))
-        cases[stored] = {f"read stored {name} records, records/s": rate}
-    cases[case(Kind.ONE_IN_FLIGHT, 1000, producers=64, warm_up_s=seconds)] = {HEADLINE_SINGLE: rate}
+        cases[stored] = {f"read stored {name} records, records/s": _rate}
+    writers = case(Kind.ONE_IN_FLIGHT, 1000, producers=64, warm_up_s=seconds)
+    cases[writers] = {HEADLINE_SINGLE: _rate}
     cases[case(Kind.ONE_IN_FLIGHT, 1000)] = {
-        f"one 1 KB append at a time, {name} ms": lambda one, name=name: one.outcome.latency_ms[name]
-        for name in ("p50", "p99")
+        f"one 1 KB append at a time, {name} ms": partial(_latency_ms, name) for name in PERCENTILES
     }
     return cases
 
 
-async def _beside_peers(
-    trial: Trial, makers: Sequence[Callable[[], System]], rounds: int, seconds: float
-) -> Rounds:
+def _matrix(seconds: float) -> Cases:
+    """Return the cases of the page and wider ones, each also with its CPU time.
+
+    The wider ones run longer, because they have up to 42 MB in flight.
+    """
+    case = partial(Case, seconds=3 * seconds, warm_up_s=seconds, processes=2)
+    cases = _cases(seconds)
+    for each in (
+        *(case(Kind.PIPELINED, size, batch_bytes=1 << 20) for size in SIZES.values()),
+        *(case(Kind.PIPELINED, producers=count) for count in (4, 64)),
+        *(case(Kind.PIPELINED, producers=count, streams=count) for count in (4, 64)),
+        case(Kind.ONE_IN_FLIGHT, producers=8),
+    ):
+        cases[each] = {f"{each.name}, records/s": _rate}
+    for each in (
+        case(Kind.FIXED_RATE, rate=500),
+        *(case(Kind.TAIL, 100, rate=100, readers=count) for count in (1, 100, 1000)),
+    ):
+        cases[each] = {
+            f"{each.name}, {name} ms": partial(_latency_ms, name) for name in PERCENTILES
+        }
+    for each, rows in cases.items():
+        rows[f"{each.name}, CPU µs"] = attrgetter("cpu_us")
+    return cases
+
+
+def _rate(measured: Measured) -> float:
+    return measured.outcome.records_per_s
+
+
+def _latency_ms(percentile: str, measured: Measured) -> float:
+    return measured.outcome.latency_ms[percentile]
+
+
+async def _beside_peers(trial: Trial, clients: Workers, cases: Cases, rounds: int) -> Rounds:
     """Run each case on every system, in random order, and return the results of all rounds.
 
     The first round tries each of a system's clients; later rounds use only the fastest for that
     case.
     """
-    clients: dict[str, list[System]] = {}
-    for make in makers:
-        if make is not CuteByHttp:
-            clients.setdefault((one := make()).name, []).append(one)
-    cases = _cases(seconds)
-    table: Rounds = {row: {name: [] for name in clients} for rows in cases.values() for row in rows}
+    table: Rounds = {
+        row: {system.name: [] for system in clients} for rows in cases.values() for row in rows
+    }
     async with AsyncExitStack() as stack:
-        running = {}
-        for name, (system, *_) in clients.items():
-            (folder := trial.folder / f"peer-{len(running)}").mkdir()
+        admins = {}
+        for system in clients:
+            (folder := trial.folder / f"peer-{len(admins)}").mkdir()
             stack.callback(shutil.rmtree, folder)
-            admin, start_s = await stack.enter_async_context(started(system, folder))
-            running[name] = system, admin
-            table.setdefault("start to the first acknowledgement, s", {})[name] = [start_s]
-            table.setdefault("memory of three idle nodes, MiB", {})[name] = [
-                rss_mib_of(system.pids)
-            ]
-        workers = {
-            (name, case): [each.worker for each in clients[name]]
-            for name in clients
-            for case in cases
-        }
+            admins[system], start_s = await stack.enter_async_context(started(system, folder))
+            count = "three" if len(system.servers) == 3 else len(system.servers)
+            for row, result in (
+                ("start to the first acknowledgement, s", start_s),
+                (f"memory of {count} idle nodes, MiB", rss_mib_of(system.pids)),
+            ):
+                table.setdefault(row, {})[system.name] = [result]
+        workers = {(system.name, case): clients[system] for system in clients for case in cases}
         for case, rows in rounds * [*cases.items()]:
-            for name in random.sample([*running], len(running)):
-                system, admin = running[name]
+            for system, admin in random.sample([*admins.items()], len(admins)):
+                name = system.name
                 tried = []
                 for system.worker in workers[name, case]:
                     tried.append((await run_case(system, admin, case), system.worker))
@@ -214,16 +267,19 @@ def _speed(tried: tuple[Measured, object]) -> tuple[bool, float]:
     return not tried[0].outcome.errors, tried[0].outcome.records_per_s
 
 
-async def _failover(trial: Trial, times: int) -> Rounds:
+async def _failover(trial: Trial, system: CuteSystem, times: int, only: str) -> Rounds:
     table: Rounds = {}
-    system = CuteSystem()
+    faults = {
+        HEADLINE_GAP: system.kill_leader,
+        "pause when the leader hangs, s": system.freeze_leader,
+        "pause during a planned leadership transfer, s": system.transfer_leadership,
+    }
+    rows = [row for row in faults if times and is_selected(only, "failover", row)]
+    if not rows:
+        return table
     async with started(system, trial.folder / "failover"):
-        for row, fault in (
-            (HEADLINE_GAP, system.kill_leader),
-            ("pause when the leader hangs, s", system.freeze_leader),
-            ("pause during a planned leadership transfer, s", system.transfer_leadership),
-        ):
-            found = await fail_over(system, fault, times)
+        for row in rows:
+            found = await fail_over(system, faults[row], times)
             trial.expect(not found.lost + found.doubled + found.failed, f"{row}: {found}")
             table[row] = _pauses(found.gaps_s)
     return table
@@ -238,15 +294,18 @@ def _pauses(gaps_s: Sequence[float]) -> dict[str, list[float]]:
     return {"median": [statistics.median(gaps_s)], "longest": [max(gaps_s)]}
 
 
-async def _features(trial: Trial, seconds: float, rounds: int) -> Rounds:
+async def _features(trial: Trial, seconds: float, rounds: int, only: str) -> Rounds:
     table: Rounds = {}
-    system = CuteSystem()
-    async with started(system, trial.folder / "tail") as (admin, _):
-        case = Case(Kind.TAIL, 100, rate=1000, seconds=seconds)
-        measured = [await run_case(system, admin, case) for _ in range(min(3, rounds))]
-        row = "append to delivery at 1,000 records/s, one subscriber, p50 ms"
-        table[row] = {OURS: [one.outcome.latency_ms["p50"] for one in measured]}
+    row = "append to delivery at 1,000 records/s, one subscriber, p50 ms"
+    if is_selected(only, "features", row):
+        system = CuteSystem()
+        async with started(system, trial.folder / "tail") as (admin, _):
+            case = Case(Kind.TAIL, 100, rate=1000, seconds=seconds)
+            measured = [await run_case(system, admin, case) for _ in range(min(3, rounds))]
+            table[row] = {OURS: [_latency_ms("p50", one) for one in measured]}
     for feature in FEATURES:
+        if not is_selected(only, "features", *feature.rows):
+            continue
         (folder := trial.folder / feature.load.__name__).mkdir()
         await feature.load(own := Trial(folder), **feature.options)
         await asyncio.to_thread(shutil.rmtree, folder)

@@ -2,24 +2,47 @@
 
 from __future__ import annotations
 
+import json
 import re
-import shlex
 import subprocess
 from pathlib import Path
 
 import pytest
 
-from benchmarks.__main__ import LOADS, function_of, main, parser_of
+from benchmarks import former
+from benchmarks.__main__ import LOADS, main, parse
+from benchmarks.tools import against
 from benchmarks.tools.trial import Trial
 
 ROOT = Path(__file__).parents[2]
+README = (ROOT / "tests/benchmarks/README.md").read_text()
 
 
 @pytest.mark.parametrize("name", LOADS)
 def test_a_load_takes_its_quick_options_and_has_a_row(name: str) -> None:
-    paths = ["somewhere"] if name in ("builds", "copies", "kafka-cpu", "kafka-speed") else []
-    parser_of(name, function_of(name)).parse_args([*shlex.split(LOADS[name].quick), *paths])
-    assert f"\n| `{name}`" in (ROOT / "tests/benchmarks/README.md").read_text()
+    assert parse(name, ["--quick"])[0] == name
+    assert f"\n| `{name}`" in README
+
+
+@pytest.mark.parametrize("name", former.ALIASES)
+def test_an_alias_runs_a_load_and_rewrites_no_page(name: str) -> None:
+    load, arguments = parse(name, [])
+    assert load in LOADS
+    assert "write" not in arguments or arguments.only
+    assert parse(name, ["--quick"])[0] == load
+
+
+@pytest.mark.parametrize("name", ["builds", "copies"])
+def test_a_former_comparison_takes_the_checkout_as_its_argument(name: str) -> None:
+    assert parse(name, ["--quick", str(ROOT), "--rounds", "2"])[1].against == str(ROOT)
+    assert parse(name, ["--against", str(ROOT)])[1].against == str(ROOT)
+
+
+@pytest.mark.parametrize("name", former.DESCRIBED)
+def test_a_name_without_a_load_says_where_to_look(name: str, capsys: pytest.CaptureFixture) -> None:
+    assert main([name, "--quick"]) == 0
+    heading = capsys.readouterr().out.strip().rpartition("README.md#")[2]
+    assert f"\n## {heading.replace('-', ' ').capitalize()}\n" in README
 
 
 def make(*words: str) -> str:
@@ -49,11 +72,62 @@ def test_make_alone_lists_load_but_not_its_aliases() -> None:
     assert listed & LOADS.keys() == {"figures"}
 
 
-def test_a_load_writes_its_report_and_leaves_no_data(tmp_path: Path) -> None:
-    folders = ("--data", str(tmp_path / "data"), "--results", str(tmp_path))
-    assert main(["neighbour", "--quick", "--mib", "1", *folders]) == 0
-    assert "`mib=1`, `rate=20.0`" in (tmp_path / "neighbour.md").read_text()
+def checkout_that_runs(folder: Path, code: str) -> Path:
+    """Return a checkout like this one, whose package first runs `code` when it is imported."""
+    folder.mkdir()
+    for package in ROOT.glob("*/__init__.py"):
+        (folder / package.parent.name).symlink_to(package.parent)
+    (folder / "__init__.py").write_text(f"{(ROOT / '__init__.py').read_text()}\n{code}\n")
+    return folder
+
+
+def test_against_gives_the_other_build_to_the_client_and_the_nodes(tmp_path: Path) -> None:
+    importers = tmp_path / "importers"
+    code = f"import sys; print(*sys.orig_argv[3:5], file=open({str(importers)!r}, 'a'))"
+    other = checkout_that_runs(tmp_path / "other", code)
+    words = ["sends", "--quick", "--records", "100", "--against", str(other), "--turns", "1"]
+    assert main([*words, "--data", str(tmp_path / "data"), "--results", str(tmp_path)]) == 0
+
+    commands = sorted(line.split()[1] for line in importers.read_text().splitlines())
+    assert commands == ["node", "node", "node", "sends"]
+    assert "`records=100`, `rounds=1`" in (tmp_path / "sends.md").read_text()
+    cells = json.loads((tmp_path / "sends.json").read_text())["Client: records/s"]
+    assert cells["ratio"] == [cells[against.OURS][0] / cells[against.THEIRS][0]]
     assert not [*(tmp_path / "data").iterdir()]
+
+
+def test_against_names_a_build_that_cannot_run_the_load(tmp_path: Path) -> None:
+    other = checkout_that_runs(tmp_path / "other", "raise ImportError('too old')")
+    with pytest.raises(SystemExit, match=f"did not finish on {other}"):
+        main(["sends", "--against", str(other), "--data", str(tmp_path)])
+
+
+def test_against_refuses_a_folder_that_is_no_checkout(
+    tmp_path: Path, capsys: pytest.CaptureFixture
+) -> None:
+    with pytest.raises(SystemExit):
+        main(["sends", "--against", str(tmp_path)])
+    assert "expected a checkout" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("ours_fails", [False, True])
+def test_builds_alternate_and_only_ours_must_keep_the_bounds(
+    ours_fails: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    order = []
+
+    def run(words: list[str], build: Path, data: Path) -> tuple[dict[str, float], bool]:
+        order.append(is_ours := build == against.ROOT)
+        figures = {"rate": 6, "lost": 1, "new": 5} if is_ours else {"rate": 4, "lost": 0}
+        return figures, is_ours != ours_fails
+
+    monkeypatch.setattr(against, "_run", run)
+    against.compare(trial := Trial(tmp_path), ["sends"], tmp_path, 2)
+    assert order == [False, True, True, False]
+    assert trial.has_failed == ours_fails
+    for row in ("| rate | 6 (6–6) | 4 (4–4) | 1.5 (1.5–1.5) |", "| lost | 1 (1–1) | 0 (0–0) |\n"):
+        assert row in trial.text()
+    assert "| new | 5 (5–5) |\n" in trial.text()
 
 
 def test_rounds_become_medians_and_ratios_in_a_table_for_each_set_of_columns() -> None:

@@ -5,13 +5,11 @@ from __future__ import annotations
 import asyncio
 import itertools
 import os
-import random
 import re
 import shutil
 import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
-from dataclasses import replace
 from datetime import datetime
 from email.utils import formatdate
 from pathlib import Path
@@ -26,7 +24,6 @@ from cute_logger.testing.cluster import HOST, ProcessCluster
 from support.command import start_cute
 from support.ports import free_ports
 
-ROOT = Path(__file__).resolve().parents[3]
 SETTINGS = (
     *("--wal-retain-bytes", "0", "--wal-segment-bytes", "1MiB"),  # a new node needs a snapshot
     *("--election-timeout-min", "3s", "--election-timeout-max", "4s", "--check-quorum", "10s"),
@@ -35,67 +32,37 @@ ROUND_TRIP_S = 0.15
 STORE_S = 0.03
 APPENDS_PER_S = 150
 TRANSACTION_STREAMS = 50
-RATIO_MAX = 0.2
 LIMIT_S = 600.0
 
 
-async def copies(
-    trial: Trial,
-    earlier: Path,
-    rounds: int = 3,
-    partitions: int = 800,
-    stored: int = 1000,
-    streams: int = 5000,
-    only: str = "",
-) -> None:
+async def copies(trial: Trial, rounds: int = 1, streams: int = 5000, only: str = "") -> None:
     """Time a new node's snapshot over a 150 ms round trip, and a backup to S3 with 30 ms latency.
 
-    Throughout, one node gets 150 small appends a second, spread over all streams. A snapshot of
-    `partitions` streams and a backup of `stored` streams run alternately with this build and the
-    checkout `earlier`; this build may take at most a fifth of the time. Then this build copies
-    `streams` streams while one is created and one deleted each second, and must succeed on the
-    first attempt. A snapshot is timed from its offer until it is verified and durable, a backup for
-    the whole command. `only` selects rows by substring.
+    Throughout, one node gets 150 small appends a second, spread over all streams, and a stream is
+    created and one deleted each second. Each copy must succeed on the first attempt. A snapshot is
+    timed from its offer until it is verified and durable, a backup for the whole command. `only`
+    selects rows by substring.
     """
-    builds = {"now": importing(trial, "now", ROOT), "earlier": importing(trial, "old", earlier)}
-    for name, copy, count in (("snapshot", _snapshot, partitions), ("backup", _backup, stored)):
-        if only in (row := f"{name} of {count} streams"):
-            for _ in range(rounds):
-                for build in random.sample([*builds], 2):
-                    async with _loaded(trial.folder / "run", builds[build], count) as cluster:
-                        trial.note(f"{row}, {build}", await copy(cluster))
-            trial.compare(f"{row}, now", f"{row}, earlier")
-            now, then = (trial.rounds[f"{row}, {build}"]["s"] for build in builds)
-            ratio = sorted(a / b for a, b in zip(now, then, strict=True))[rounds // 2]
-            trial.expect(rounds < 3 or ratio <= RATIO_MAX, f"the {name} takes {ratio:.2f} times")
+    for name, copy in rounds * [("snapshot", _snapshot), ("backup", _backup)]:
         if only in (row := f"{name} of {streams} streams with deletions"):
-            async with _loaded(trial.folder / "run", builds["now"], streams, True) as cluster:
+            async with _loaded(trial.folder / "run", streams) as cluster:
                 trial.note(row, figures := await copy(cluster))
             trial.expect(figures["attempts"] == 1, f"the {name} needed another attempt")
-
-
-def importing(trial: Trial, name: str, checkout: Path) -> str:
-    """Return the PYTHONPATH with which `cute` runs the checkout's code."""
-    (folder := trial.folder / name).mkdir()
-    (folder / "cute_logger").symlink_to(checkout.resolve())
-    return str(folder)
 
 
 class TwoNodes(ProcessCluster):
     """A cluster of the voter n1 and the new node n2, with a delay on their Raft connections."""
 
-    def __init__(self, folder: Path, python_path: str) -> None:
+    def __init__(self, folder: Path) -> None:
         super().__init__(folder, 2, SETTINGS)
-        self.initial_members, self.python_path = ["n1"], python_path
+        self.initial_members = ["n1"]
         self.listening = dict(zip(self.raft, free_ports(2), strict=True))
-        for name, site in self.sites.items():
-            self.sites[name] = replace(site, prefix=("env", f"PYTHONPATH={python_path}"))
 
     def _arguments_of(self, name: str) -> list[str]:
         return [*super()._arguments_of(name), "--raft", f"{HOST}:{self.listening[name]}"]
 
     async def cute(self, *words: str, **variables: str) -> None:
-        variables |= {"CUTE_SERVER": self.url("n1"), "PYTHONPATH": self.python_path}
+        variables |= {"CUTE_SERVER": self.url("n1")}
         process = await start_cute(*words, **variables)
         try:
             _, errors = await asyncio.wait_for(process.communicate(), LIMIT_S)
@@ -106,16 +73,14 @@ class TwoNodes(ProcessCluster):
 
 
 @asynccontextmanager
-async def _loaded(
-    folder: Path, python_path: str, count: int, deletes: bool = False
-) -> AsyncIterator[TwoNodes]:
+async def _loaded(folder: Path, count: int) -> AsyncIterator[TwoNodes]:
     """Yield a cluster in which only n1 runs, with `count` streams that keep getting appends.
 
-    n1 has dropped the start of its Raft log, so a new node needs a snapshot. With `deletes`, a
-    stream is also created and one deleted every second.
+    n1 has dropped the start of its Raft log, so a new node needs a snapshot. A stream is also
+    created and one deleted every second.
     """
     folder.mkdir()
-    cluster = TwoNodes(folder, python_path)
+    cluster = TwoNodes(folder)
     async with AsyncExitStack() as stack:
         stack.callback(shutil.rmtree, folder)
         for name, port in cluster.raft.items():
@@ -135,7 +100,7 @@ async def _loaded(
         for _ in range(6):
             await log.produce("old", os.urandom(500_000))
         await log.delete_stream("old")  # the checkpoint that follows drops the log
-        loads = [_append(log, groups), *([_come_and_go(log)] if deletes else [])]
+        loads = [_append(log, groups), _come_and_go(log)]
         tasks = [asyncio.create_task(load) for load in loads]
         for task in tasks:
             stack.callback(task.cancel)

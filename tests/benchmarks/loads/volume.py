@@ -43,7 +43,7 @@ async def memory(trial: Trial, mib: int = 1024, record_bytes: int = 1000) -> Non
         for (name, node), warm in zip(cluster.nodes.items(), before, strict=True):
             end = rss_mib(node.process.pid)
             role = "leader" if node is leader else "follower"
-            trial.note(f"{name}, {role}", {"MiB when warm": warm, "at the end": end})
+            trial.note(role, {"MiB when warm": warm, "at the end": end})
             trial.expect(end - warm <= GROWTH_MIB_MAX, f"{name} grew by {end - warm:.0f} MiB")
 
 

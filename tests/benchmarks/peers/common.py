@@ -13,7 +13,6 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import ClassVar, Protocol
 
-from benchmarks.tools.systems import PYTHON
 from cute_logger.node.bench.target import Acknowledged, Sender
 from support.ports import free_ports
 
@@ -82,15 +81,11 @@ class ThreeNodes:
 
     ports_count: ClassVar[int] = 6
     """Number of ports for all nodes; the first three are for clients."""
-    settle_s: ClassVar[float] = 5.0
-    """Time that replicas need to catch up after a node starts."""
-    client: str = PYTHON
 
     def __init__(self) -> None:
         self._processes = Processes()
         self._ports: list[int] = []
         self._folder = Path()
-        self._killed: int | None = None
 
     def _prepare(self) -> None:
         """Set up shared resources before the first node starts."""
@@ -113,16 +108,6 @@ class ThreeNodes:
         self._prepare()
         for i in range(3):
             self._start_node(i)
-
-    async def _kill(self, i: int) -> None:
-        self._killed = i
-        await self._processes.kill(f"n{i}")
-
-    async def heal(self) -> None:
-        if self._killed is not None:
-            self._start_node(self._killed)
-            self._killed = None
-        await asyncio.sleep(self.settle_s)
 
     async def stop(self) -> None:
         await self._processes.stop()

@@ -28,9 +28,7 @@ ANSWER_S = 10.0
 SERVER = shutil.which("etcd", path=str(Path(sys.executable).parent)) or shutil.which("etcd")
 
 RangeRequest, RequestOp, TxnRequest = map(message, ("RangeRequest", "RequestOp", "TxnRequest"))
-DeleteRangeRequest, WatchRequest, Empty = map(
-    message, ("DeleteRangeRequest", "WatchRequest", "Empty")
-)
+DeleteRangeRequest, WatchRequest = map(message, ("DeleteRangeRequest", "WatchRequest"))
 
 
 def why_not() -> str | None:
@@ -39,10 +37,7 @@ def why_not() -> str | None:
 
 class System(ThreeNodes):
     name = "etcd"
-    version = "3.5"
-    durability = "fsync on a majority"
     worker: Sequence[str] = worker_of("etcd")
-    settle_s = 3.0
 
     def _start_node(self, i: int) -> None:
         client, peer = self._ports[i], self._ports[3 + i]
@@ -67,15 +62,6 @@ class System(ThreeNodes):
 
     def target(self) -> Target:
         return Target(self.servers, ADMIN)
-
-    async def kill_leader(self) -> None:
-        for i, server in enumerate(self.servers):
-            async with grpc.aio.insecure_channel(server) as channel:
-                status = await _call(channel, "Maintenance/Status", "StatusResponse")(Empty())
-            if status.leader == status.header.member_id:
-                await self._kill(i)
-                return
-        raise RuntimeError("no etcd node leads")
 
 
 def _call(channel: grpc.aio.Channel, method: str, answer: str) -> Any:

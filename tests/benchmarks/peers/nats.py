@@ -43,8 +43,6 @@ def why_not() -> str | None:
 
 class System(ThreeNodes):
     name = "NATS JetStream"
-    version = "2.15"
-    durability = "sync always, three replicas"
     worker: Sequence[str] = worker_of("nats")
 
     @property
@@ -69,16 +67,6 @@ class System(ThreeNodes):
 
     def target(self) -> Target:
         return Target(self.servers, ADMIN)
-
-    async def kill_leader(self) -> None:
-        target = self.target()
-        try:
-            info = await (await target.stream_context()).stream_info("failover")
-        finally:
-            await target.close()
-        assert info.cluster is not None
-        assert info.cluster.leader is not None
-        await self._kill(int(info.cluster.leader.removeprefix("n")))
 
 
 async def _ignore(error: Exception) -> None:

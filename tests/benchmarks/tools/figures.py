@@ -6,14 +6,14 @@ import asyncio
 import itertools
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
-from contextlib import AsyncExitStack, aclosing, asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import aclosing, asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from benchmarks.tools.processes import cpu_s_of
-from benchmarks.tools.systems import System
-from cute_logger.node.bench.case import Case, Kind
+from benchmarks.tools.systems import CuteSystem, System
+from cute_logger.node.bench.case import Case
 from cute_logger.node.bench.results import Outcome
 from cute_logger.node.bench.runner import measure
 from cute_logger.node.bench.target import Target
@@ -43,13 +43,6 @@ class Measured:
     def cpu_us(self) -> float:
         """CPU time of all nodes and clients per record, in microseconds."""
         return self.nodes_cpu_us + self.outcome.client_cpu_us
-
-    def figures(self) -> dict[str, float]:
-        """Return report columns: CPU time, and throughput for a pipelined case, else latency."""
-        if self.outcome.case.kind is Kind.PIPELINED:
-            return {"records/s": self.outcome.records_per_s, "CPU µs": self.cpu_us}
-        latency = self.outcome.latency_ms
-        return {"p50 ms": latency["p50"], "p99 ms": latency["p99"], "CPU µs": self.cpu_us}
 
 
 async def run_case(system: System, admin: Target, case: Case) -> Measured:
@@ -81,34 +74,12 @@ async def started(system: System, folder: Path) -> AsyncIterator[tuple[Target, f
         await system.stop()
 
 
-@asynccontextmanager
-async def all_started(
-    systems: Iterable[System], folder: Path
-) -> AsyncIterator[list[tuple[System, Target]]]:
-    """Start several clusters for interleaved benchmarks; yield each with a client."""
-    async with AsyncExitStack() as stack:
-        running = []
-        for place, system in enumerate(systems):
-            where = folder / str(place)
-            where.mkdir()
-            admin, _ = await stack.enter_async_context(started(system, where))
-            running.append((system, admin))
-        yield running
-
-
 async def _until_done(work: Callable[[], Awaitable[None]]) -> None:
     while True:
         with suppress(Exception):  # whatever a client says of a cluster that is not there yet
             await asyncio.wait_for(work(), 10)
             return
         await asyncio.sleep(0.02)
-
-
-async def idle_cpu(system: System, seconds: float) -> float:
-    """Return the share of one core that all nodes together use while idle."""
-    before = cpu_s_of(system.pids)
-    await asyncio.sleep(seconds)
-    return (cpu_s_of(system.pids) - before) / seconds
 
 
 @dataclass
@@ -181,7 +152,7 @@ class Failovers:
 
 
 async def fail_over(
-    system: System, take_leader_away: Callable[[], Awaitable[None]], times: int
+    system: CuteSystem, take_leader_away: Callable[[], Awaitable[None]], times: int
 ) -> Failovers:
     """Remove and restore the leader `times` times under a light load, and measure the write gaps.
 

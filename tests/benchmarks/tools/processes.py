@@ -1,8 +1,7 @@
-"""Memory, CPU time and children of local processes."""
+"""Memory and CPU time of local processes."""
 
 from __future__ import annotations
 
-import contextlib
 import os
 from collections.abc import Iterable
 
@@ -41,18 +40,6 @@ def machine_cpu_s() -> tuple[float, float]:
         ticks = [int(field) for field in stat.readline().split()[1:9]]
     idle = ticks[3] + ticks[4]
     return (sum(ticks) - idle) / TICKS_PER_S, sum(ticks) / TICKS_PER_S
-
-
-def children_of(parent: int, word: str) -> list[int]:
-    """Return a process's running children whose command line contains `word`."""
-    found = []
-    for entry in os.listdir("/proc"):
-        with contextlib.suppress(OSError):
-            if not entry.isdecimal() or word not in read_text(f"/proc/{entry}/cmdline"):
-                continue
-            if int(read_text(f"/proc/{entry}/stat").rpartition(")")[2].split()[1]) == parent:
-                found.append(int(entry))
-    return found
 
 
 def read_text(path: str) -> str:

@@ -1,10 +1,9 @@
-"""The systems under test: three-node clusters on loopback that benchmarks start and kill."""
+"""The systems under test: clusters on loopback that benchmarks start and kill."""
 
 from __future__ import annotations
 
 import asyncio
 import signal
-import sys
 import time
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
@@ -22,18 +21,12 @@ from support.ports import free_ports
 
 ADMIN = Case(Kind.ONE_IN_FLIGHT)
 """The settings of a client that only creates, removes and probes streams."""
-PYTHON = "Python"
 
 
 class System(Protocol):
     """One cluster of a system under test. Start it only once, in its own folder."""
 
     name: str
-    version: str
-    durability: str
-    """A short description of what an acknowledgement guarantees."""
-    client: str
-    """The programming language of the load generator's client."""
     worker: Sequence[str]
     """The command that starts a load generator process."""
 
@@ -46,28 +39,15 @@ class System(Protocol):
         """The pids of all nodes' running processes."""
 
     async def start(self, folder: Path) -> None:
-        """Start three nodes and return at once, whether or not they are ready."""
+        """Start the nodes and return at once, whether or not they are ready."""
 
     def target(self) -> Target: ...
-
-    async def kill_leader(self) -> None:
-        """Kill the leader with SIGKILL, and wait until it has exited."""
-
-    async def heal(self) -> None:
-        """Restart the killed nodes, and wait until all three have rejoined."""
 
     async def stop(self) -> None: ...
 
 
-def title_of(system: System) -> str:
-    return f"{system.name}, {system.client}"
-
-
 class CuteSystem:
     name = "Cute Logger"
-    version = "of this checkout"
-    durability = "fsync on a majority"
-    client = PYTHON
     worker: Sequence[str] = WORKER
 
     def __init__(self, size: int = 3) -> None:
@@ -148,6 +128,7 @@ class CuteSystem:
             self._frozen.pop().signal(signal.SIGCONT)
 
     async def heal(self) -> None:
+        """Resume frozen nodes, restart killed ones, and wait until all agree on a leader."""
         self._thaw()
         for node in [*self.nodes.values()]:
             if not node.is_alive:
@@ -159,13 +140,6 @@ class CuteSystem:
         for node in self.nodes.values():
             node.signal(signal.SIGTERM)
         await asyncio.gather(*(node.process.wait() for node in self.nodes.values()))
-
-
-class CuteByHttp(CuteSystem):
-    """A Cute Logger cluster whose load generator appends over HTTP, not the framed protocol."""
-
-    client = "HTTP"
-    worker = (sys.executable, "-m", "benchmarks.tools.http_worker")
 
 
 async def metrics_of(node: NodeProcess) -> dict[str, float]:

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import cast
 
 from benchmarks.tools.figures import fail_over
-from benchmarks.tools.systems import System
+from benchmarks.tools.systems import CuteSystem
 
 STALL_S = 0.3
 
@@ -59,7 +59,7 @@ class MemorySystem:
 
 async def test_the_gap_is_the_time_without_acknowledgements() -> None:
     system = MemorySystem()
-    found = await fail_over(cast(System, system), system.lose_leader, 2)
+    found = await fail_over(cast(CuteSystem, system), system.lose_leader, 2)
     assert len(found.gaps_s) == 2
     assert all(STALL_S * 0.9 < gap < STALL_S * 3 for gap in found.gaps_s)
     assert all(gap < STALL_S * 0.9 for gap in found.return_gaps_s)
@@ -70,9 +70,9 @@ async def test_the_gap_is_the_time_without_acknowledgements() -> None:
 
 async def test_missing_acknowledged_record_counts_as_lost() -> None:
     system = MemorySystem(forgets=True)
-    assert (await fail_over(cast(System, system), system.lose_leader, 1)).lost == 1
+    assert (await fail_over(cast(CuteSystem, system), system.lose_leader, 1)).lost == 1
 
 
 async def test_repeated_record_counts_as_a_duplicate() -> None:
     system = MemorySystem(repeats=True)
-    assert (await fail_over(cast(System, system), system.lose_leader, 1)).doubled == 1
+    assert (await fail_over(cast(CuteSystem, system), system.lose_leader, 1)).doubled == 1

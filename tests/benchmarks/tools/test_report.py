@@ -1,6 +1,6 @@
 from __future__ import annotations
 
-from pathlib import Path
+import pytest
 
 from benchmarks.tools import report
 from benchmarks.tools.figures import is_calm
@@ -16,17 +16,12 @@ def test_several_rounds_become_their_median_with_the_extremes() -> None:
     assert report.middle([]) == "-"
 
 
-def test_ratios_are_taken_pair_by_pair() -> None:
-    """A machine that slows down over time must not change which system is faster."""
-    assert report.ratio([100, 50, 10], [50, 25, 5]) == 2
-    assert report.ratio([1], [0]) is None
-
-
-def test_a_report_shows_its_plots(tmp_path: Path) -> None:
-    path = report.write(tmp_path, "bench", "# text\n", {"raw": 1}, {"plot": "<svg/>"})
-    names = sorted(each.name for each in tmp_path.iterdir())
-    assert names == [f"{path.stem}-plot.svg", f"{path.stem}.json", f"{path.stem}.md"]
-    assert f"![plot]({path.stem}-plot.svg)" in path.read_text()
+@pytest.mark.parametrize(
+    ("value", "shown"),
+    [(0, "0"), (1234.5, "1,234"), (12.345, "12.3"), (0.01234, "0.0123"), (100.0, "100")],
+)
+def test_numbers_have_three_digits(value: float, shown: str) -> None:
+    assert report.number(value) == shown
 
 
 def test_writes_count_as_resumed_after_a_second_without_a_gap() -> None:

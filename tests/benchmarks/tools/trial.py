@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from benchmarks.tools import report
-from benchmarks.tools.svg import number
+from benchmarks.tools.report import number
 
 
 class Trial:

@@ -1,6 +1,6 @@
 """Count the calls for a small append on three simulated nodes, where the count is deterministic.
 
-`make load NAME=counts` measures the other costs.
+tests/benchmarks/README.md says how to measure the other costs.
 """
 
 from __future__ import annotations
