@@ -11,12 +11,19 @@ ALIASES = {
     "peers": "figures --only cases",
     "indexes": "aggregates",
     "event-stores": "conditions",
+    "many": "paths --only writer",
+    "small": "paths --only 'one writer'",
+    "tls": "paths --only 'one writer,KB batches'",
+    "kafka-cpu": "paths --only Kafka --rounds 1",
+    "kafka-speed": "paths --only 'Kafka,KB batches'",
 }
 """The load and options that run in each one's place."""
 
 ARGUMENTS = {
     "builds": "against",
     "copies": "against",
+    "kafka-cpu": "against",
+    "kafka-speed": "unused",
 }
 """The names that accept a path as their argument, and the option that receives it."""
 

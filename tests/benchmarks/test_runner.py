@@ -32,7 +32,7 @@ def test_an_alias_runs_a_load_and_rewrites_no_page(name: str) -> None:
     assert parse(name, ["--quick"])[0] == load
 
 
-@pytest.mark.parametrize("name", ["builds", "copies"])
+@pytest.mark.parametrize("name", ["builds", "copies", "kafka-cpu"])
 def test_a_former_comparison_takes_the_checkout_as_its_argument(name: str) -> None:
     assert parse(name, ["--quick", str(ROOT), "--rounds", "2"])[1].against == str(ROOT)
     assert parse(name, ["--against", str(ROOT)])[1].against == str(ROOT)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 import itertools
 import json
 import os
@@ -19,12 +20,15 @@ from typing import Any
 
 import aiohttp
 
-from benchmarks.figures import OURS, check_idle, publish_table, shown
+from benchmarks.figures import OURS, check_idle, is_selected, publish_table, shown
 from benchmarks.loads.many import (
     NATS,
     RESPONSE_S,
+    VALUE,
     Protocol,
+    framed_appends,
     is_http,
+    kafka_appends,
     nats_ports,
     repeat,
     start_nats,
@@ -71,17 +75,38 @@ ROWS: dict[str, tuple[list[str], Callable[[Any], Awaitable[Result]]]] = {
     "Kafka's batches as JSON pages, records/s": (PLAIN, methodcaller("pages", "kafka")),
 }
 """The clusters that each row is measured on, and the call that measures it."""
+ROWS |= {
+    "one writer at the leader, appends/s": (COMPARED, methodcaller("appends", 1, LEADER)),
+    "one writer with TLS and a token, appends/s": (TLS, methodcaller("appends", 1, LEADER)),
+    "256 writers of frames, appends/s": (PLAIN, methodcaller("by", framed_appends(), 256)),
+    "256 writers of Kafka's Produce, appends/s": (PLAIN, methodcaller("by", kafka_appends(1), 256)),
+    "256 KB batches by Kafka's Produce, batches/s": (
+        PLAIN,
+        methodcaller("by", kafka_appends(256), 5),
+    ),
+    "256 KB batches by HTTP, batches/s": (PLAIN, methodcaller("batches", 256)),
+    "256 KB batches with TLS and a token, batches/s": (TLS, methodcaller("batches", 256)),
+}
 
 
 async def paths(
-    trial: Trial, rounds: int = 3, seconds: float = 1.0, pages: int = 16, write: int = 1
+    trial: Trial,
+    rounds: int = 3,
+    seconds: float = 1.0,
+    pages: int = 16,
+    only: str = "",
+    write: int = 1,
 ) -> None:
     """Measure appends and reads at followers, and reads of single appends, beside NATS.
 
     Stored streams have `pages` times 5,000 log lines. CPU time is that of three nodes for one
     record or delivery. With `--write 1`, docs/figures.md is updated; that needs an idle machine.
+    `only` selects rows by substrings, separated by commas, and leaves the page as it is.
     """
-    if write:
+    rows = [(row, how) for row, how in ROWS.items() if is_selected(only, row)]
+    if not rows:
+        raise SystemExit(f"no row matches {only!r}")
+    if write := write and not only:
         check_idle()
     _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (min(files_max, 65_536), files_max))
@@ -97,7 +122,7 @@ async def paths(
             subjects["NATS"] = Nats(*nats, seconds, values)
         for subject in subjects.values():
             await subject.fill()
-        for row, (names, measure) in rounds * [*ROWS.items()]:
+        for row, (names, measure) in rounds * rows:
             for name in filter(subjects.get, random.sample(names, len(names))):
                 await subjects[name].prepare()
                 with subjects[name].sockets:
@@ -248,6 +273,17 @@ class Cute(Subject):
                     if not at % 2_500:
                         topics = of("kafka", records=[kafka_batch(*self.values[at : at + 2_500])])
                         await end.ask("Produce", 7, acks=-1, timeout_ms=60_000, topics=topics)
+
+    async def by(self, protocol: Protocol, count: int) -> Result:
+        """Append at the leader in another protocol than HTTP."""
+        other = copy.copy(self)
+        other.writer = protocol
+        return await other.appends(count, LEADER)
+
+    async def batches(self, records: int) -> Result:
+        body = batch(*[VALUE] * records)
+        data = self._request("", "Content-Type: application/vnd.cute.batch", body)
+        return await self.requests(self.writer._replace(request=lambda _: data), 5, LEADER)
 
     async def lines(self, nodes: Sequence[int]) -> Result:
         line = self._request("", "Content-Type: application/x-ndjson", self.values[0] + b"\n")
