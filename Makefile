@@ -20,15 +20,16 @@ CONSTRAINTS = constraints.txt
 export PYTHONDONTWRITEBYTECODE =
 
 # Loads that compare with other systems, and so run in an environment that has their clients.
-PEER_LOADS := figures small many paths kafka-speed event-stores
+PEER_LOADS := figures paths peers small many
 # Short for `make load NAME=…`. New loads get no alias.
 ALIASES := memory catchup backup archive disaster compaction millions streams order indexes \
 	contains conditions aggregates jobs otlp handler sends restarts tls builds counts floods \
 	neighbour far-learner second-site simulation kafka-clients kafka-transactions demo failovers \
-	applications copies logs ship log-view filters scans many kafka-speed event-stores bench-small
+	applications copies logs ship log-view filters scans many kafka-speed event-stores bench-small \
+	bench bench-peers growth profile
 
 .PHONY: help up test test-slow test-fast test-all lint docs site dist load $(ALIASES) figures \
-	bench bench-peers peers-installed growth profile screenshots hours model chaos mutations \
+	peers-installed screenshots hours model chaos mutations \
 	contract fuzz kafka takeover properties saturation overload constraints clean
 
 help:
@@ -98,13 +99,6 @@ $(ALIASES):
 figures:  ## measure and rewrite the tables of docs/figures.md; needs an idle machine
 	@$(MAKE) --no-print-directory load NAME=$@
 
-bench: $(STAMP)
-	$(MODULE) benchmarks.bench $(BENCH)
-
-bench-peers: BIN := build/bench-venv/bin
-bench-peers: peers-installed
-	$(MODULE) benchmarks.peers.peers $(BENCH)
-
 screenshots: $(STAMP)
 	$(MODULE) benchmarks.screenshots $(BENCH)
 
@@ -112,13 +106,6 @@ peers-installed:
 	$(PYTHON) -m venv build/bench-venv
 	build/bench-venv/bin/pip install --quiet --disable-pip-version-check \
 		--requirement tests/benchmarks/peers/requirements.txt --editable '.[node]'
-
-growth: $(STAMP)
-	$(MODULE) benchmarks.growth.growth $(BENCH)
-
-profile: $(STAMP)
-	$(INSTALL) --editable '.[profile]'
-	$(MODULE) benchmarks.profile.layers $(BENCH)
 
 hours: $(STAMP)
 	$(MODULE) campaigns.hours $(BENCH)

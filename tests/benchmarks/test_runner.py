@@ -45,6 +45,12 @@ def test_a_name_without_a_load_says_where_to_look(name: str, capsys: pytest.Capt
     assert f"\n## {heading.replace('-', ' ').capitalize()}\n" in README
 
 
+def test_every_short_target_of_make_is_known_to_the_runner() -> None:
+    targets = re.search(r"^ALIASES := ((?:.*\\\n)*.*)", (ROOT / "Makefile").read_text(), re.M)[1]
+    names = {each.removeprefix("bench-") for each in targets.split()} - {"\\"}
+    assert {"memory", "profile"} <= names <= {*LOADS, *former.ALIASES, *former.DESCRIBED}
+
+
 def make(*words: str) -> str:
     """Run `make` without the flags of an outer `make`, and return its output."""
     command = ["env", "MAKEFLAGS=", "make", "--no-print-directory", *words]
@@ -58,6 +64,8 @@ def make(*words: str) -> str:
         ("load NAME=many", "build/bench-venv", "many"),
         ("indexes RECORDS=5 BENCH=--quick", ".venv", "indexes --records 5 --quick"),
         ("bench-small", "build/bench-venv", "small"),
+        ("bench-peers", "build/bench-venv", "peers"),
+        ("bench BENCH=--quick", ".venv", "bench --quick"),
         ("figures", "build/bench-venv", "figures"),
     ],
 )
