@@ -47,8 +47,6 @@ def why_not() -> str | None:
 
 class System(ThreeNodes):
     name = "NATS JetStream"
-    version = "2.15"
-    durability = "sync always, three replicas"
     worker: Sequence[str] = worker_of("nats")
 
     def __init__(self, certificates: Path | None = None, token: str | None = None) -> None:
@@ -86,16 +84,6 @@ class System(ThreeNodes):
     def target(self) -> Target:
         secure = {"tls": self.trust, "tls_handshake_first": True} if self.trust else {}
         return Target(self.servers, ADMIN, token=self.token, **secure)
-
-    async def kill_leader(self) -> None:
-        target = self.target()
-        try:
-            info = await (await target.stream_context()).stream_info("failover")
-        finally:
-            await target.close()
-        assert info.cluster is not None
-        assert info.cluster.leader is not None
-        await self._kill(int(info.cluster.leader.removeprefix("n")))
 
 
 async def _ignore(error: Exception) -> None:
