@@ -139,6 +139,7 @@ INTERPRETER: Final = (
     "node/http/test_deep_bodies.py",
     "node/kafka/test_connection.py",
     "node/kafka/test_departing_producers.py",
+    "node/requests/test_gathered_writes.py",
     "node/test_calls.py",
     "node/test_departing_clients.py",
     "node/test_event_loop.py",

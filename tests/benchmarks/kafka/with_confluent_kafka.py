@@ -11,7 +11,7 @@ from confluent_kafka import Consumer, KafkaException, Message, Producer
 
 _, NODES, NUMBERS, COPIES = sys.argv
 AT = {"bootstrap.servers": NODES, "client.id": "shop"}
-if os.environ["NODES_DIE_OFTEN"]:  # docs/reference/kafka.md says what these are for
+if os.environ["NODES_DIE_OFTEN"]:  # docs/reference/kafka-clients.md explains these
     AT |= {"reconnect.backoff.max.ms": "500", "metadata.recovery.strategy": "none"}
 GROUP = AT | {"auto.offset.reset": "earliest", "enable.auto.commit": "false"}
 GROUP["group.protocol"] = os.environ["GROUP_PROTOCOL"]
