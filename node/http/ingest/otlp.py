@@ -50,7 +50,7 @@ async def export_logs(request: Request, query: WriteQuery) -> web.StreamResponse
             reason = "the body has no field resourceLogs, so it is not OTLP's logs"
             warnings.append(f"nothing was stored: {reason}")
         if counts["redated"]:
-            warnings.append(f"log records whose time is before 1970: {counts['redated']} redated")
+            warnings.append(f"log records with an invalid time: {counts['redated']} redated")
         return _success_response(request, counts["rejected"], "; ".join(warnings))
 
     return await store_logs(request, query, add, respond)

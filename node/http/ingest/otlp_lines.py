@@ -87,6 +87,8 @@ def _convert_record(
         line["level"] = headers["level"] = level
     if named and named != level:
         line["severity"] = _decode_text(severity)
+    if record.severity_number and record.severity_number not in _LEVELS:
+        line["severityNumber"] = record.severity_number
     if logger:
         line["logger"] = headers["logger"] = logger
     if service is not None:

@@ -10,6 +10,7 @@ import re
 from array import array
 from codecs import BOM_UTF8
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from functools import cache
 from typing import Annotated, Any, Final, TypeAlias
 
@@ -21,6 +22,7 @@ from ...requests.problems import invalid
 from ..validation import json_error
 from .batches import LINES_MAX, limit_problem
 from .json_scanner import JsonScanner, MalformedJson
+from .otlp_numbers import Nanos, repair_numbers
 from .spool import Bytes
 
 Scope: TypeAlias = tuple[Any, int, Iterable[Any]]
@@ -80,6 +82,10 @@ def _message_classes() -> tuple[Any, ...]:
                 message.field.add(
                     name="event_name", number=12, label="LABEL_OPTIONAL", type="TYPE_STRING"
                 )
+            for field in message.field:
+                if field.name == "severity_number":  # an enum of proto2 drops unknown numbers
+                    field.type = field.TYPE_INT32
+                    field.ClearField("type_name")
         pool.Add(file)
     return tuple(
         message_factory.GetMessageClass(pool.FindMessageTypeByName(each.DESCRIPTOR.full_name))
@@ -225,13 +231,12 @@ class _Head(_Message, frozen=True):
     attributes: Sequence[_KeyValue] | None = None
 
 
-_Nanos: TypeAlias = Annotated[int, Meta(ge=0)] | Annotated[float, Meta(ge=0)]
 _Hex: TypeAlias = Annotated[str, Meta(pattern=r"\A[0-9a-fA-F]*\Z")]
 
 
 class _LogRecord(_Message, frozen=True):
-    time_unix_nano: _Nanos | None = None
-    observed_time_unix_nano: _Nanos | None = None
+    time_unix_nano: Nanos | None = None
+    observed_time_unix_nano: Nanos | None = None
     severity_number: int | None = None
     severity_text: str | None = None
     body: AnyValue | None = None
@@ -364,7 +369,14 @@ def _json_scope(logs: _ScopeLogs) -> Scope:
 
 def _decode_message(decoder: msgspec.json.Decoder[Any], raw: bytes | Raw) -> Any:
     try:
-        return decoder.decode(raw)
+        try:
+            return decoder.decode(raw)
+        except msgspec.DecodeError as error:
+            text = bytes(raw)
+            if isinstance(error, msgspec.ValidationError) or b"NaN" in text or b"Infinity" in text:
+                with suppress(ValueError):  # the decoder reports it below
+                    text = repair_numbers(text)
+            return decoder.decode(text)
     except msgspec.ValidationError as error:
         place = " in a log record" if decoder is _RECORD else ""
         raise invalid("body", f"is not valid OTLP{place}: {error}") from error

@@ -242,7 +242,7 @@ async def test_bad_requests_are_refused_in_bounded_memory_and_store_nothing(node
         (PROTOBUF, wrapped(empty * 1000, large), 413, "send fewer"),
         (JSON, export(JSON, [line("a")])[:-1], 400, "not valid JSON"),
         (JSON, export(JSON, [line("a"), {"traceId": "W47/95gDgQM="}]), 400, "traceId"),
-        (JSON, export(JSON, [{"timeUnixNano": "-1"}]), 400, "timeUnixNano"),
+        (JSON, export(JSON, [{"attributes": "-1"}]), 400, "attributes"),
         (JSON, export(JSON, [{}]).replace(b"{}", deep), 400, "not valid JSON"),
         (JSON, export(JSON, [{}]).replace(b"{}", b"{}," * MIB + b"{}"), 413, "JSON values"),
         ("text/plain", export(JSON, [line("a")]), 415, "Content-Type"),
