@@ -170,6 +170,9 @@ def _parameter(place: str, name: str, text: str, schema: Json, *, required: bool
 def _request_headers(route: Route) -> Iterator[str]:
     if route.handler in (export_logs, append_lines):
         yield "Cute-Stream"
+    if route.handler is export_logs:
+        yield "Cute-Parse"
+        yield "Cute-Time-Zone"
     if route.handler in (append_records, transact, export_logs, append_lines):
         yield "Idempotency-Key"
         yield "Content-Encoding"

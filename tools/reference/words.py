@@ -168,6 +168,8 @@ REQUEST_HEADERS: Final = {
     "Cute-Cluster": "The expected cluster id. Nodes of another cluster refuse the request.",
     "Cute-Level": "The highest feature level that the calling command supports; 8 by default.",
     "Cute-Stream": "The stream that gets the logs; `logs` by default.",
+    "Cute-Parse": "With `auto`, recognize time and level in text that has no severity.",
+    "Cute-Time-Zone": "With `Cute-Parse`, the zone of times that have none; by default the node's.",
     "Content-Encoding": "`gzip`, `deflate` or `zstd`. Size limits apply to the decompressed body.",
     "Cute-Stream-Id": "The same as the parameter `stream_id`.",
     "Idempotency-Key": "1 to 256 visible ASCII characters. A retry with the same key is applied"

@@ -104,23 +104,24 @@ async def append_lines(request: Request, query: LinesQuery) -> web.StreamRespons
         return respond(request, StoredLines(stream, **packer.counts))
 
     steps = (_decompress_file, partial(_as_utf_8, request.headers.get("Content-Type", "")))
-    # Loading a zone reads a file, and may import the package `tzdata`.
-    clock = _clock(query) if query.time_zone is UNSET else await asyncio.to_thread(_clock, query)
+    zone = None if query.time_zone is UNSET else query.time_zone
+    if zone is not None and query.parse is UNSET:
+        raise invalid("time_zone", "requires parse=auto")
+    clock = None if query.parse is UNSET else await load_clock("time_zone", zone)
     add = partial(
         convert, is_json=is_json, time_field=time_field, is_repeatable=has_key, clock=clock
     )
     return await store_logs(request, query, add, make_response, steps)
 
 
-def _clock(query: LinesQuery) -> Clock | None:
-    if query.time_zone is UNSET:
-        return None if query.parse is UNSET else Clock()
-    if query.parse is UNSET:
-        raise invalid("time_zone", "requires parse=auto")
-    try:
-        return Clock(parse_zone(query.time_zone))
+async def load_clock(field: str, zone: str | None) -> Clock:
+    """Return a clock in the zone that `field` names, or else in the node's. Raises Problem."""
+    if zone is None:
+        return Clock()
+    try:  # loading a zone reads a file, and may import the package `tzdata`
+        return Clock(await asyncio.to_thread(parse_zone, zone))
     except ValueError as error:
-        raise invalid("time_zone", str(error)) from error
+        raise invalid(field, str(error)) from error
 
 
 def convert(

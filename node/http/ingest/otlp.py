@@ -7,14 +7,16 @@ from typing import Final
 import msgspec
 from aiohttp import web
 
-from cute_logger.common.units import MiB
+from cute_logger.common.units import MiB, quote_short
 
+from ...log_lines.times import Clock
 from ...requests.admission.log_tally import OTLP_PATH
 from ...requests.problems import RETRY_AFTER_S, invalid
 from ...requests.queries import WriteQuery
 from ..bodies import JSON
 from ..request import Request
 from .batches import Packer
+from .lines import load_clock
 from .log_requests import store_logs
 from .otlp_lines import convert
 from .otlp_messages import protobuf_field
@@ -31,14 +33,18 @@ async def export_logs(request: Request, query: WriteQuery) -> web.StreamResponse
     created, with zstd. A 200 means that the records are durable on a majority of nodes, except
     those that `partial_success` counts, which exceed `max.message.bytes`. As OTLP specifies, an
     error's body is a `google.rpc.Status` in the request's encoding, and a full disk is a 503.
+
+    With `Cute-Parse: auto`, a record that has text and no severity gets the level, time and fields
+    that the text states.
     """
     kind, is_foreign = request.content_type, False
     if kind not in (PROTOBUF, JSON):
         raise invalid("Content-Type", f"expected {PROTOBUF} or {JSON}, got {kind!r}")
+    clock = await _requested_clock(request)
 
     def add(body: Bytes, packer: Packer) -> None:
         nonlocal is_foreign
-        convert(body, packer, is_json=kind == JSON)
+        convert(body, packer, is_json=kind == JSON, clock=clock)
         is_foreign = kind == JSON and _has_only_unknown_fields(body[:MiB])
 
     def respond(_: str, packer: Packer) -> web.Response:
@@ -54,6 +60,18 @@ async def export_logs(request: Request, query: WriteQuery) -> web.StreamResponse
         return _success_response(request, counts["rejected"], "; ".join(warnings))
 
     return await store_logs(request, query, add, respond)
+
+
+async def _requested_clock(request: Request) -> Clock | None:
+    """Return a clock if formats are to be recognized. Older nodes would refuse a parameter."""
+    parse, zone = request.headers.get("Cute-Parse"), request.headers.get("Cute-Time-Zone")
+    if parse == "auto":
+        return await load_clock("Cute-Time-Zone", zone)
+    if parse is not None:
+        raise invalid("Cute-Parse", f"expected auto, got {quote_short(parse)}")
+    if zone is not None:
+        raise invalid("Cute-Time-Zone", "requires Cute-Parse: auto")
+    return None
 
 
 def _has_only_unknown_fields(body: bytes) -> bool:

@@ -15,6 +15,9 @@ from cute_logger.common.log_lines import add_fields
 from cute_logger.common.units import MiB
 from cute_logger.storage.batches.record import Row
 
+from ...log_lines.fields import NAME_CHARS_MAX
+from ...log_lines.recognition import RecognizingConverter
+from ...log_lines.times import Clock
 from ...requests.problems import invalid
 from .batches import Packer
 from .otlp_messages import from_json, from_protobuf
@@ -30,9 +33,13 @@ _NANOS_END: Final = 2**63
 _encode: Final = msgspec.json.Encoder().encode
 
 
-def convert(raw: Bytes, packer: Packer, *, is_json: bool) -> None:
-    """Add the log records of an export request to `packer`. Raises Problem."""
+def convert(raw: Bytes, packer: Packer, *, is_json: bool, clock: Clock | None = None) -> None:
+    """Add the log records of an export request to `packer`. Raises Problem.
+
+    With a `clock`, the formats of their texts are recognized.
+    """
     bytes_max, counts = max(packer.record_bytes_max, MiB), packer.counts
+    reader = None if clock is None else _TextReader(packer, clock)
     if is_json:
         resources = from_json(raw, packer.body_bytes_max, bytes_max)
     else:
@@ -51,11 +58,30 @@ def convert(raw: Bytes, packer: Packer, *, is_json: bool) -> None:
                     if record is None:
                         counts["rejected"] += 1
                     else:
-                        packer.add(
-                            _convert_record(record, logger, service, of_scope, of_resource, counts)
+                        row = _convert_record(
+                            record, logger, service, of_scope, of_resource, counts, reader
                         )
+                        packer.add(row)
     except RecursionError:
         raise invalid("body", "a value is nested too deeply") from None
+
+
+class _TextReader(RecognizingConverter):
+    """A converter that returns the fields of a line instead of storing them."""
+
+    def __init__(self, packer: Packer, clock: Clock) -> None:
+        super().__init__(packer, None, is_repeatable=True, clock=clock)
+        self._line: dict[str, Any] = {}
+
+    def read(self, record: Any) -> dict[str, Any]:
+        """Return the fields in a record's text; none if its sender has given it a severity."""
+        self._line = {}
+        if record.body and not (record.severity_number or record.severity_text):
+            self.add(_decode_text(record.body.string_value).encode())
+        return self._line
+
+    def _store(self, line: dict[str, Any], *_: object) -> None:
+        self._line = {k: v for k, v in line.items() if k != "time" or v is not None}
 
 
 def _convert_record(
@@ -65,20 +91,17 @@ def _convert_record(
     of_scope: dict[str, Any],
     of_resource: dict[str, Any],
     counts: Counter[str],
+    reader: _TextReader | None,
 ) -> Row:
     """Convert a log record. This runs for every line, so common cases avoid function calls."""
     line: dict[str, Any] = {}
     headers = {}
+    stated = reader.read(record) if reader else None
     nanos = record.time_unix_nano
     if type(nanos) is not int or not 0 < nanos < _NANOS_END:
-        given, nanos = (
-            nanos,
-            _valid_time_ns(nanos) or _valid_time_ns(record.observed_time_unix_nano),
-        )
-        if given and not _valid_time_ns(given):
-            counts["redated"] += 1
-        elif not nanos:
-            counts["undated"] += 1
+        nanos = _valid_time_ns(nanos) or _substitute_time_ns(record, stated, counts)
+    elif stated:
+        stated.pop("redated", None)
     if nanos:
         line["time"] = _EPOCH + nanos // 1000 * _MICROSECOND
     level, severity = _LEVELS.get(record.severity_number, ""), record.severity_text
@@ -93,7 +116,7 @@ def _convert_record(
         line["logger"] = headers["logger"] = logger
     if service is not None:
         line["service"] = service
-    body = _convert_value(record.body)
+    body = _add_stated(line, headers, stated) if stated else _convert_value(record.body)
     if body is not None and type(body) is not dict:
         line["message"] = body
     _add_context(line, record)
@@ -107,6 +130,30 @@ def _convert_record(
         add_fields(whole, of_scope, "scope")
         add_fields(whole, of_resource, "resource")
     return None, _encode(whole), headers, nanos // 1_000_000 if nanos else None
+
+
+def _substitute_time_ns(record: Any, stated: dict[str, Any] | None, counts: Counter[str]) -> int:
+    """Return the time that a record's text states, or else its observed time, or else 0."""
+    if stated and "time" in stated:
+        return int((stated.pop("time") - _EPOCH) // _MICROSECOND * 1000)
+    nanos = _valid_time_ns(record.observed_time_unix_nano)
+    if record.time_unix_nano or (stated and stated.get("redated") is True):
+        counts["redated"] += 1
+    elif not nanos:
+        counts["undated"] += 1
+    return nanos
+
+
+def _add_stated(
+    line: dict[str, Any], headers: dict[str, str], stated: dict[str, Any]
+) -> dict[str, Any]:
+    """Move the usual fields of a text to the line, if it lacks them; return the others."""
+    for name in ("level", "severity", "logger", "service", "message"):
+        if name in stated and name not in line:
+            line[name] = value = stated.pop(name)
+            if name in ("level", "logger") and type(value) is str and len(value) <= NAME_CHARS_MAX:
+                headers[name] = value
+    return stated
 
 
 def _valid_time_ns(time: float | None) -> int:

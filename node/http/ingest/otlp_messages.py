@@ -18,11 +18,11 @@ import msgspec
 from msgspec import Meta, Raw
 
 from ...log_lines.unicode import valid_unicode
-from ...requests.problems import invalid
+from ...requests.problems import Problem, invalid
 from ..validation import json_error
 from .batches import LINES_MAX, limit_problem
 from .json_scanner import JsonScanner, MalformedJson
-from .otlp_numbers import Nanos, repair_numbers
+from .otlp_numbers import Nanos, is_repairable, repair_numbers
 from .spool import Bytes
 
 Scope: TypeAlias = tuple[Any, int, Iterable[Any]]
@@ -283,7 +283,13 @@ def from_json(raw: Bytes, body_bytes_max: int, bytes_max: int) -> Iterator[Resou
         yield from _LargeJson(raw, max(bytes_max, body_bytes_max)).resources()
         return
     _check_value_count(raw, body_bytes_max)
-    resources = _decode_message(_REQUEST, valid_unicode(raw) or b"{}").resource_logs or ()
+    try:
+        resources = _decode_message(_REQUEST, valid_unicode(raw) or b"{}").resource_logs or ()
+    except Problem:
+        if is_repairable(raw):
+            raise
+        yield from _LargeJson(raw, max(bytes_max, body_bytes_max)).resources()  # repairs each part
+        return
     scopes = [scope for each in resources for scope in each.scope_logs or ()]
     _Counter(raw).add(len(resources) + sum(1 + len(each.log_records or ()) for each in scopes))
     for each in resources:
@@ -373,7 +379,8 @@ def _decode_message(decoder: msgspec.json.Decoder[Any], raw: bytes | Raw) -> Any
             return decoder.decode(raw)
         except msgspec.DecodeError as error:
             text = bytes(raw)
-            if isinstance(error, msgspec.ValidationError) or b"NaN" in text or b"Infinity" in text:
+            is_misfit = isinstance(error, msgspec.ValidationError)
+            if (is_misfit or b"NaN" in text or b"Infinity" in text) and is_repairable(text):
                 with suppress(ValueError):  # the decoder reports it below
                     text = repair_numbers(text)
             return decoder.decode(text)

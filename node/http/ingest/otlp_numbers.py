@@ -24,15 +24,18 @@ _TEXTS: Final = frozenset(
     {"stringValue", "bytesValue", "key", "name", "version", "severityText", "eventName"}
 )
 _INVALID_TIME: Final = 2**64 - 1
-_CONTAINERS_MAX: Final = 250_000
+_CONTAINERS_MAX: Final = 100_000
 """Objects and arrays in a message that is repaired. Each takes about 200 bytes of memory."""
 _encode: Final = msgspec.json.Encoder().encode
 
 
+def is_repairable(raw: bytes) -> bool:
+    """Return whether a message is small enough for `repair_numbers`."""
+    return raw.count(b"{") + raw.count(b"[") <= _CONTAINERS_MAX
+
+
 def repair_numbers(raw: bytes) -> bytes:
     """Return a message whose numbers all fit. Raises ValueError or RecursionError."""
-    if raw.count(b"{") + raw.count(b"[") > _CONTAINERS_MAX:
-        raise ValueError(f"the message has more than {_CONTAINERS_MAX} objects and arrays")
     # `Raw` keeps a number's digits. The hook also lets other threads take the GIL.
     return _encode(
         json.loads(raw, object_hook=_repair, parse_int=Raw, parse_float=Raw, parse_constant=str)

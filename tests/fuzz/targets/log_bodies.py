@@ -50,7 +50,7 @@ def target(data: bytes) -> None:
     packer = Packer(_RECORD_BYTES_MAX, _LIMIT, _LIMIT)
     try:
         convert(raw, packer)
-        if convert.func is lines.convert:
+        if convert.func is not plain.convert:
             convert(raw, packer, clock=Clock())
     except Problem as problem:
         assert convert.func is not lines.convert

@@ -82,17 +82,24 @@ async def export_logs(run: Run) -> None:
     kind = run.random.choice([otlp.PROTOBUF, otlp.JSON])
     records, contents = [], []
     headers = {"level": "ERROR", "logger": "cart"}
+    named = {"Content-Type": kind, "Cute-Stream": partition.name}
+    if is_parsed := run.random.random() < 0.5:
+        named |= {"Cute-Parse": "auto", "Cute-Time-Zone": "UTC"}
     for ms, fields in _some(run):
         text, attributes = run.random.choice(TEXTS), otlp.pairs(fields)
-        records.append(
-            otlp.line(text, timeUnixNano=ms * 10**6, severityNumber=17, attributes=attributes)
-        )
         time = datetime.fromtimestamp(ms / 1000, UTC).isoformat().replace("+00:00", "Z")
+        given = {"timeUnixNano": ms * 10**6, "severityNumber": 17}
+        if is_parsed and run.random.random() < 0.5:
+            text, given = f"{time[:-1]} ERROR {text}.", {"observedTimeUnixNano": 1}
+        if run.random.random() < 0.2:
+            fields["amount"] = 1.5
+            number = {"intValue" if kind == otlp.JSON else "doubleValue": 1.5}
+            attributes.append({"key": "amount", "value": number})
+        records.append(otlp.line(text, attributes=attributes, **given))
         value = _document(
             run, {"time": time, **headers, "service": "shop", "message": text} | fields
         )
         contents.append(Content(None, value, tuple(headers.items()), ms))
-    named = {"Content-Type": kind, "Cute-Stream": partition.name}
     response = await _post(run, "/v1/logs", otlp.export(kind, records), named)
     require(response in (b"", b"{}"), f"partial success: {response!r}")
     run.model.write(each_to(partition, contents))
