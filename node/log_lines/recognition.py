@@ -122,6 +122,8 @@ class RecognizingConverter(LineConverter):
         # A container's zone is rarely its host's, and its runtime has dated the line.
         self._needs_zone = wrapper is not None and "stream" in wrapper
         is_from_journal = fields is not None and ("PRIORITY" in fields or "__CURSOR" in fields)
+        # A container's runtime gives each line of stderr the priority 3, and of stdout 6.
+        is_output = is_from_journal and fields and _is_container_output(fields)
         if fields is not None:
             fields = _with_usual_names(fields)
             ms, has_time = self._extract(fields, len(raw), line, headers, marks)
@@ -136,7 +138,9 @@ class RecognizingConverter(LineConverter):
         if wrapper:
             ms, fields = self._merge_wrapper(wrapper, ms, line, headers, fields or {})
         inner = self._inner_level(entry, line, is_from_journal)
-        if inner and higher_level(line.get("level"), inner) == inner:
+        if is_output:
+            line["level"] = headers["level"] = inner or "INFO"
+        elif inner and higher_level(line.get("level"), inner) == inner:
             line["level"] = headers["level"] = inner
         if ms is None:
             marks.append("redated" if has_time or self._time_field else "undated")
@@ -232,6 +236,10 @@ def _decode(entry: Entry) -> None:
         entry.is_recoded |= not is_valid
     if (bare := entry.raw.strip(IGNORED))[:1] == b"{":
         entry.fields = parse_fields(bare)
+
+
+def _is_container_output(fields: dict[str, Any]) -> bool:
+    return "CONTAINER_ID" in fields and fields.get("PRIORITY") in ("3", "6")
 
 
 def _doubt(name: str, fields: dict[str, Any]) -> int:

@@ -30,6 +30,16 @@ ENTRY_BYTES_MAX: Final = 4 * MiB
 _PORTION_ENTRIES: Final = 2000
 _NO_UNIT: Final = "Failed to add filter for units: No data available"
 """The error for a pattern of units that matches none so far."""
+_WRITER: Final = (
+    "_BOOT_ID",
+    "_TRANSPORT",
+    "_STREAM_ID",
+    "_PID",
+    "CONTAINER_ID",
+    "PRIORITY",
+    "SYSLOG_IDENTIFIER",
+)
+"""Fields that are equal in the lines of one output."""
 
 
 class JournalError(Exception):
@@ -191,15 +201,15 @@ class JournalReader(EntryReader):
         """Return an entry's message. Its wrapper only tells which messages may be joined."""
         fields = msgspec.json.decode(raw)
         us = int(fields["__REALTIME_TIMESTAMP"])
-        writer = [
-            fields.get(name)
-            for name in ("_TRANSPORT", "_STREAM_ID", "_PID", "PRIORITY", "SYSLOG_IDENTIFIER")
-        ]
+        writer, message = [*map(fields.get, _WRITER)], _message(fields.get("MESSAGE"))
+        if is_container := "CONTAINER_ID" in fields:
+            message = message.removesuffix(b"\n").removesuffix(b"\r")  # Podman keeps a line's end
+        is_output = is_container or fields.get("_TRANSPORT") == "stdout"
         is_soon = abs(us - self._written_us) <= TRACEBACK_S * 1e6
-        if not (is_soon and writer == self._writer and writer[0] == "stdout"):
+        if not (is_output and is_soon and writer == self._writer):
             self._burst += 1
         self._writer, self._written_us = writer, us
-        text, is_valid = as_utf_8(_message(fields.get("MESSAGE")))
+        text, is_valid = as_utf_8(message)
         return Entry(text, not is_valid, {"burst": self._burst}, journal=fields)
 
     def add_entry(self, entry: Entry, *, is_cut: bool = False) -> None:
