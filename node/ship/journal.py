@@ -6,7 +6,9 @@ entry if the cursor's own is gone or filtered out. So each read is a new run wit
 
 from __future__ import annotations
 
+import glob
 import os
+import re
 import subprocess
 import time
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
@@ -30,6 +32,7 @@ ENTRY_BYTES_MAX: Final = 4 * MiB
 _PORTION_ENTRIES: Final = 2000
 _NO_UNIT: Final = "Failed to add filter for units: No data available"
 """The error for a pattern of units that matches none so far."""
+_BOOT_ID: Final = re.compile("[0-9a-f]{32}")
 _WRITER: Final = (
     "_BOOT_ID",
     "_TRANSPORT",
@@ -67,9 +70,11 @@ class Journal:
         self._options = [f"--directory={folder}"] if folder else []
         self._warn = warn
 
-    def entries(self, units: Sequence[str], after: str = "") -> Generator[JournalEntry, None, None]:
-        """Yield the entries of these units, or of all, that follow the cursor `after`."""
-        selection = [f"--unit={each}" for each in units]
+    def entries(
+        self, units: Sequence[str], after: str = "", boot: str = ""
+    ) -> Generator[JournalEntry, None, None]:
+        """Yield the entries that follow the cursor `after`; `units` and `boot` select some."""
+        selection = [f"--unit={each}" for each in units] + ([f"_BOOT_ID={boot}"] if boot else [])
         with closing(self._lines("--all", *selection, cursor=after)) as lines:
             for number, line in enumerate(lines):
                 if line is None and not number and after and self._begins_at(after, selection):
@@ -80,7 +85,26 @@ class Journal:
                     yield entry
 
     def has(self, cursor: str) -> bool:
-        return self._begins_at(cursor, [])
+        in_boot = [f"_BOOT_ID={boot_of(cursor)}"]  # another host's entry may have the same time
+        return self._begins_at(cursor, []) or self._begins_at(cursor, in_boot)
+
+    def boots(self, files: Sequence[str] = ()) -> list[str]:
+        """Return the ids of the boots in the journal, or in these files."""
+        source = [f"--file={glob.escape(each)}" for each in files] or None
+        return [each for each in self._values("_BOOT_ID", source) if _BOOT_ID.fullmatch(each)]
+
+    def has_one_host(self) -> bool:
+        """Return whether all entries have one machine id and name. Clones share the id."""
+        return all(len(self._values(name)) <= 1 for name in ("_MACHINE_ID", "_HOSTNAME"))
+
+    def first_of(self, boot: str) -> str:
+        """Return the cursor of a boot's first entry; empty if it has none."""
+        return "".join(each.cursor for each in self._first(1, f"_BOOT_ID={boot}"))
+
+    def last_of(self, boot: str, until: str) -> str:
+        """Return the cursor of a boot's last entry up to the cursor `until`; empty if none."""
+        found = self._first(1, "--reverse", f"_BOOT_ID={boot}", cursor=until)
+        return "".join(each.cursor for each in found)
 
     def is_newer_than(self, cursor: str) -> bool:
         """Return whether all entries are from one boot, other than the cursor's.
@@ -88,8 +112,12 @@ class Journal:
         That is a journal in memory after a reboot, whose clock may be behind the cursor.
         """
         ends = [*self._first(1), *self._first(1, "--reverse")]
-        boots = {_parts(each.cursor).get("b") for each in ends}
-        return len(boots) == 1 and _parts(cursor).get("b") not in boots
+        boots = {boot_of(each.cursor) for each in ends}
+        return len(boots) == 1 and boot_of(cursor) not in boots
+
+    def _values(self, field: str, source: list[str] | None = None) -> list[str]:
+        lines = self._lines(f"--field={field}", cursor="", source=source)
+        return sorted({each.decode(errors="replace").strip() for each in lines if each})
 
     def _begins_at(self, cursor: str, selection: list[str]) -> bool:
         return any(_is_same(e.cursor, cursor) for e in self._first(1, *selection, cursor=cursor))
@@ -107,11 +135,19 @@ class Journal:
         with closing(self._lines(*options, cursor=cursor)) as lines:
             return [_parse(each or b"") for each in islice(lines, count)]
 
-    def _lines(self, *options: str, cursor: str) -> Generator[bytes | None, None, None]:
+    def _lines(
+        self, *options: str, cursor: str, source: list[str] | None = None
+    ) -> Generator[bytes | None, None, None]:
         """Yield the lines that `journalctl` prints, and None for one that is too long."""
         from tempfile import TemporaryFile  # every command would pay for it
 
-        command = ["journalctl", "--output=json", "--no-pager", *self._options, *options]
+        command = [
+            "journalctl",
+            "--output=json",
+            "--no-pager",
+            *(source or self._options),
+            *options,
+        ]
         command += [f"--cursor={cursor}"] if cursor else []
         variables = os.environ | {"LC_ALL": "C", "SYSTEMD_COLORS": "0"}
         with TemporaryFile() as stderr:
@@ -158,6 +194,20 @@ def _parse(line: bytes) -> JournalEntry:
 
 def _parts(cursor: str) -> dict[str, str]:
     return dict(each.partition("=")[::2] for each in cursor.split(";"))
+
+
+def boot_of(cursor: str) -> str:
+    return cursor.partition(";b=")[2].partition(";")[0]
+
+
+def time_of(cursor: str) -> int:
+    """Return an entry's time by the wall clock, in µs; 0 for an empty cursor."""
+    return int(_parts(cursor).get("t", "0"), 16)
+
+
+def uptime_of(cursor: str) -> int:
+    """Return an entry's time since its boot, in µs; -1 for an empty cursor."""
+    return int(_parts(cursor).get("m", "-1"), 16)
 
 
 def _is_same(cursor: str, other: str) -> bool:

@@ -6,16 +6,19 @@ import os
 import re
 import time
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing
+from functools import cache, partial
 from typing import Final
 
 from msgspec.structs import replace
 
 from cute_logger.client.sync_client import Client
 
+from .boots import BOOTS_MAX, ActiveFiles, Boots
 from .entries import Source
-from .journal import Journal, JournalError, JournalReader
+from .files import FileChanged
+from .journal import Journal, JournalEntry, JournalError, JournalReader, boot_of, time_of, uptime_of
 from .positions import CHANGES_MAX, Position, Positions
 from .sender import CHECK_S, ResumingSender
 
@@ -50,6 +53,9 @@ class JournalSender(ResumingSender):
         self._journal = Journal(folder, self._warn_once)
         self._outdated: set[str] = set()
         """Cursors from a journal that no longer exists."""
+        self._files = ActiveFiles(os.fsdecode(self._folder))
+        self._current: dict[str, Position] = {}
+        """This round's position by unit. A new one is saved with its first entry."""
 
     def run(self) -> None:
         """Send the new entries, or follow the journal forever. Raises CuteError, JournalError."""
@@ -62,7 +68,7 @@ class JournalSender(ResumingSender):
                 self._warn_once(str(error))
 
     def _try_round(self, is_fresh: bool) -> None:
-        if not is_fresh and time.monotonic() >= self._checked_at + CHECK_S:
+        if is_due := not is_fresh and time.monotonic() >= self._checked_at + CHECK_S:
             self._checked_at, is_fresh = time.monotonic(), self._positions.is_replaced()
         if is_fresh:
             self._positions = Positions(
@@ -71,40 +77,162 @@ class JournalSender(ResumingSender):
             for position in self._positions.stale:
                 self._positions.forget(position)
                 self._commit()
-        for cursor, positions in self._by_cursor().items():
-            if is_fresh and cursor and not self._journal.has(cursor):
-                self._warn_once(
-                    "the journal no longer has the last entry that was sent: later ones may be lost"
-                )
-                if self._journal.is_newer_than(cursor):
-                    self._outdated.add(cursor)
-            self._send(positions, "" if cursor in self._outdated else cursor)
+        self._current = self._unit_positions()
+        for cursor in {each.cursor for each in self._current.values() if is_fresh and each.cursor}:
+            if self._warn_if_lost(cursor) and self._journal.is_newer_than(cursor):
+                self._outdated.add(cursor)
+        listed = self._journal.boots() if self._folder else []
+        try:
+            if listed:
+                self._assign(listed)
+                self._send_boots(listed if is_fresh or is_due else self._active(listed), is_fresh)
+            self._send_shared(set(listed))
+        except JournalError:
+            self._commit()
+            raise
+        self._commit()
 
-    def _by_cursor(self) -> dict[str, list[Position]]:
-        """Group the units' positions. A new unit continues where the whole journal has ended."""
+    def _unit_positions(self) -> dict[str, Position]:
+        """Return the position by unit. A new unit continues where the whole journal has ended."""
         known = {
             os.fsdecode(each.name): each
             for each in self._positions.by_id.values()
             if each.path == self._folder
         }
-        start = known[_ALL].cursor if _ALL in known else ""
-        groups = defaultdict(list)
-        for unit in self._units:
-            new = Position(
-                name=os.fsencode(unit), since=time.time(), path=self._folder, cursor=start
+        whole = known.get(_ALL) or Position(name=b"", since=0)
+        return {
+            unit: known.get(unit)
+            or Position(
+                name=os.fsencode(unit),
+                since=time.time(),
+                path=self._folder,
+                cursor=whole.cursor,
+                boots=whole.boots,
             )
-            position = known.get(unit, new)
-            groups[position.cursor].append(position)
-        return groups
+            for unit in self._units
+        }
 
-    def _send(self, positions: list[Position], cursor: str) -> None:
-        units = [os.fsdecode(each.name) for each in positions if each.name]
-        reader, is_empty = JournalReader(self._batch, self._source), not cursor
-        with closing(self._journal.entries(units, cursor)) as entries:
-            for reached in reader.convert(entries, may_wait=self._follows):
-                for position in positions:
-                    self._positions.put(replace(position, cursor=reached))
-                self._commit()
-                is_empty = False
-        if units and is_empty:
-            self._warn_once(f"the journal has no entries of {', '.join(units)} so far")
+    def _warn_if_lost(self, cursor: str) -> bool:
+        if is_lost := not self._journal.has(cursor):
+            self._warn_once(
+                "the journal no longer has the last entry that was sent: later ones may be lost"
+            )
+        return is_lost
+
+    def _assign(self, listed: list[str]) -> None:
+        """Enter the boots in the positions. Those of a single host share one cursor."""
+        has_one_host, last_of = cache(self._journal.has_one_host), cache(self._journal.last_of)
+        limit = BOOTS_MAX // len(self._units)
+        for unit, position in self._current.items():
+            known, cursor = position.boots or Boots(), self._start(position.cursor)
+            boots = known.with_listed(dict.fromkeys(listed), limit)
+            is_unchanged = boots == known and boots.is_complete
+            if not known.own and (is_unchanged or has_one_host()):
+                boots = boots.shared()
+            else:
+                boots = boots.separated(partial(last_of, until=cursor) if cursor else lambda _: "")
+            if boots.own and not boots.is_complete:
+                self._warn_once(
+                    f"the folder has more than {limit} boots, so entries that arrive late may be"
+                    " lost: remove old files, split the folder, or name fewer units"
+                )
+            self._current[unit] = replace(position, boots=boots)
+            if position.id in self._positions.by_id:
+                self._positions.put(self._current[unit])
+
+    def _active(self, listed: list[str]) -> list[str]:
+        """Return the boots whose files are being written. Reading each one takes a process."""
+        if not any(_own_cursors(each) for each in self._current.values()):
+            return []
+        try:
+            return self._journal.boots(files) if (files := self._files.poll()) else []
+        except JournalError:  # a file is unreadable, or was just renamed
+            return listed
+
+    def _send_boots(self, boots: list[str], is_fresh: bool) -> None:
+        """Send the entries of the boots that have their own cursors, the oldest boot first."""
+        units: dict[tuple[str, str], list[str]] = defaultdict(list)
+        for unit, position in self._current.items():
+            own = _own_cursors(position)
+            for boot in filter(own.__contains__, boots):
+                units[boot, own[boot]].append(unit)
+        starts = {key: time_of(key[1] or self._journal.first_of(key[0])) for key in units}
+        for boot, cursor in sorted(units, key=starts.__getitem__):
+            if is_fresh and cursor:
+                self._warn_if_lost(cursor)
+            reader, group = JournalReader(self._batch, self._source), units[boot, cursor]
+            with closing(self._journal.entries([*filter(None, group)], cursor, boot)) as entries:
+                for reached in reader.convert(entries, may_wait=self._follows):
+                    self._advance(group, reached, boot)
+
+    def _send_shared(self, listed: set[str]) -> None:
+        """Send all other entries. Units with equal cursors are read together."""
+        units: dict[object, list[str]] = defaultdict(list)
+        for unit, position in self._current.items():
+            units[position.cursor, frozenset(_own_cursors(position))].append(unit)
+        for group in units.values():
+            positions, names = [self._current[each] for each in group], [*filter(None, group)]
+            reader, cursor = JournalReader(self._batch, self._source), positions[0].cursor
+            rest = _SharedEntries([*map(_own_cursors, positions)], partial(self._check, listed))
+            reached = ""
+            with closing(self._journal.entries(names, self._start(cursor))) as entries:
+                for reached in reader.convert(rest.select(entries), may_wait=self._follows):
+                    self._advance(group, reached)
+            if rest.passed and reached == rest.selected:
+                self._advance(group, rest.passed)
+            if names and not (self._start(cursor) or reached or rest.has_skipped):
+                self._warn_once(f"the journal has no entries of {', '.join(names)} so far")
+
+    def _check(self, listed: set[str], boot: str) -> None:
+        """Raise FileChanged if a boot has appeared since the listing, and so has no cursor yet."""
+        if self._folder and boot not in listed:
+            if boot in self._journal.boots():
+                raise FileChanged
+            listed.add(boot)  # its entries lack the field, and cannot be selected
+
+    def _start(self, cursor: str) -> str:
+        return "" if cursor in self._outdated else cursor
+
+    def _advance(self, units: list[str], cursor: str, boot: str = "") -> None:
+        """Move the shared cursor of some units, or that of a boot; commit if the batch is full."""
+        for unit in units:
+            position = self._current[unit]
+            if boot and position.boots:
+                position = replace(position, boots=position.boots.with_cursor(boot, cursor))
+            else:
+                position = replace(position, cursor=cursor)
+            self._current[unit] = position
+            self._positions.put(position)
+        if self._batch.is_full or not boot:
+            self._commit()
+
+
+class _SharedEntries:
+    """A filter that leaves out the entries of boots with their own cursors.
+
+    The shared cursor moves past those too, once they are stored. Older builds resume from it.
+    """
+
+    def __init__(self, own: list[dict[str, str]], check: Callable[[str], None]) -> None:
+        """`own` has the cursors of each unit, and `check` gets the boot of each other entry."""
+        self._stored_us = {boot: max(uptime_of(each[boot]) for each in own) for boot in own[0]}
+        self._check = check
+        self.selected = self.passed = ""
+        """The last entry that was yielded; the last after it up to which all are stored."""
+        self.has_skipped = False
+
+    def select(self, entries: Iterable[JournalEntry]) -> Iterator[JournalEntry]:
+        is_stored = True
+        for entry in entries:
+            if (stored_us := self._stored_us.get(boot := boot_of(entry.cursor))) is None:
+                self._check(boot)
+                self.selected, self.passed = entry.cursor, ""
+                yield entry
+                continue
+            self.has_skipped = True
+            if is_stored := is_stored and uptime_of(entry.cursor) <= stored_us:
+                self.passed = entry.cursor
+
+
+def _own_cursors(position: Position) -> dict[str, str]:
+    return position.boots.own if position.boots else {}

@@ -24,6 +24,7 @@ from cute_logger.client.models.streams import StreamInfo
 from cute_logger.client.record import Record
 from cute_logger.client.sync_client import Client
 
+from .boots import Boots
 from .files import DISTINCT_HEADS, LogFile, family
 
 CHANGES_MAX: Final = 99
@@ -55,7 +56,9 @@ class Position(msgspec.Struct, frozen=True, kw_only=True):
     is_retired: bool = False
     """True once the file is gone, and its folder has been searched for a copy."""
     cursor: str = ""
-    """For the journal, the last entry that is stored."""
+    """For the journal, the last entry that is stored, in the order of `journalctl`."""
+    boots: Boots | None = None
+    """For a folder of journal files. Older builds drop this field when they move `cursor`."""
     stream_ids: tuple[str | None, str | None] = (None, None)
     """Ids of the stream of lines and that of positions. A restore of the cluster changes both."""
 

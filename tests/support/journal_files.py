@@ -6,6 +6,7 @@ import shutil
 import struct
 import subprocess
 from pathlib import Path
+from typing import Any
 
 WRITER = shutil.which("systemd-journal-remote", path="/usr/lib/systemd:/lib/systemd")
 
@@ -19,17 +20,26 @@ class JournalFiles:
         self.us = 1_738_324_800_000_000
         """Time of the last entry. Each one adds a millisecond."""
 
-    def write(self, *messages: str | bytes, unit: str = "shop", file: str = "a") -> None:
-        """Add the lines that a service has printed."""
+    def write(
+        self, *messages: str | bytes, unit: str = "shop", file: str = "a", **fields: object
+    ) -> None:
+        """Add a service's lines. `fields` replace the usual ones; None omits one."""
+        usual = {"_BOOT_ID": f"{self.boot:032x}", "_TRANSPORT": "stdout", "PRIORITY": 6}
+        usual |= {"SYSLOG_IDENTIFIER": unit, "_SYSTEMD_UNIT": f"{unit}.service"}
+        common = "".join(f"{name}={value}\n" for name, value in (usual | fields).items() if value)
         export = bytearray()
         for message in messages:
             self.us += 1000
             raw = message.encode() if isinstance(message, str) else message
-            export += (
-                f"__REALTIME_TIMESTAMP={self.us}\n__MONOTONIC_TIMESTAMP={self.us}\n"
-                f"_BOOT_ID={self.boot:032x}\n_TRANSPORT=stdout\nPRIORITY=6\n"
-                f"SYSLOG_IDENTIFIER={unit}\n_SYSTEMD_UNIT={unit}.service\n"
-            ).encode()
+            times = f"__REALTIME_TIMESTAMP={self.us}\n__MONOTONIC_TIMESTAMP={self.us}\n"
+            export += (times + common).encode()
             export += b"MESSAGE\n" + struct.pack("<Q", len(raw)) + raw + b"\n\n"
         command = [str(WRITER), f"--output={self.folder}/{file}.journal", "-"]
         subprocess.run(command, input=export, check=True, capture_output=True)
+
+    def write_as(self, host: int, *messages: str, late_s: float = 0, **options: Any) -> None:
+        """Add lines to the file of a host, which has logged them `late_s` seconds ago."""
+        ids = {"_MACHINE_ID": f"{host:032x}", "_BOOT_ID": f"{host:016x}{self.boot:016x}"}
+        self.us -= round(late_s * 1e6)
+        self.write(*messages, **{"file": f"remote-{host}"} | ids | options)
+        self.us += round(late_s * 1e6)

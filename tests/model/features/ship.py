@@ -67,13 +67,17 @@ async def ship_journal(run: Run) -> None:
     await run.create(name, {})
     (partition,) = run.model.topic(name)
     kept, files = await _create_positions(run, partition), JournalFiles(run.folder / name)
-    files.us = EPOCH_MS * 1000
+    files.us = (EPOCH_MS + 5000) * 1000
     for batch in range(2):
-        texts = [f"ERROR: ü {batch}.{number}" for number in range(run.random.choice([1, 5]))]
-        files.write(*texts)
+        texts = []
+        for host in range(1, run.random.choice([2, 3])):
+            lines = [f"ERROR: ü {host}.{batch}.{n}" for n in range(run.random.choice([1, 5]))]
+            files.write_as(host, *lines, late_s=host)
+            texts += lines
         await run.cute("ship", name, "--journal", "--directory", files.folder)
         contents = await _appended(run, partition)  # journalctl orders fields at random
         stored = [json.loads(each.value)["message"] for each in contents]
+        stored.sort(key=lambda each: each.partition(".")[0])  # only a host's order is fixed
         require(stored == texts, f"expected the entries {texts}, got {stored}")
         run.model.write([*each_to(kept, await _appended(run, kept)), *each_to(partition, contents)])
     await delete(run, kept.name)
