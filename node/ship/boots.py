@@ -54,8 +54,10 @@ class Boots(msgspec.Struct, frozen=True):
 
     def separated(self, last_stored: Callable[[str], str]) -> Boots:
         """Return the table with an own cursor for each boot; `last_stored` finds a missing one."""
-        cursors = {k: last_stored(k) if v is None else v for k, v in self.cursors.items()}
-        return Boots(cursors, self.is_complete)
+        return Boots(
+            {k: last_stored(k) if v is None else v for k, v in self.cursors.items()},
+            self.is_complete,
+        )
 
     def with_cursor(self, boot: str, cursor: str) -> Boots:
         return Boots(self.cursors | {boot: cursor}, self.is_complete)

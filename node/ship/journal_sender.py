@@ -158,11 +158,11 @@ class JournalSender(ResumingSender):
                 units[boot, own[boot]].append(unit)
         starts = {key: time_of(key[1] or self._journal.first_of(key[0])) for key in units}
         for boot, cursor in sorted(units, key=starts.__getitem__):
-            if is_fresh and cursor:
-                self._warn_if_lost(cursor)
             reader, group = JournalReader(self._batch, self._source), units[boot, cursor]
             with closing(self._journal.entries([*filter(None, group)], cursor, boot)) as entries:
-                for reached in reader.convert(entries, may_wait=self._follows):
+                for number, reached in enumerate(reader.convert(entries, may_wait=self._follows)):
+                    if is_fresh and cursor and not number:  # a finished boot may be vacuumed
+                        self._warn_if_lost(cursor)
                     self._advance(group, reached, boot)
 
     def _send_shared(self, listed: set[str]) -> None:

@@ -94,6 +94,15 @@ def test_the_vacuum_of_one_hosts_unsent_entries_is_reported(log, files) -> None:
     assert ("may be lost" in warning, messages(log)) == (True, ["one", "two", "three"])
 
 
+def test_the_vacuum_of_a_finished_boot_is_no_loss(log, files) -> None:
+    files.write_as(1, "one", file="user-1000")
+    files.write_as(1, "two")
+    files.write_as(2, "three")
+    ship(log, files)
+    (files.folder / "remote-1.journal").unlink()
+    assert (ship(log, files), messages(log)) == ([], ["one", "two", "three"])
+
+
 def test_a_host_that_appears_during_a_run_is_sent_whole(log, files, monkeypatch) -> None:
     files.write_as(1, "first")
     entries = Journal.entries
