@@ -140,7 +140,7 @@ async def _syslog_ng(trial: Trial, cluster: ProcessCluster, texts: list[str]) ->
             ("batch-timeout-and-default-window", waiting, 1000, 3000),
         ):
             await log.create_stream(name, {"compression.type": "zstd"})
-            text = text.replace(_LINES, f"{_LINES}?stream={name}")
+            text = text.replace(f"{_LINES}?", f"{_LINES}?stream={name}&")
             data = b"".join(syslog_line(each.encode()) for each in texts[:count])
             command = partial(syslog_ng, trial.folder, url, recipe=text, window=window)
             with shipping(command) as (devices, pid):
