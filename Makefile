@@ -29,7 +29,7 @@ ALIASES := memory catchup backup archive disaster compaction millions streams or
 
 .PHONY: help up test test-slow test-fast test-all lint docs site dist load $(ALIASES) figures \
 	bench bench-peers peers-installed growth profile screenshots hours model chaos mutations \
-	contract fuzz kafka takeover properties saturation overload constraints clean
+	contract fuzz kafka takeover properties saturation overload senders constraints clean
 
 help:
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-11s %s\n", $$1, $$2 }' Makefile
@@ -128,6 +128,9 @@ saturation: $(STAMP)
 
 overload: $(STAMP)
 	$(MODULE) campaigns.overload $(BENCH)
+
+senders: $(STAMP)
+	$(MODULE) campaigns.senders $(BENCH)
 
 model: $(STAMP)  ## check the whole product against a model, for ten minutes
 	$(MODULE) model $(BENCH)

@@ -48,7 +48,7 @@ async def test_lines_arrive_after_odd_ones_and_a_restart(tmp_path) -> None:
     assert error == {
         "time": "2026-01-31T12:00:00.123000Z",
         "level": "ERROR",
-        "severity": "err",
+        "severity": "3",
         "service": "shop",
         "message": 'the "disk" failed',
         "host": "web-1",
