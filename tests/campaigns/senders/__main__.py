@@ -34,6 +34,8 @@ PHASES: Final = ("backlog", "failover", "outage", "stop", "kill")
 _STALL_S: Final = 120.0
 """Time without a new line after which the missing ones count as lost."""
 _QUIET_S: Final = 10.0
+_PATIENCE_S: Final = 300.0
+"""Time for nodes to start and elect a leader on a busy machine."""
 _MARK: Final = re.compile(r"<([\w-]+) (\w+) (\d+)>")
 _ERROR_EVERY: Final = 50
 
@@ -78,13 +80,13 @@ class Campaign:
         await self._settle("backlog")
         async with self._writing("failover"):
             await asyncio.sleep(3)
-            leader = await cluster.leader()
+            leader = await cluster.leader(_PATIENCE_S)
             print(f"killing the leader {leader}; the recipes name {followed}", flush=True)
             self._has_killed_their_node = leader == followed
             cluster.kill(leader)
-            await cluster.leader()
+            await cluster.leader(_PATIENCE_S)
             cluster.start(leader)
-            await cluster.leader()
+            await cluster.leader(_PATIENCE_S)
         await self._settle("failover")
         async with self._writing("outage"):
             await asyncio.sleep(3)
@@ -134,7 +136,7 @@ class Campaign:
         self._cluster.kill()
         yield
         self._cluster.start()
-        await self._cluster.leader()
+        await self._cluster.leader(_PATIENCE_S)
 
     async def _settle(self, phase: str) -> None:
         """Read until all promised lines have arrived, and no others do."""
@@ -195,7 +197,7 @@ def _restart(sender: Sender, is_killed: bool) -> None:
 async def main(options: argparse.Namespace, folder: Path) -> bool:
     senders, is_installed = {}, True
     async with ProcessCluster.running(folder / "nodes", tls=True, root_token=ROOT) as cluster:
-        ca, leader = cluster.variables["CUTE_CA"], await cluster.leader()
+        ca, leader = cluster.variables["CUTE_CA"], await cluster.leader(_PATIENCE_S)
         names = sorted(cluster.http, key=lambda each: (each == leader) != options.at_leader)
         async with AsyncClient(cluster.urls, token=ROOT, ca=ca, timeout=120) as log:
             await log.create_stream("logs", {"compression.type": "zstd"})
