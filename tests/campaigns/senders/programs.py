@@ -83,7 +83,7 @@ class Sender:
     setup: Setup
     commands: list[list[str]]
     give: Callable[[list[str]], None] | None = None
-    """By default, lines go to stdin."""
+    """The function that takes lines; None for stdin."""
     variables: dict[str, str] = field(default_factory=dict)
     port: int = 0
     """The port on which it takes syslog messages, instead of by `give`."""
