@@ -78,6 +78,8 @@ class _TextReader(RecognizingConverter):
         self._line = {}
         if record.body and not (record.severity_number or record.severity_text):
             self.add(_decode_text(record.body.string_value).encode())
+        if _valid_time_ns(record.time_unix_nano):
+            self._line.pop("redated", None)
         return self._line
 
     def _store(self, line: dict[str, Any], *_: object) -> None:
@@ -97,11 +99,10 @@ def _convert_record(
     line: dict[str, Any] = {}
     headers = {}
     stated = reader.read(record) if reader else None
+    is_read = stated is not None and len(stated) > 0
     nanos = record.time_unix_nano
     if type(nanos) is not int or not 0 < nanos < _NANOS_END:
         nanos = _valid_time_ns(nanos) or _substitute_time_ns(record, stated, counts)
-    elif stated:
-        stated.pop("redated", None)
     if nanos:
         line["time"] = _EPOCH + nanos // 1000 * _MICROSECOND
     level, severity = _LEVELS.get(record.severity_number, ""), record.severity_text
@@ -110,13 +111,15 @@ def _convert_record(
         line["level"] = headers["level"] = level
     if named and named != level:
         line["severity"] = _decode_text(severity)
-    if record.severity_number and record.severity_number not in _LEVELS:
-        line["severityNumber"] = record.severity_number
+    if stated:
+        _move_stated(stated, ("level", "severity"), line, headers)
     if logger:
         line["logger"] = headers["logger"] = logger
     if service is not None:
         line["service"] = service
-    body = _add_stated(line, headers, stated) if stated else _convert_value(record.body)
+    body = stated if is_read else _convert_value(record.body)
+    if stated:
+        _move_stated(stated, ("logger", "service", "message"), line, headers)
     if body is not None and type(body) is not dict:
         line["message"] = body
     _add_context(line, record)
@@ -144,16 +147,15 @@ def _substitute_time_ns(record: Any, stated: dict[str, Any] | None, counts: Coun
     return nanos
 
 
-def _add_stated(
-    line: dict[str, Any], headers: dict[str, str], stated: dict[str, Any]
-) -> dict[str, Any]:
-    """Move the usual fields of a text to the line, if it lacks them; return the others."""
-    for name in ("level", "severity", "logger", "service", "message"):
+def _move_stated(
+    stated: dict[str, Any], names: Sequence[str], line: dict[str, Any], headers: dict[str, str]
+) -> None:
+    """Move these fields of a text to the line, if it lacks them."""
+    for name in names:
         if name in stated and name not in line:
             line[name] = value = stated.pop(name)
             if name in ("level", "logger") and type(value) is str and len(value) <= NAME_CHARS_MAX:
                 headers[name] = value
-    return stated
 
 
 def _valid_time_ns(time: float | None) -> int:
@@ -166,7 +168,12 @@ def _level_named(severity: str) -> str:
 
 
 def _add_context(line: dict[str, Any], record: Any) -> None:
-    """Add a record's event name and ids. An id of zeros or of the wrong length is no id."""
+    """Add a record's unknown severity number, its event name and its ids.
+
+    An id of zeros or of the wrong length is no id.
+    """
+    if (number := record.severity_number) and number not in _LEVELS:
+        line["severityNumber"] = number
     if event := record.event_name:
         line["event"] = _decode_text(event)
     if given := record.trace_id:
