@@ -10,6 +10,7 @@ import re
 from array import array
 from codecs import BOM_UTF8
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from functools import cache
 from typing import Annotated, Any, Final, TypeAlias
 
@@ -17,10 +18,11 @@ import msgspec
 from msgspec import Meta, Raw
 
 from ...log_lines.unicode import valid_unicode
-from ...requests.problems import invalid
+from ...requests.problems import Problem, invalid
 from ..validation import json_error
 from .batches import LINES_MAX, limit_problem
 from .json_scanner import JsonScanner, MalformedJson
+from .otlp_numbers import Nanos, is_repairable, repair_numbers
 from .spool import Bytes
 
 Scope: TypeAlias = tuple[Any, int, Iterable[Any]]
@@ -80,6 +82,10 @@ def _message_classes() -> tuple[Any, ...]:
                 message.field.add(
                     name="event_name", number=12, label="LABEL_OPTIONAL", type="TYPE_STRING"
                 )
+            for field in message.field:
+                if field.name == "severity_number":  # an enum of proto2 drops unknown numbers
+                    field.type = field.TYPE_INT32
+                    field.ClearField("type_name")
         pool.Add(file)
     return tuple(
         message_factory.GetMessageClass(pool.FindMessageTypeByName(each.DESCRIPTOR.full_name))
@@ -225,13 +231,12 @@ class _Head(_Message, frozen=True):
     attributes: Sequence[_KeyValue] | None = None
 
 
-_Nanos: TypeAlias = Annotated[int, Meta(ge=0)] | Annotated[float, Meta(ge=0)]
 _Hex: TypeAlias = Annotated[str, Meta(pattern=r"\A[0-9a-fA-F]*\Z")]
 
 
 class _LogRecord(_Message, frozen=True):
-    time_unix_nano: _Nanos | None = None
-    observed_time_unix_nano: _Nanos | None = None
+    time_unix_nano: Nanos | None = None
+    observed_time_unix_nano: Nanos | None = None
     severity_number: int | None = None
     severity_text: str | None = None
     body: AnyValue | None = None
@@ -278,7 +283,13 @@ def from_json(raw: Bytes, body_bytes_max: int, bytes_max: int) -> Iterator[Resou
         yield from _LargeJson(raw, max(bytes_max, body_bytes_max)).resources()
         return
     _check_value_count(raw, body_bytes_max)
-    resources = _decode_message(_REQUEST, valid_unicode(raw) or b"{}").resource_logs or ()
+    try:
+        resources = _decode_message(_REQUEST, valid_unicode(raw) or b"{}").resource_logs or ()
+    except Problem:
+        if is_repairable(raw):
+            raise
+        yield from _LargeJson(raw, max(bytes_max, body_bytes_max)).resources()  # repairs each part
+        return
     scopes = [scope for each in resources for scope in each.scope_logs or ()]
     _Counter(raw).add(len(resources) + sum(1 + len(each.log_records or ()) for each in scopes))
     for each in resources:
@@ -364,7 +375,15 @@ def _json_scope(logs: _ScopeLogs) -> Scope:
 
 def _decode_message(decoder: msgspec.json.Decoder[Any], raw: bytes | Raw) -> Any:
     try:
-        return decoder.decode(raw)
+        try:
+            return decoder.decode(raw)
+        except msgspec.DecodeError as error:
+            text = bytes(raw)
+            is_misfit = isinstance(error, msgspec.ValidationError)
+            if (is_misfit or b"NaN" in text or b"Infinity" in text) and is_repairable(text):
+                with suppress(ValueError):  # the decoder reports it below
+                    text = repair_numbers(text)
+            return decoder.decode(text)
     except msgspec.ValidationError as error:
         place = " in a log record" if decoder is _RECORD else ""
         raise invalid("body", f"is not valid OTLP{place}: {error}") from error
