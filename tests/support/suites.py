@@ -73,6 +73,7 @@ SLOW: Final = (
     "node/ship/test_command.py",
     "node/ship/test_files.py",
     "node/ship/test_journal.py",
+    "node/ship/test_journal_hosts.py",
     "node/test_alerts.py",
     "node/test_departing_clients.py",
     "node/test_digests.py",
