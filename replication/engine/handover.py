@@ -12,6 +12,7 @@ import math
 from collections.abc import Iterable
 from typing import NamedTuple
 
+from ...common.health.leadership import is_electable
 from ..model.cluster_status import Latency
 from ..model.metrics import Counters
 from ..raft.core import RaftCore
@@ -81,7 +82,10 @@ class Handover:
         self._confirm_at = math.inf
         self._leaving_for: Fault | None = None
         self._waiting: tuple[int, float] | None = None
-        """Raft index of an entry that was in flight during this leader's fault, and since when."""
+        """Raft index of an entry that was in flight during this leader's fault, and since when.
+
+        It outlasts gaps in the evidence for the fault, as when a follower restarts.
+        """
 
     def poll(self, now: float) -> None:
         if now < self._check_at:
@@ -89,6 +93,7 @@ class Handover:
         self._check_at = now + CHECK_S
         core, reports = self._core, self._reports
         self._own.load.count(core.gate.sent_bytes, now)
+        self._watch_silences(now)
         fault = stall = None
         reports.wants_probes = False
         if self._own.may_exceed(self._floor_s, now):
@@ -109,12 +114,13 @@ class Handover:
             self._start_tenure(now)
             return
         core.slow_peers = self._slow_peers(self._peers())
+        core.unelectable_peers = self._unelectable_peers()
         is_attempting = now < self._retry_at or core.is_transferring
         if not is_attempting:
             self._leaving_for = None
         if fault is None or self._is_within_tenure(fault, now):
-            self._waiting = None
-        elif self._is_blocking(fault, now):
+            return
+        if self._is_blocking(fault, now):
             logger.warning("stepping down: %s", fault.reason)
             self._leaving_for = fault
             core.resign()
@@ -161,10 +167,17 @@ class Handover:
                 reports.set_tenure(Tenure(now, length_s, left_for.reason == SLOW_DISK))
                 self._confirm_at = now + CONFIRM_S
 
+    def _watch_silences(self, now: float) -> None:
+        core = self._core
+        followers = self._voters() if core.is_leader else ()
+        silences_s = {peer: core.last_seen_s(peer) or 0.0 for peer in followers}
+        self._own.outages.observe(silences_s, core.timing.append_period_s, now)
+
     def _watch_links(self, now: float, peers: dict[str, Latency]) -> None:
         """Ask for probes while this leader's links look slow; tell if its traffic is the cause."""
         reports = self._reports
-        own_s = self._at_majority(self._own.round_trip_s(peer)[1] for peer in peers)
+        trips_s = self._at_majority(self._own.round_trip_s(peer)[1] for peer in peers)
+        own_s = max(trips_s, self._outages_s(now, peers))
         if self._core.is_leader and self._floor_s < own_s < math.inf:
             idle_s = min(self._cost_with(peer, peers).network_s for peer in peers)
             queue_s = min(self._queue_s(peer, peers) for peer in peers)
@@ -199,8 +212,8 @@ class Handover:
 
     def _slowness(self, now: float, peers: dict[str, Latency]) -> Fault | None:
         """Find a wait that is markedly shorter with another leader, as is the whole append."""
-        for horizon, horizon_s in enumerate(HORIZONS_S):
-            own = self._own_cost(now, horizon_s, peers)
+        for horizon in range(len(HORIZONS_S)):
+            own = self._own_cost(now, horizon, peers)
             if not self._floor_s < max(own) < math.inf:
                 continue
             costs = {peer: self._cost_with(peer, peers, horizon) for peer in peers}
@@ -220,24 +233,29 @@ class Handover:
                     return Fault(reason, own[part], better)
         return None
 
-    def _own_cost(self, now: float, horizon_s: float, peers: dict[str, Latency]) -> Cost:
+    def _own_cost(self, now: float, horizon: int, peers: dict[str, Latency]) -> Cost:
         own = self._own
-        disk_s = own.flushes.sustained_s(now, horizon_s)
+        disk_s = own.flushes.sustained_s(now, HORIZONS_S[horizon])
         if own.is_busy():  # another leader would be as busy, and would respond as late
             return Cost(disk_s, 0.0, 0.0, 0.0)
+        trips_s = self._at_majority(own.round_trip_s(peer)[0] for peer in peers)
         return Cost(
             disk_s,
-            self._at_majority(own.round_trip_s(peer)[0] for peer in peers),
+            max(trips_s, self._outages_s(now, peers)) if horizon else trips_s,
             own.sustained_streams_wait_s(now),
             own.sustained_timer_delay_s(),
         )
+
+    def _outages_s(self, now: float, peers: dict[str, Latency]) -> float:
+        """Return the usual length of the outages that keep cutting this node off a majority."""
+        return self._at_majority(self._own.outages.sustained_s(peer, now) for peer in peers)
 
     def _cost_with(self, leader: str, peers: dict[str, Latency], horizon: int = 0) -> Cost:
         """Return the cost of an append that `leader` commits without this node, on idle links."""
         latency = peers[leader]
         followers = [
             (_disk_over_s(peers[peer], horizon), taken_us / 1e6)
-            for peer, taken_us in latency.round_trips_us.items()
+            for peer, taken_us in _round_trips_over_us(latency, horizon).items()
             if peer in peers
         ]
         needed_s = self._at_majority(map(sum, followers))
@@ -257,12 +275,22 @@ class Handover:
     def _slow_peers(self, peers: dict[str, Latency]) -> set[str]:
         """Return the voters that are markedly slower than the fastest follower."""
         times_s = {
-            peer: max(_disk_s(latency), _wait_s(latency))
+            peer: max(_disk_s(latency), _wait_s(latency), self._own.outages.longest_s(peer))
             + min(latency.round_trips_us.values(), default=0) / 1e6
             for peer, latency in peers.items()
         }
         limit_s = max(RATIO * min(times_s.values(), default=0.0), self._floor_s)
         return {peer for peer, each in times_s.items() if each > limit_s}
+
+    def _unelectable_peers(self) -> set[str]:
+        """Return the voters that report links to too few others to win an election."""
+        voters, leader = self._core.members.newest.voters(), self._core.node_id
+        services = {peer: self._reports.health_of(peer).service for peer in self._voters()}
+        return {
+            peer
+            for peer, service in services.items()
+            if service is not None and not is_electable(peer, {leader, *service.links_us}, voters)
+        }
 
     @property
     def _floor_s(self) -> float:
@@ -291,6 +319,11 @@ def _disk_over_s(latency: Latency, horizon: int) -> float:
     if horizon < len(latency.slow_flushes_us):
         return max(_disk_s(latency), latency.slow_flushes_us[horizon] / 1e6)
     return math.inf if horizon else _disk_s(latency)  # an older build does not report stalls
+
+
+def _round_trips_over_us(latency: Latency, horizon: int) -> dict[str, int]:
+    """Return the typical round trips; for the long horizon, which finds outages, the longest."""
+    return latency.round_trips_us | (latency.longest_trips_us if horizon else {})
 
 
 def _wait_s(latency: Latency) -> float:

@@ -13,6 +13,7 @@ from ..runtime import clock
 from ..runtime.runtime import Jobs, WorkerThread
 from .flush_times import HORIZONS_S, FlushTimes
 from .link_load import LinkLoad
+from .link_outages import LinkOutages
 
 SUSTAINED_COUNT = 3
 """Number of slow samples that rule out a single stall, which can span two."""
@@ -36,6 +37,7 @@ class Latencies:
     def __init__(self) -> None:
         self.flushes = FlushTimes()
         self.load = LinkLoad()
+        self.outages = LinkOutages()
         self.streams_needed_at = -math.inf
         """Last time at which apply had to wait for the streams' thread, or for a reload."""
         self.reloads: dict[int, float] = {}
@@ -108,7 +110,7 @@ class Latencies:
         """Return False if no estimate can exceed `limit_s`; much cheaper than computing them."""
         samples = (*self._round_trips.values(), self._streams_waits, self._late_seconds[-1])
         longest_s = max(self.disk_wait_s(now), *map(max, samples))
-        return longest_s > limit_s or self.flushes.has_slow_ones
+        return longest_s > limit_s or self.flushes.has_slow_ones or self.outages.are_repeated
 
     def disk_wait_s(self, now: float) -> float:
         """Return the time for which the WAL or the streams' files have not responded."""
@@ -149,14 +151,11 @@ class Latencies:
     def report(self, now: float, peers: Sequence[str]) -> Latency:
         """Return the figures for other nodes, with the round trips to `peers`."""
         flush_s = self.flushes.typical_s()
+        measured = [peer for peer in peers if peer in self._round_trips]
         return Latency(
             flush_us=None if flush_s is None else int(flush_s * 1e6),
             disk_wait_us=int(self.disk_wait_s(now) * 1e6),
-            round_trips_us={
-                peer: int(self.round_trip_s(peer)[1] * 1e6)
-                for peer in peers
-                if peer in self._round_trips
-            },
+            round_trips_us={peer: int(self.round_trip_s(peer)[1] * 1e6) for peer in measured},
             streams_wait_us=int(_reached(self._streams_waits, SUSTAINED_COUNT) * 1e6),
             timer_delay_us=int(median_high(longest_s for _, longest_s in self._late_seconds) * 1e6),
             wal_wait_us=int(self.flushes.running_s(now) * 1e6),
@@ -165,6 +164,7 @@ class Latencies:
                 int(self.flushes.occasional_s(now, horizon_s) * 1e6) for horizon_s in HORIZONS_S
             ),
             link_probes=self.load.results(int(now * 1e6)),
+            longest_trips_us={peer: int(max(self._round_trips[peer]) * 1e6) for peer in measured},
         )
 
 

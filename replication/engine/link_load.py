@@ -14,6 +14,8 @@ BURST_S = 0.1
 """The shortest interval between two calls of `LinkLoad.count`."""
 RECENT_S = 10
 """Time for which a queue affects the measured round trips, and for which a probe is valid."""
+RISING_S = 3
+"""Time over which traffic that has just begun is averaged for the size of a probe."""
 ASSUMED_BYTES_PER_S = 128 << 10
 """The bandwidth of a link that has not been probed."""
 PROBE_BYTES_MIN = 64 << 10
@@ -49,8 +51,16 @@ class LinkLoad:
         self._bursts[-1] = max(self._bursts[-1], new_bytes)
 
     def probe_bytes(self) -> int:
+        """Return the size of the probes to ask for.
+
+        It anticipates rising traffic. The request for a larger probe would wait in this node's own
+        queue, which by then can be seconds long.
+        """
+        return max(self._needed_bytes(RECENT_S), self._needed_bytes(RISING_S))
+
+    def _needed_bytes(self, seconds: int) -> int:
         """Return half a second of traffic: a traffic shaper lets a small probe pass as a burst."""
-        mean_bytes = sum([*self._sent][-RECENT_S:]) // RECENT_S
+        mean_bytes = sum([*self._sent][-seconds:]) // seconds
         return min(max(mean_bytes // 2, PROBE_BYTES_MIN), PROBE_BYTES_MAX)
 
     def queue_s(self, probe: tuple[int, int] | None) -> float:
@@ -59,7 +69,7 @@ class LinkLoad:
         `probe` is the size in bytes and the duration in microseconds of that link's probe.
         """
         bytes_per_s: float = ASSUMED_BYTES_PER_S
-        if probe is not None and _is_large_enough(probe[0], self.probe_bytes()):
+        if probe is not None and _is_large_enough(probe[0], self._needed_bytes(RECENT_S)):
             bytes_per_s = 1e6 * probe[0] / max(probe[1], 1)
         # Half the rate, because probes are inexact, and clients use the leader's link too.
         drained, backlog, peaks = bytes_per_s / 2, 0.0, []

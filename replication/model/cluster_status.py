@@ -32,6 +32,8 @@ class Latency(msgspec.Struct, frozen=True, array_like=True):
     """For each of `flush_times.HORIZONS_S`, a high estimate of the time that slow flushes took."""
     link_probes: dict[str, tuple[Number, Number]] = {}
     """Size in bytes and duration in microseconds of a recent bandwidth probe, by peer."""
+    longest_trips_us: dict[str, Number] = {}
+    """The longest of the recent round trips to each peer in `round_trips_us`."""
 
 
 class Service(msgspec.Struct, frozen=True, array_like=True):

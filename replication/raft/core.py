@@ -29,6 +29,7 @@ from typing import Any, Protocol
 
 from pysyncobj.node import Node
 
+from ...common.health.leadership import Voter, may_succeed, successor_rank
 from ..config import Timing
 from ..errors import MembershipConflict
 from ..runtime import clock
@@ -83,6 +84,8 @@ class RaftCore(LeaderRole):
         """Proposals that are not applied yet, by Raft index."""
         self.slow_peers: set[str] = set()
         """The voters that become the successor only if no other can; set by `Handover`."""
+        self.unelectable_peers: set[str] = set()
+        """The voters that hear no majority; set by `Handover`."""
         self._notice_at: float | None = None
         self._transfer: LeadershipTransfer | None = None
         self._has_next_step = False
@@ -155,7 +158,7 @@ class RaftCore(LeaderRole):
     def successor(self, among: Collection[str] | None = None) -> str | None:
         """Return the id of the best follower to take over leadership now, or None.
 
-        The follower must be a connected voter that is caught up, has disk space and is not drained.
+        The follower must be a connected voter that is caught up, and `may_lead`.
         """
         fit = [
             node
@@ -168,17 +171,22 @@ class RaftCore(LeaderRole):
         return max(fit, key=self._preference).id if fit else None
 
     def may_lead(self, peer: str) -> bool:
-        """Return whether a follower of this leader has disk space, and is not drained."""
-        node = self._node(peer)
-        return not (self._progress[node].is_short or self._is_drained(node))
+        """Return whether this leader may hand over to a follower of its own accord."""
+        return may_succeed(self._as_voter(self._node(peer)), is_leader_short=self.disk_is_short)
 
-    def _preference(self, node: Node) -> tuple[bool, bool, int, str]:
+    def _preference(self, node: Node) -> tuple[tuple[bool, ...], bool, int, str]:
         is_fast = node.id not in self.slow_peers and self._is_caught_up(node.id)
-        return not self._is_drained(node), is_fast, self._progress[node].acked, node.id
+        return successor_rank(self._as_voter(node)), is_fast, self._progress[node].acked, node.id
 
-    def _is_drained(self, node: Node) -> bool:
-        member = self.members.newest.get(node.id)
-        return member is not None and member.is_drained
+    def _as_voter(self, node: Node) -> Voter:
+        member, progress = self.members.newest.get(node.id), self._progress[node]
+        return Voter(
+            node.id,
+            progress.is_short,
+            progress.is_full,
+            is_drained=member is not None and member.is_drained,
+            is_electable=node.id not in self.unelectable_peers,
+        )
 
     # ---- messages
 

@@ -6,6 +6,7 @@ import logging
 
 from pysyncobj.node import Node
 
+from ...common.health import leadership
 from ...storage.wal.wal import Entry
 from ..config import Limits, Timing
 from ..runtime import clock
@@ -132,14 +133,13 @@ class LeaderRole(FollowerRole):
 
     def majority_has_room(self) -> bool:
         """Return whether a majority could store an append without touching its disk reserve."""
-        roomy, connected, is_any_full = 0, 0, False
-        for node in self._others:
-            progress = self._progress[node]
-            roomy += not progress.is_short
-            connected += not progress.is_short and node in self._connected
-            is_any_full |= progress.is_full
-        # A node that is down cannot substitute for one that accepts no entries.
-        return self._is_quorum((connected if is_any_full else roomy) + (not self.disk_is_short))
+        connected = [self._progress[node] for node in self._others & self._connected]
+        absent = [self._progress[node] for node in self._others - self._connected]
+        return leadership.majority_has_room(connected, absent, is_leader_short=self.disk_is_short)
+
+    def last_disk(self, peer: str) -> leadership.Disk | None:
+        """Return the disk that this leader counts `peer` with; None on a follower."""
+        return self._progress.get(self._node(peer))
 
     def _rewind(self, node: Node, progress: Progress, reply: AppendReply) -> None:
         """Resend from where the follower's log ends or differs, once for all messages in flight.
