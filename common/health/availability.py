@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Sequence
+from itertools import combinations
 from typing import Final
 
 from ..units import approx_duration
 from .model import Finding
-from .resources import DISK_HUNG_MS, blame_processor, has_full_disk, links_of
+from .outlook import Outlook, cannot_write, why_cannot_acknowledge
+from .resources import DISK_HUNG_MS, blame_processor, links_of
 from .status import (
     ClusterInfo,
     NodeInfo,
@@ -22,8 +24,8 @@ from .status import (
 
 CATCH_UP_MS: Final = 10_000
 """Time after its start in which a node is expected to catch up."""
-ELECTABLE_MS: Final = 1_000
-"""Round-trip time up to which voters elect a leader with the default timeouts."""
+FAILURES_MAX: Final = 3
+"""Most failures whose every combination `tolerable_failures` tries; beyond that it only counts."""
 
 
 def findings(status: ClusterInfo, views: Sequence[ClusterInfo]) -> Iterator[Finding]:
@@ -69,38 +71,14 @@ def bootstrap_notes(status: ClusterInfo) -> Iterator[Finding]:
 
 def tolerable_failures(status: ClusterInfo) -> int:
     """Return how many more voters can fail before appends stop; negative if the quorum is lost."""
-    working = sum(why_cannot_acknowledge(status, node) is None for node in voters_of(status))
-    return working - quorum_size(status)
-
-
-def why_cannot_acknowledge(status: ClusterInfo, node: NodeInfo) -> str | None:
-    """Return why appends cannot rely on a voter, as the words after its name; None if they can.
-
-    This is the one rule for which voters count, in `may_fail` and in `cute cluster can-stop`.
-    """
-    if not node.connected:
-        return "cannot be reached"
-    if _cannot_write(node):
-        return "has a disk that does not respond"
-    if has_full_disk(node):
-        return "has a full disk"
-    # Once any disk is full, the leader admits appends only if a connected majority has space.
-    if node.disk_is_short and any(map(has_full_disk, voters_of(status))):
-        return "is low on disk space"
-    if _is_too_far(status, node):
-        return "has round trips that are too long for an election"
-    return None
-
-
-def _is_too_far(status: ClusterInfo, node: NodeInfo) -> bool:
-    links = node.links_ms or {}
-    nearest_ms = min(filter(None, (links.get(each.id) for each in voters_of(status))), default=0)
-    timeout_ms = (node.settings or {}).get("election_timeout_max", 0)
-    return nearest_ms > max(ELECTABLE_MS, timeout_ms) and not node.links_are_full
-
-
-def _cannot_write(node: NodeInfo) -> bool:
-    return (node.wal_wait_ms or 0) > DISK_HUNG_MS
+    working = [node.id for node in voters_of(status) if not why_cannot_acknowledge(status, node)]
+    spare = len(working) - quorum_size(status)
+    # A report is a second old, and may date from before a node had all its links.
+    outlook = Outlook(status, connecting_ms=CATCH_UP_MS)
+    for count in range(1, min(spare, FAILURES_MAX) + 1):
+        if any(map(outlook.why_appends_stop, combinations(working, count))):
+            return count - 1
+    return spare
 
 
 def fenced_finding(status: ClusterInfo) -> Finding:
@@ -184,7 +162,7 @@ def _missing_nodes(views: Sequence[ClusterInfo]) -> str:
 
 def _stall_findings(status: ClusterInfo) -> Iterator[Finding]:
     leader = member_of(status, status.leader)
-    hung = [node.id for node in voters_of(status) if _cannot_write(node)]
+    hung = [node.id for node in voters_of(status) if cannot_write(node)]
     if hung and (status.leader in hung or tolerable_failures(status) < 0):
         why = f"they need the disk of {' or '.join(hung)}, which does not respond"
     elif leader is not None and (wait_ms := leader.append_wait_ms or 0) > DISK_HUNG_MS:

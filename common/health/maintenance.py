@@ -31,7 +31,7 @@ def findings(status: ClusterInfo, views: Sequence[ClusterInfo], now_ms: int) -> 
     for node in status.nodes:
         if node.drained:
             reason = (
-                f"{node.id} is drained and will not lead until `cute cluster undrain {node.id}`"
+                f"{node.id} is drained and avoids leading until `cute cluster undrain {node.id}`"
             )
             yield node_finding(node, "drained", reason, "upgrade")
     if status.leader is None:

@@ -7,6 +7,7 @@ from functools import partial
 from typing import Final, TypeAlias
 
 from ..units import approx_duration, approx_size
+from .leadership import Voter, majority_has_room
 from .load import disk_users
 from .model import Finding
 from .status import (
@@ -15,7 +16,6 @@ from .status import (
     member_of,
     node_finding,
     own_finding,
-    quorum_size,
     voters_of,
 )
 
@@ -84,7 +84,7 @@ def blame_processor(symptom: str, taken_ms: float, *nodes: NodeInfo) -> str | No
 
 
 def _disk_findings(status: ClusterInfo, nodes: Sequence[NodeInfo]) -> Iterator[Finding]:
-    short, is_refused = [node for node in nodes if node.disk_is_short], _is_refused(status)
+    short, is_refused = [node for node in nodes if node.disk_is_short], refuses_appends(status)
     for node in short:
         free = approx_size(node.disk_free_bytes or 0)
         reserve = (node.settings or {}).get("disk_reserve")
@@ -104,15 +104,20 @@ def _disk_findings(status: ClusterInfo, nodes: Sequence[NodeInfo]) -> Iterator[F
         yield Finding("appends_refused", reason, "disk-short", is_down=True)
 
 
-def _is_refused(status: ClusterInfo) -> bool:
+def refuses_appends(status: ClusterInfo) -> bool:
     """Return the leader's decision; for an older leader, which does not publish it, an estimate."""
     leader = member_of(status, status.leader)
     if leader is None or leader.refuses_appends is not None:
         return bool(leader and leader.refuses_appends)
-    voters = voters_of(status)
-    is_any_full = any(map(has_full_disk, voters))
-    roomy = sum(not node.disk_is_short and (node.connected or not is_any_full) for node in voters)
-    return bool(leader.disk_is_short) or roomy < quorum_size(status)
+    followers = [node for node in voters_of(status) if node.id != leader.id]
+    connected = [
+        Voter(node.id, bool(node.disk_is_short), has_full_disk(node))
+        for node in followers
+        if node.connected
+    ]
+    absent = [Voter(node.id) for node in followers if not node.connected]
+    has_room = majority_has_room(connected, absent, is_leader_short=False)
+    return bool(leader.disk_is_short) or not has_room
 
 
 def has_full_disk(node: NodeInfo) -> bool:

@@ -126,6 +126,10 @@ class NodeInfo:
     """True if the node leads, and its own traffic explains its slow round trips."""
     timer_delay_ms: int | None = None
     """Typical longest delay of the node's timers within a second; high if it is short of CPU."""
+    last_disk: str | None = None
+    """`ok`, `low` or `full`: the disk space that the responding leader counts an unreachable node
+    with. None for a node that it hears, from a follower, and before 0.8.0.
+    """
 
 
 @dataclass(frozen=True, slots=True)

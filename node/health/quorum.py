@@ -1,8 +1,9 @@
-"""The check whether a node may be stopped now without loss of the quorum."""
+"""The check whether a node may be stopped now without stopping appends."""
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from time import monotonic
@@ -10,8 +11,16 @@ from typing import Final
 
 from cute_logger.client.api.cluster import ProbeCalls
 from cute_logger.client.errors import InvalidRequest, NoLeader
-from cute_logger.common.health.availability import why_cannot_acknowledge
-from cute_logger.common.health.status import ClusterInfo, NodeInfo, quorum_size
+from cute_logger.common.health.outlook import Outlook, hidden_voters, why_cannot_acknowledge
+from cute_logger.common.health.status import (
+    ClusterInfo,
+    NodeInfo,
+    member_of,
+    quorum_size,
+    voters_of,
+)
+
+from .survey import query_nodes
 
 CATCH_UP_S: Final = 3.0
 """Longest wait for nodes that are catching up."""
@@ -28,13 +37,15 @@ class Verdict:
     reason: str
 
 
-async def check_can_stop(client: ProbeCalls, node: str) -> Verdict:
+async def check_can_stop(client: ProbeCalls, node: str, urls: Sequence[str] = ()) -> Verdict:
     """Check whether `node` can stop, giving the others time to catch up. Raises NoLeader.
 
     The others must store a new entry, because an idle node does not know that its disk hangs.
     That write can make the leader hand over, so the check waits for an election that it sees begin.
+    Voters that the leader does not hear are asked for their own status, starting from `urls`.
     """
     info, is_probed = await _probe(client)
+    views = await _query_views(info, urls) if urls and hidden_voters(info) else []
     now = monotonic()
     until, deadline = now + CATCH_UP_S, now + (_CHECK_S_MAX if info.leader else 0)
     baseline = info
@@ -44,7 +55,8 @@ async def check_can_stop(client: ProbeCalls, node: str) -> Verdict:
         if info.node == info.leader and is_outdated:
             baseline, until = info, min(now + CATCH_UP_S, deadline)
         if info.leader is not None:
-            verdict = stop_verdict(info, node, baseline.commit_index + (1 if is_probed else 0))
+            needed_index = baseline.commit_index + (1 if is_probed else 0)
+            verdict = stop_verdict(info, node, needed_index, views)
             if verdict.can_stop or now > until:
                 return verdict
         else:
@@ -63,36 +75,51 @@ async def _probe(client: ProbeCalls) -> tuple[ClusterInfo, bool]:
     return await client.cluster(), False
 
 
-def stop_verdict(info: ClusterInfo, node: str, commit_index: int) -> Verdict:
-    """Decide from the leader's status `info` whether `node` can stop without loss of the quorum.
+async def _query_views(info: ClusterInfo, urls: Sequence[str]) -> list[ClusterInfo]:
+    """Return the status at each node of this cluster that responds."""
+    survey = await query_nodes([*urls])
+    return [view for view in survey.views.values() if view.cluster_id == info.cluster_id]
 
-    A voter that has not replicated up to `commit_index` does not count towards the quorum.
+
+def stop_verdict(
+    info: ClusterInfo, node: str, commit_index: int, views: Sequence[ClusterInfo] = ()
+) -> Verdict:
+    """Decide from the leader's status `info` whether appends go on without `node`.
+
+    A voter that has not replicated up to `commit_index` does not count towards the quorum. `views`
+    has the statuses of voters that run, but that the leader does not hear.
     """
-    member = next((each for each in info.nodes if each.id == node), None)
+    member = member_of(info, node)
     if member is None:
         return Verdict(False, f"there is no {node}, only {_join_ids(info.nodes)}")
     if member.role != "voter":
         return Verdict(True, f"{node} has no vote")
+    outlook = Outlook(info, views)
+    why = outlook.why_appends_stop([node])
     if not member.connected:
+        # The leader does without it, but may be about to hand over to a voter that needs it.
+        if why and not outlook.why_appends_stop([]):
+            return _refusal(node, why)
         return Verdict(True, f"{node} is not heard anyway")
-    others = [each for each in info.nodes if each.role == "voter" and each.id != node]
+    others = [each for each in voters_of(info) if each.id != node]
     reasons = []
     for each in others:
-        if why := why_cannot_acknowledge(info, each):
-            reasons.append(f"{each.id} {why}")
+        if fault := why_cannot_acknowledge(info, each):
+            reasons.append(f"{each.id} {fault}")
         elif (each.match_index or 0) < commit_index:
             reasons.append(f"{each.id} has yet to catch up")
-    ready = len(others) - len(reasons)
-    if ready >= quorum_size(info):
-        handing = ". It leads, and hands leadership over first" if node == info.leader else ""
-        return Verdict(
-            True, f"{ready} others have everything, {quorum_size(info)} are needed{handing}"
-        )
-    return Verdict(
-        False,
-        f"without {node} appends would stop: {quorum_size(info)} voters are needed, and "
-        f"{' and '.join(reasons) or 'there are no others'}",
-    )
+    ready, needed = len(others) - len(reasons), quorum_size(info)
+    if ready < needed:
+        missing = " and ".join(reasons) or "there are no others"
+        return _refusal(node, f"{needed} voters are needed, and {missing}")
+    if why:
+        return _refusal(node, why)
+    handing = ". It leads, and hands leadership over first" if node == info.leader else ""
+    return Verdict(True, f"{ready} others have everything, {needed} are needed{handing}")
+
+
+def _refusal(node: str, why: str) -> Verdict:
+    return Verdict(False, f"without {node} appends would stop: {why}")
 
 
 def _join_ids(nodes: list[NodeInfo]) -> str:

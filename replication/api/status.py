@@ -397,6 +397,11 @@ class Status:
         """Return the first `count_max` damaged ranges that are being repaired."""
         return self._engine.background.repairs.damaged_ranges(count_max)
 
+    def _last_disk_of(self, node: str) -> str | None:
+        if (disk := self._core.last_disk(node)) is None:
+            return None
+        return "full" if disk.is_full else "low" if disk.is_short else "ok"
+
     def _node_status(self, member: Member, offsets_ms: Mapping[str, int]) -> NodeStatus:
         core, reports, node = self._core, self._engine.background.reports, member.id
         is_here = node == self._config.id
@@ -438,5 +443,6 @@ class Status:
             announced_raft=None if announced == member.address else address_text(announced),
             rack=self._rack_of(node),
             connection_fault=None if is_heard else self._peers.connection_fault(node),
+            last_disk=None if is_heard else self._last_disk_of(node),
             **reports.health_of(node).status_fields(),
         )

@@ -1,4 +1,4 @@
-"""The only module that depends on pysyncobj's internals.
+"""Access to pysyncobj's private fields and constants, and the check that its code is unchanged.
 
 `RaftCore` replaces most of pysyncobj 0.3.17 from a subclass and keeps its election skeleton: the
 election timer, vote granting and counting, term and vote bookkeeping, the commit count and check-
@@ -6,6 +6,9 @@ quorum. What is kept is private code of another project, so it is pinned by vers
 of every method that still runs: an upstream change stops the import instead of changing what a
 commit means. The released file's own hash is known too; where it matches, a start need not look at
 each method.
+
+`elections.py`, `following.py`, `leading.py` and `core.py` depend on these internals too: they call
+and override pysyncobj's private methods.
 """
 
 from __future__ import annotations

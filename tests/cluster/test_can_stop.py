@@ -16,6 +16,7 @@ from cute_logger import AsyncClient, ClusterInfo, NodeInfo, NoLeader
 from cute_logger.common.health.verdict import assess
 from cute_logger.node.health import quorum
 from cute_logger.node.health.quorum import check_can_stop, stop_verdict
+from cute_logger.node.health.survey import Survey
 from cute_logger.testing.cluster import CuteCluster
 from support.command import cute_here
 from support.extent import sampled
@@ -117,6 +118,53 @@ def test_may_fail_and_can_stop_agree(
     assert reason in verdict.reason
 
 
+def status_with(*changes: dict[str, Any]) -> ClusterInfo:
+    """Return the status of the leader n1, with a voter for each of `changes`."""
+    healthy = NodeInfo("", None, None, "voter", "", 9, True, 0, version="0.8.0")
+    nodes = [replace(healthy, id=f"n{number}", **each) for number, each in enumerate(changes, 1)]
+    return ClusterInfo("c", "n1", "n1", 1, 9, 9, 8, nodes)
+
+
+DRAINED = {"drained": True}
+ABSENT = {"connected": False}
+
+
+@pytest.mark.parametrize(
+    ("others", "node", "reason"),
+    [
+        ([{}, {"links_ms": {"n1": 1}}], "n1", "no leader could be elected: n2 cannot reach n3"),
+        ([{}, {"links_ms": {"n1": 1, "n2": 2_000}}], "n1", "between n2 and n3 are too long"),
+        ([LOW | {"version": "0.7.0"}, DRAINED], "n1", "n2 would lead, but is low on disk space"),
+        ([LOW, DRAINED | {"version": "0.7.0"}], "n1", None),
+        ([{}, {}, LOW, ABSENT | {"last_disk": "full"}], "n2", "and its disk was full"),
+        ([{}, {}, LOW, ABSENT | {"last_disk": "ok"}], "n2", None),
+        ([{}, {}, LOW, ABSENT], "n2", "n5 cannot be reached, so its disk may be full"),
+        ([{}, LOW, LOW, ABSENT], "n2", None),
+    ],
+)
+def test_verdict_asks_who_would_lead_and_whom_it_would_count(
+    others: list[dict[str, Any]], node: str, reason: str | None
+) -> None:
+    status = status_with({}, *others)
+    verdict = stop_verdict(status, node, 9)
+    assert verdict.can_stop == (reason is None)
+    assert (reason or "others have everything") in verdict.reason
+    assert assess(status, 0).may_fail == (0 if reason else 1)
+
+
+def test_may_fail_tries_each_combination_of_failures() -> None:
+    cut_off = {"links_ms": dict.fromkeys(("n1", "n2", "n3"), 1)}
+    assert assess(status_with({}, {}, {}, cut_off, {}), 0).may_fail == 2
+    nearly_alone = {"links_ms": dict.fromkeys(("n1", "n2"), 1)}
+    assert assess(status_with({}, {}, nearly_alone, {}, {}), 0).may_fail == 1
+
+
+def test_may_fail_waits_for_the_links_of_a_node_that_has_just_started() -> None:
+    status = status_with({}, {}, {"links_ms": {"n1": 1}, "uptime_ms": 500})
+    assert assess(status, 0).may_fail == 1
+    assert not stop_verdict(status, "n1", 9).can_stop
+
+
 class Scripted:
     """A client that gets these statuses in turn, and then the last one again."""
 
@@ -158,6 +206,22 @@ async def test_check_starts_over_after_an_election(
         seen_by("n2", "n2", 2, match, 9, 12, match),
     )
     assert (await check_can_stop(client, "n1")).can_stop == can_stop
+
+
+@pytest.mark.parametrize(("disk", "can_stop"), [({}, True), (FULL, False), (None, False)])
+async def test_voter_that_only_followers_hear_is_asked_about_its_disk(
+    counted_time, monkeypatch: pytest.MonkeyPatch, disk: dict[str, Any] | None, can_stop: bool
+) -> None:
+    hears_all = {"links_ms": dict.fromkeys(("n1", "n3", "n4", "n5"), 1)}
+    status = status_with({}, hears_all, {}, LOW, ABSENT | {"last_disk": "ok"})
+    own = replace(status_with(ABSENT, {}, {}, LOW, disk or {}), node="n5")
+
+    async def query_nodes(urls: list[str]) -> Survey:
+        return Survey({} if disk is None else {"http://n5": own}, {})
+
+    monkeypatch.setattr(quorum, "query_nodes", query_nodes)
+    client = Scripted(replace(status, commit_index=8))
+    assert (await check_can_stop(client, "n1", ["http://n1"])).can_stop == can_stop
 
 
 async def test_check_ends_if_no_leader_is_elected(counted_time) -> None:

@@ -16,6 +16,7 @@ import pytest
 
 from cute_logger.replication.config import Timing
 from cute_logger.replication.engine.handover import Handover
+from cute_logger.replication.engine.link_load import LinkLoad
 from cute_logger.replication.engine.reports import Reports
 from cute_logger.replication.model.metrics import Counters
 from cute_logger.replication.raft.messages import Reach
@@ -41,6 +42,8 @@ class Node:
         self.bytes_per_s = math.inf
         self.stalls_s = (0.0, 1.0, 0.0)
         """The length, period and start of the disk's stalls."""
+        self.outages_s = (0.0, 1.0, 0.0)
+        """The same for the outages of its links."""
         self.cluster, self.node_id, self.timing = cluster, name, Timing()
         self.gate, self.measures = self, Counters()
         newest = SimpleNamespace(members=[], voters=lambda: names)
@@ -76,6 +79,15 @@ class Node:
     def silence_s(self) -> float:
         return 0.0
 
+    def last_seen_s(self, peer: str) -> float:
+        return max(node.outage_s()[0] for node in (self, self.cluster.nodes[peer]))
+
+    def outage_s(self) -> tuple[float, float]:
+        """Return the time since the current outage began, and until it ends."""
+        length_s, period_s, start = self.outages_s
+        since_s = (self.cluster.now - start) % period_s
+        return (since_s, length_s - since_s) if since_s < length_s else (0.0, 0.0)
+
     def applied_index(self) -> int:
         return self.applied
 
@@ -96,7 +108,8 @@ class Node:
             report = msgspec.structs.replace(report, health=health)
         deliver = partial(other.reports.on_report, self.node_id, report)
         size = len(report.padding) + self.is_leader * self.cluster.queued_bytes
-        other.after(max(self.link_s, other.link_s) + size / self.bytes_per_s, deliver)
+        delay_s = max(node.link_s + node.outage_s()[1] for node in (self, other))
+        other.after(delay_s + size / self.bytes_per_s, deliver)
 
     def run(self, thread: Any, job: Any, done: Any) -> None:
         self.after(self.streams_s, partial(done, None))
@@ -234,6 +247,64 @@ def test_repeated_stalls_cause_a_transfer_unless_all_disks_have_them(cluster, st
     assert cluster.transfers == []
     cluster.leader.stalls_s = (*stalls_s, cluster.now)
     assert cluster.run(13) == "n2"
+
+
+BETWEEN_REPORTS = (0.35, 1.0, 0.98)
+"""Outages that delay no report of n1, n2 or n3, so that no round trip shows them."""
+
+
+@pytest.mark.parametrize("cluster", [3], indirect=True)
+def test_outages_that_no_round_trip_shows_cause_a_transfer(cluster) -> None:
+    for node in cluster.nodes.values():
+        node.reports._report_at = cluster.now + 0.6
+    (flapping := cluster.leader).outages_s = BETWEEN_REPORTS
+    assert cluster.run(6) == "n2"
+    assert flapping.reports.latencies.report(cluster.now, ["n2"]).longest_trips_us["n2"] < 10_000
+
+
+@pytest.mark.parametrize("cluster", [3], indirect=True)
+def test_outages_of_all_links_or_a_single_one_cause_no_transfer(cluster) -> None:
+    for node in cluster.nodes.values():
+        node.outages_s = (0.3, 0.83, 0.0)
+    cluster.run(20)
+    for node in cluster.nodes.values():
+        node.outages_s = (0.0, 1.0, 0.0)
+    cluster.run(7)
+    cluster.leader.outages_s = (1.5, 100.0, cluster.now)
+    cluster.run(7)
+    assert cluster.transfers == []
+
+
+def test_follower_with_outages_is_the_last_choice_as_successor(cluster) -> None:
+    cluster.nodes["n2"].outages_s = (0.45, 1.05, 0.0)
+    cluster.run(2)
+    for _ in range(25):
+        cluster.run(1)
+        assert cluster.leader.slow_peers == {"n2"}
+
+
+def test_gap_in_the_evidence_does_not_delay_stepping_down(cluster) -> None:
+    leader, resigned_at = cluster.leader, []
+    leader.journal = SimpleNamespace(last_index=1)
+    leader.hand_off_leadership = lambda peer, extra_s: None
+    leader.resign = lambda: resigned_at.append(cluster.now)
+    leader.flush_s = 0.3
+    while leader.reports.service.handover_reason is None:
+        cluster.run(0.1)
+    found_at = cluster.now
+    for keeps_slow_leader, for_s in ((False, 2), (True, 0.3), (False, 1.2)):
+        leader.timing.keeps_slow_leader = keeps_slow_leader
+        cluster.run(for_s)
+    assert resigned_at[0] == pytest.approx(found_at + 3, abs=0.3)
+
+
+def test_probe_that_is_requested_as_an_import_begins_stays_large_enough() -> None:
+    load, bytes_per_s = LinkLoad(), 2_000_000
+    for second in range(1, 13):
+        load.count(second * bytes_per_s, second)
+        if second == 3:
+            probe = load.probe_bytes(), 1_000
+    assert load.queue_s(probe) < 0.05
 
 
 @pytest.mark.parametrize("bytes_per_s", [5e5, 12e6])

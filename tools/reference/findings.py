@@ -190,7 +190,7 @@ KINDS: Final = {
     "settings_differ": Kind(
         "attention", "settings", "A setting that should be equal differs between nodes."
     ),
-    "drained": Kind("attention", "upgrade", "A node is drained, and will not lead."),
+    "drained": Kind("attention", "upgrade", "A node is drained, and avoids leading."),
     "bootstraps_alone": Kind(
         "note",
         "settings",

@@ -12,12 +12,17 @@ from cute_logger.testing.sim.engine.faults import lasting
 from cute_logger.testing.sim.engine.modes import LIVENESS, Mode
 from cute_logger.testing.sim.engine.runner import simulate
 from cute_logger.testing.sim.engine.world import node as node_module
-from support.extent import extent
+from support.extent import beyond_sample, extent
 from support.mutations import liveness as bugs
 from support.mutations.registry import Break
 
+LATE_SEEDS = [*map(beyond_sample, (543, 2380, 2541))]
+"""Seeds with flapping or narrow links, in which a handover takes longest."""
 
-@pytest.mark.parametrize("seed", [200, 223, 291, 340, 622, *range(1000, extent(1003, 1013))])
+
+@pytest.mark.parametrize(
+    "seed", [200, 223, 291, 340, 622, *range(1000, extent(1003, 1013)), *LATE_SEEDS]
+)
 def test_seed_serves_under_lasting_faults(seed: int) -> None:
     assert not simulate("liveness", seed).violations
 
