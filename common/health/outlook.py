@@ -1,4 +1,4 @@
-"""What becomes of appends if some voters stop, for `cute cluster can-stop` and `may_fail`.
+"""The outlook for appends if some voters stop, for `cute cluster can-stop` and `may_fail`.
 
 The outlook finds each voter that could lead afterwards, and follows the transfers that it would
 make. Every leader at which they can end must accept and commit appends. The rules for both are the

@@ -94,12 +94,9 @@ def stop_verdict(
         return Verdict(False, f"there is no {node}, only {_join_ids(info.nodes)}")
     if member.role != "voter":
         return Verdict(True, f"{node} has no vote")
-    outlook = Outlook(info, views)
-    why = outlook.why_appends_stop([node])
-    if not member.connected:
-        # The leader does without it, but may be about to hand over to a voter that needs it.
-        if why and not outlook.why_appends_stop([]):
-            return _refusal(node, why)
+    why = Outlook(info, views).why_appends_stop([node])
+    # The leader does without a hidden voter, but may be about to hand over to one that needs it.
+    if not member.connected and not (why and node in hidden_voters(info)):
         return Verdict(True, f"{node} is not heard anyway")
     others = [each for each in voters_of(info) if each.id != node]
     reasons = []

@@ -20,9 +20,9 @@ def is_wrongly_approved(case: Case, *, is_released: bool, is_crash: bool) -> boo
             return False
         status, index, views = probed
         verdict = stop_verdict(status, cluster.target.id, index, views)
-        # A node that is not heard may stop even if appends fail already.
-        is_moot = "not heard anyway" in verdict.reason and not cluster.serves()
-        if not verdict.can_stop or is_moot:
+        heard = {peer for node in status.nodes for peer in node.links_ms or ()}
+        # A node that no voter hears may stop even if appends fail already.
+        if not verdict.can_stop or (cluster.target.id not in heard and not cluster.serves()):
             return False
         cluster.stop(is_crash=is_crash)
         return not cluster.serves()
@@ -35,6 +35,7 @@ def is_wrongly_approved(case: Case, *, is_released: bool, is_crash: bool) -> boo
         ("of3-drained2-low1-stop0", True, False),
         ("of3-cut12-stop0", False, False),
         ("of3-low1-low2-stop0", False, False),
+        ("of4-cut01-cut12-full0-stop1", False, False),
         ("of5-full3-low2-stopped3-stop1", False, False),
         ("of5-full3-low2-stopped3-stop1", True, False),
         ("of5-low2-stopped3-stop1", False, True),
