@@ -75,7 +75,7 @@ class Outlook:
         self._working = {
             name for name, node in self._nodes.items() if not why_cannot_acknowledge(status, node)
         }
-        self._last_disks = _last_disks(status)
+        self._last_disks = _last_disks(status, self._nodes)
 
     def why_appends_stop(self, stopped: Collection[str]) -> str | None:
         """Return why appends may stop for good without the voters `stopped`; None if they go on."""
@@ -125,7 +125,7 @@ class Outlook:
     def _voter(self, name: str, running: set[str]) -> Voter:
         """Return a voter as a leader that hears it would know it."""
         node = self._nodes[name]
-        return _voter_with(name, _disk_of(node) if node.connected else "full")._replace(
+        return _voter_with(name, _disk_of(node))._replace(
             is_drained=node.drained, is_electable=self._can_win(name, running)
         )
 
@@ -174,10 +174,10 @@ class Outlook:
         for voter in sorted(each for each in (*present, *absent) if each.is_short):
             node = member_of(self._status, voter.id)
             assert node is not None
-            if self._nodes[voter.id].connected:
-                fault = "has a full disk" if voter.is_full else "is low on disk space"
-            elif voter in absent and node.last_disk is not None:
+            if voter in absent and node.last_disk is not None:
                 fault = f"cannot be reached, and its disk was {node.last_disk}"
+            elif self._nodes[voter.id].connected:
+                fault = "has a full disk" if voter.is_full else "is low on disk space"
             else:
                 fault = "cannot be reached, so its disk may be full"
             faults.append(f"{voter.id} {fault}")
@@ -186,22 +186,29 @@ class Outlook:
 
 
 def _disk_of(node: NodeInfo) -> str:
-    return "full" if has_full_disk(node) else "low" if node.disk_is_short else "ok"
+    if not node.connected or has_full_disk(node):
+        return "full"
+    return "low" if node.disk_is_short else "ok"
 
 
 def _voter_with(name: str, disk: str) -> Voter:
     return Voter(name, is_short=disk != "ok", is_full=disk == "full")
 
 
-def _last_disks(status: ClusterInfo) -> dict[str, str]:
+def _last_disks(status: ClusterInfo, nodes: dict[str, NodeInfo]) -> dict[str, str]:
     """Return the disk that the leader counts each unreachable voter with.
 
-    Where the status does not say, that is the worst one that explains why appends are accepted.
+    Where the status does not say, that is the worst one that explains why appends are accepted,
+    but no worse than the voter's own view shows in `nodes`.
     """
     followers = [node for node in voters_of(status) if node.id != status.leader]
     connected = [_voter_with(node.id, _disk_of(node)) for node in followers if node.connected]
     for guess in _DISKS:
-        disks = {node.id: node.last_disk or guess for node in followers if not node.connected}
+        disks = {
+            node.id: node.last_disk or max(guess, _disk_of(nodes[node.id]), key=_DISKS.index)
+            for node in followers
+            if not node.connected
+        }
         absent = [_voter_with(name, disk) for name, disk in disks.items()]
         if refuses_appends(status) or majority_has_room(connected, absent, is_leader_short=False):
             break

@@ -39,6 +39,7 @@ def is_wrongly_approved(case: Case, *, is_released: bool, is_crash: bool) -> boo
         ("of5-full3-low2-stopped3-stop1", False, False),
         ("of5-full3-low2-stopped3-stop1", True, False),
         ("of5-low2-stopped3-stop1", False, True),
+        ("of5-cut02-low3-stop1", True, True),
         ("of5-cut01-cut23-low4-stop0", False, True),
         ("of5-cut01-full1-low2-stop0", False, False),
     ],
