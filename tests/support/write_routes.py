@@ -7,8 +7,9 @@ import gzip
 import json
 import re
 import socket
-from collections.abc import Sequence
-from typing import Literal, NamedTuple
+import ssl
+from collections.abc import Callable, Sequence
+from typing import Literal, NamedTuple, TypeVar
 
 from cute_logger.node.kafka.protocol.envelope import parse_response
 
@@ -19,11 +20,23 @@ LEADER_ONLY = ("frames", "kafka")
 """Routes on which a follower sends the client to the leader."""
 _TIMEOUT_MS = 60_000
 _PRODUCE_VERSION = 7
+_TOKEN = 9
+"""The kind of the frame with a token."""
+
+T = TypeVar("T")
 
 
 class Encoded(NamedTuple):
     protocol: Literal["http", "frames", "kafka"]
     data: bytes
+    token: str | None = None
+    """The token with which a framed or Kafka connection authenticates before this request."""
+
+    def with_token(self, token: str | None) -> Encoded:
+        if token is None or self.protocol != "http":
+            return self._replace(token=token)
+        header = f"\r\nAuthorization: Bearer {token}\r\n".encode()
+        return self._replace(data=self.data.replace(b"\r\n", header, 1))
 
 
 def post(
@@ -63,8 +76,9 @@ def encode(route: str, stream: str, texts: Sequence[str]) -> Encoded:
 class Sender:
     """One connection, on a bare socket: asyncio's streams would copy each request."""
 
-    def __init__(self, address: tuple[str, int]) -> None:
+    def __init__(self, address: tuple[str, int], tls: ssl.SSLContext | None = None) -> None:
         self._address = address
+        self._tls = tls
         self._socket: socket.socket | None = None
         self._received = b""
 
@@ -74,43 +88,76 @@ class Sender:
 
     async def send(self, request: Encoded) -> None:
         """Send a request, after connecting if necessary. Raises OSError."""
-        loop = asyncio.get_running_loop()
         if self._socket is None:
-            self._socket = socket.socket()
-            self._socket.setblocking(False)
-            self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            await loop.sock_connect(self._socket, self._address)
-            if request.protocol == "frames":
-                await loop.sock_sendall(self._socket, door.PREAMBLE)
-                await self._read_sized("little")
-            elif request.protocol == "kafka":
-                await loop.sock_sendall(self._socket, kafka.request("ApiVersions", 0))
-                await self._read_sized("big")
-        await loop.sock_sendall(self._socket, request.data)
+            await self._connect()
+            await self._greet(request)
+        await self._write(request.data)
 
     async def is_acknowledged(self, request: Encoded) -> bool:
         """Read the next response; return False for a refusal. Raises OSError."""
+        status = await self.status(request)
+        assert request.protocol != "http" or status in (200, 429, 503, 504), status
+        return status == 200
+
+    async def status(self, request: Encoded) -> int:
+        """Read the next response; return its HTTP status or Kafka's error code. Raises OSError."""
         if request.protocol == "frames":
-            return (await self._read_sized("little"))[4] == door.RECEIPT
+            data = await self._read_sized("little")
+            frame = door.Frame(0, data[4], data[5:])
+            return 200 if frame.kind == door.RECEIPT else frame.problem()["status"]
         if request.protocol == "kafka":
             data = await self._read_sized("big")
             response = parse_response(kafka.BY_NAME["Produce"], _PRODUCE_VERSION, data)
-            return not kafka.one(response["topics"])["error"]
+            return kafka.one(response["topics"])["error"] or 200
         while (end := self._received.find(b"\r\n\r\n")) < 0:
             await self._receive()
         head = (await self._read(end + 4)).lower()
-        body = await self._read(int(re.search(rb"content-length: (\d+)", head)[1]))
+        await self._read(int(re.search(rb"content-length: (\d+)", head)[1]))
         if b"connection: close" in head:
             self.close()
         status = int(head.split()[1])
-        assert status in (200, 429, 503, 504), body
         assert status not in (429, 503) or b"\r\nretry-after: " in head, head
-        return status == 200
+        return status
 
     def close(self) -> None:
         if self._socket is not None:
             self._socket.close()
         self._socket, self._received = None, b""
+
+    async def _connect(self) -> None:
+        self._socket = socket.socket()
+        self._socket.setblocking(False)
+        self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        await asyncio.get_running_loop().sock_connect(self._socket, self._address)
+        if self._tls is not None:
+            self._socket = self._tls.wrap_socket(
+                self._socket, server_hostname=self._address[0], do_handshake_on_connect=False
+            )
+            await self._when_ready(self._socket.do_handshake)
+
+    async def _greet(self, request: Encoded) -> None:
+        """Exchange what precedes the first request of a framed or Kafka connection."""
+        token = request.token and request.token.encode()
+        if request.protocol == "frames":
+            greetings = [door.PREAMBLE, *([door.frame(0, _TOKEN, token)] if token else [])]
+        elif request.protocol == "kafka":
+            greetings = [kafka.request("ApiVersions", 0)]
+            if token:
+                greetings.append(kafka.request("SaslHandshake", mechanism="PLAIN"))
+                greetings.append(kafka.request("SaslAuthenticate", data=[b"\0\0" + token]))
+        else:
+            return
+        for greeting in greetings:
+            await self._write(greeting)
+            await self._read_sized("little" if request.protocol == "frames" else "big")
+
+    async def _write(self, data: bytes) -> None:
+        if self._tls is None:
+            await asyncio.get_running_loop().sock_sendall(self._socket, data)
+            return
+        rest = memoryview(data)
+        while rest:
+            rest = rest[await self._when_ready(self._socket.send, rest) :]
 
     async def _read_sized(self, order: Literal["little", "big"]) -> bytes:
         return await self._read(int.from_bytes(await self._read(4), order))
@@ -122,6 +169,27 @@ class Sender:
         return data
 
     async def _receive(self) -> None:
-        if not (data := await asyncio.get_running_loop().sock_recv(self._socket, 4096)):
+        if self._tls is None:
+            data = await asyncio.get_running_loop().sock_recv(self._socket, 4096)
+        else:
+            data = await self._when_ready(self._socket.recv, 4096)
+        if not data:
             raise ConnectionResetError("the node closed the connection")
         self._received += data
+
+    async def _when_ready(self, operation: Callable[..., T], *arguments: object) -> T:
+        """Repeat an operation of the TLS socket until it no longer has to wait for the network."""
+        loop, ready, number = asyncio.get_running_loop(), asyncio.Event(), self._socket.fileno()
+        while True:
+            try:
+                return operation(*arguments)
+            except ssl.SSLWantReadError:
+                loop.add_reader(number, ready.set)
+            except ssl.SSLWantWriteError:
+                loop.add_writer(number, ready.set)
+            try:
+                await ready.wait()
+            finally:
+                ready.clear()
+                loop.remove_reader(number)
+                loop.remove_writer(number)

@@ -1,0 +1,270 @@
+"""What HTTP, frames, the relay and Kafka have in common when they admit a write, and what differs.
+
+Quotas are one byte or one request in a long time, so that the clock changes no result.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections import Counter
+from collections.abc import AsyncIterator, Iterator
+from contextlib import ExitStack, closing, contextmanager
+from pathlib import Path
+from typing import Any
+
+import msgpack
+import pytest
+
+from cute_logger.node.http import own_writes
+from cute_logger.node.http.relay import link
+from cute_logger.node.requests.admission import access, turns
+from cute_logger.node.requests.admission.turns import Flow
+from support import door
+from support.waiting import DEADLINE_S, until
+from support.write_routes import Encoded, Sender, encode, post
+
+ROOT = "root-token-" + "x" * 32
+RECORDS = "/v1/streams/orders/records"
+TINY, LARGER = "x" * 1000, "x" * 10_000
+TOPIC_AUTHORIZATION_FAILED = 29
+FOLLOW, PAGE = 5, 6
+
+
+class Way:
+    """One protocol's way to the leader. All senders are closed with `stack`."""
+
+    def __init__(self, protocol: str, leader: Any, receiver: Any, stack: ExitStack) -> None:
+        self.protocol = protocol
+        self.leader = leader
+        self.context = leader.context
+        self._receiver = receiver
+        self._stack = stack
+        self._names = (f"token-{number}" for number in itertools.count())
+
+    async def token(self, **fields: Any) -> str:
+        body = {"name": next(self._names), "role": "write", **fields}
+        return (await self.leader.call("POST", "/v1/tokens", status=200, json=body))["token"]
+
+    def request(self, text: str, token: str = ROOT, stream: str = "orders") -> Encoded:
+        route = self.protocol if self.protocol in ("frames", "kafka") else "json"
+        return encode(route, stream, [text]).with_token(token)
+
+    async def send(self, *requests: Encoded) -> Sender:
+        """Send the requests on one new connection."""
+        sender = self._stack.enter_context(closing(Sender(self._receiver.config.http)))
+        for request in requests:
+            await sender.send(request)
+        return sender
+
+    async def ask(self, request: Encoded) -> int:
+        return await (await self.send(request)).status(request)
+
+    async def idle(self) -> None:
+        await until(lambda: not self.context.in_flight)
+
+    def charged(self, token: str) -> float:
+        """Return the bytes that the leader has charged to a token with one byte a second."""
+        return self.context.access.caller(token).wait_s()
+
+    async def values(self) -> list[str]:
+        return [each["value"] for each in (await self.leader.read("orders"))["records"]]
+
+    @contextmanager
+    def uncommitted(self) -> Iterator[list[object]]:
+        """Keep the admitted appends from the replica; yield their list."""
+        writes, calls, appends = self.leader.replica.writes, [], []
+
+        def keep(*arguments: Any, **options: Any) -> None:
+            calls.append((arguments, options))
+            appends.extend(arguments[0])
+
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(writes, "submit_appends", keep)
+            yield appends
+        for arguments, options in calls:
+            writes.submit_appends(*arguments, **options)
+
+    @contextmanager
+    def busy(self) -> Iterator[None]:
+        """Occupy the leader's lane of small requests."""
+        admission = self.context.admission
+        held = [admission.enter(Flow(str(n), "records"), turns.WORK_MAX, 1) for n in range(4)]
+        assert all(turn.try_start() for turn in held)
+        try:
+            yield
+        finally:
+            for turn in held:
+                turn.finish()
+
+    @contextmanager
+    def full(self) -> Iterator[None]:
+        """Fill the leader's body budget."""
+        bodies = self.context.bodies
+        bodies.take(rest := bodies.bytes_max - bodies.taken)
+        try:
+            yield
+        finally:
+            bodies.give_back(rest)
+
+
+@pytest.fixture(params=["http", "frames", "relay", "kafka"])
+async def way(request, start_node, joining, tmp_path: Path, monkeypatch) -> AsyncIterator[Way]:
+    """A leader with the stream `orders`; the relay begins at a learner, which needs no election."""
+    for module, name in [(link, "OPEN_S"), (link, "MARGIN_S"), (own_writes, "APPLIED_S")]:
+        monkeypatch.setattr(module, name, DEADLINE_S)
+    monkeypatch.setattr(turns, "STALL_S", 3600)
+    (file := tmp_path / "root").touch(mode=0o600)
+    file.write_text(ROOT)
+    leader = await start_node(root_token_file=str(file))
+    leader.http.headers["Authorization"] = f"Bearer {ROOT}"
+    await leader.create("orders")
+    with ExitStack() as stack:
+        if request.param != "relay":
+            yield Way(request.param, leader, leader, stack)
+            return
+        async with joining(leader.config, "n2", tmp_path) as follower:
+            member = {"id": "n2", "raft": "{}:{}".format(*follower.config.raft), "role": "learner"}
+            await leader.call("POST", "/v1/cluster/members", status=200, json=member)
+            status = follower.replica.status
+            await until(lambda: status.ready and status.leader_http)
+            await until(lambda: follower.context.stream_config("orders"))
+            yield Way("relay", leader, follower, stack)
+            assert leader.server.relays
+
+
+async def test_moment_of_charging_decides_how_much_of_a_burst_is_stored(way) -> None:
+    """HTTP and the relay charge at the end, frames and Kafka on arrival; Kafka's requests wait."""
+    token = await way.token(quota={"bytes_per_s": 1})
+    request = way.request(TINY, token)
+    admitted = 50 if way.protocol in ("http", "relay") else 1
+    with way.uncommitted() as appends:
+        senders = [await way.send(request)]
+        await until(lambda: appends)
+        senders += [await way.send(request) for _ in range(49)]
+        if way.protocol == "frames":
+            assert {await each.status(request) for each in senders[1:]} == {429}
+        else:
+            await until(lambda: way.context.in_flight == 50 and len(appends) == admitted)
+    assert {await each.status(request) for each in senders[:admitted]} == {200}
+    assert len(await way.values()) == admitted
+    if way.protocol != "kafka":
+        assert await way.ask(request) == 429
+    assert admitted * 1000 - DEADLINE_S < way.charged(token) < admitted * 1400
+    assert not way.context.load.totals["refused"]  # a quota is no overload
+
+
+async def test_requests_are_counted_on_arrival(way, monkeypatch) -> None:
+    monkeypatch.setattr(access.Quota, "use", lambda quota, _: setattr(quota, "_paid_at", 1e12))
+    request = way.request(TINY, await way.token(quota={"requests_per_s": 1}))
+    with way.uncommitted() as appends:
+        first = await way.send(request)
+        await until(lambda: appends)
+        second = await way.send(request)
+        if way.protocol == "kafka":
+            await until(lambda: way.context.in_flight == 2)
+        else:
+            assert await second.status(request) == 429
+    assert await first.status(request) == 200
+    assert len(await way.values()) == 1
+
+
+async def test_full_budget_refuses_a_write_and_charges_only_a_frame(way) -> None:
+    token = await way.token(quota={"bytes_per_s": 1})
+    request = way.request(LARGER, token)
+    sender = await way.send(first := way.request("first", token)._replace(data=b""))
+    with way.full():
+        await sender.send(request)
+        await until(lambda: way.context.load.totals["refused"])
+        if way.protocol != "kafka":
+            assert await sender.status(first) == 429
+        assert (way.charged(token) > 5000) is (way.protocol == "frames")
+    if way.protocol == "kafka":
+        assert await sender.status(request) == 200
+    assert way.context.load.totals["refused"] == 1
+
+
+async def test_rights_are_checked_after_the_quota_and_before_the_budget(way) -> None:
+    token = await way.token(streams=["other"], quota={"bytes_per_s": 1})
+    request = way.request(TINY, token)
+    if way.protocol == "kafka":
+        assert await way.ask(request) == TOPIC_AUTHORIZATION_FAILED
+        return
+    with way.full():
+        assert await way.ask(request) == 403
+    if way.protocol == "relay":  # the follower has refused that one
+        assert await way.ask(way.request(TINY)) == 200
+    else:
+        way.context.access.caller(token).charge(1000)
+        assert await way.ask(request) == 429
+    assert not way.context.load.totals["refused"]
+
+
+async def test_tiny_write_needs_no_turn_but_keeps_its_connections_order(way) -> None:
+    larger, second = way.request(LARGER), way.request("second")
+    with way.busy():
+        sender = await way.send(larger, second)
+        await until(lambda: way.context.admission.held_bytes["orders"])
+        assert await way.ask(way.request("other")) == 200
+    assert [await sender.status(larger), await sender.status(second)] == [200, 200]
+    assert await way.values() == ["other", LARGER, "second"]
+
+
+async def test_write_is_counted_once_and_holds_its_bytes_until_its_outcome(way) -> None:
+    request, traffic = way.request(LARGER), way.context.traffic
+    sender = await way.send(request._replace(data=b""))
+    before = Counter(traffic.requests)
+    with way.uncommitted() as appends:
+        await sender.send(request)
+        await until(lambda: appends)
+        assert way.context.in_flight == 1
+        assert len(LARGER) < way.context.bodies.taken < len(LARGER) + 200
+    assert await sender.status(request) == 200
+    await way.idle()
+    assert not way.leader.held_for_requests()
+    labels = {"frames": ("door", "APPEND"), "kafka": ("kafka", "Produce")}
+    route = labels.get(way.protocol, ("/v1/streams/{stream}/records", "POST"))
+    assert Counter(traffic.requests) - before == {(*route, "2xx"): 1}
+    assert traffic.durations[route].sum_s
+
+
+@pytest.mark.parametrize("way", ["http"], indirect=True)
+@pytest.mark.parametrize("path", [RECORDS, "/v1/logs/lines?stream=orders"])
+async def test_compressed_body_is_charged_once_at_its_expanded_size(way, path) -> None:
+    token = await way.token(quota={"bytes_per_s": 1})
+    request = post(path, 10 * LARGER.encode(), "text/plain", gzipped=True).with_token(token)
+    assert await way.ask(request) == 200
+    await way.idle()
+    assert 100_000 - DEADLINE_S < way.charged(token) < 101_000
+
+
+@pytest.mark.parametrize(("subscribers_first", "waiting"), [(True, 10), (False, 5)])
+async def test_subscribers_count_long_polls_but_not_the_reverse(
+    start_node, subscribers_first, waiting
+) -> None:
+    node = await start_node(polls_max=5)
+    await node.create("orders")
+    polls: list[asyncio.Task[Any]] = []
+
+    async def poll() -> int:
+        polls.extend(asyncio.create_task(node.read("orders", wait_ms=60_000)) for _ in range(5))
+        await until(lambda: len(node.context.polls) == 5)
+        await node.refused("GET", f"{RECORDS}?wait_ms=60000", "throttled")
+        return 5
+
+    async def subscribe() -> int:
+        head = msgpack.packb({"stream": "orders", "credit": 1 << 20})
+        end.send(*(door.frame(number, FOLLOW, head) for number in range(1, 7)))
+        kinds: dict[int, int] = {}
+        while len(kinds) < 6:
+            frame = await end.frame()
+            kinds[frame.request_id] = frame.kind
+        return Counter(kinds.values())[PAGE]
+
+    async with door.door(node.config.http) as end:
+        await end.frame()
+        steps = (subscribe, poll) if subscribers_first else (poll, subscribe)
+        assert sum([await step() for step in steps]) == waiting
+        assert (await node.call("GET", "/v1/cluster", status=200))["polls"]["used"] == waiting
+        await node.append("orders", "a")
+        await asyncio.gather(*polls)
