@@ -38,7 +38,7 @@ with quick_imports():
     from ..node.http import app, forward
     from ..node.http.leader_watch import NotConnected, ResponseLost
     from ..node.http.relay.messages import RelayedAppend
-    from ..node.http.request import Request
+    from ..node.http.request import Outgoing, Request
     from ..replication import replica
     from ..replication.raft.messages import Hello, Message, encode_frame
     from ..replication.state.commands import DeleteStream
@@ -162,10 +162,10 @@ class FaultyPeers(peers.Peers):
 
 class FaultyForwarder(forward.Forwarder):
     async def _send(
-        self, request: Request, body: bytes, base_url: str, timeout_s: float
+        self, request: Request, outgoing: Outgoing, base_url: str, timeout_s: float
     ) -> web.Response:
         return await _cross_link(
-            request, partial(super()._send, request, body, base_url, timeout_s)
+            request, partial(super()._send, request, outgoing, base_url, timeout_s)
         )
 
     async def _relay(self, request: Request, append: RelayedAppend) -> web.Response | None:

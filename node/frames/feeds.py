@@ -83,12 +83,10 @@ class Feeds:
     ) -> Subscriber:
         """Start a subscriber. Raises Problem `throttled` if too many reads are open."""
         self.context.check_stopping()
-        is_open = len(self._subscribers) + len(self.context.polls)
-        if is_open >= self.context.config.polls_max:
-            raise Problem("throttled", f"too many waiting reads: {is_open}")
+        self.context.readers.check_room("subscriber", self.context.config.polls_max)
         subscriber = Subscriber(self, outlet, request_id, head, caller)
         self._subscribers.add(subscriber)
-        self.context.load.polls[subscriber] = head.stream
+        self.context.readers.add(subscriber, "subscriber", head.stream)
         return subscriber
 
     def join(self, subscriber: Subscriber) -> bool:
@@ -101,7 +99,7 @@ class Feeds:
 
     def leave(self, subscriber: Subscriber) -> None:
         self._subscribers.discard(subscriber)
-        self.context.load.polls.pop(subscriber, None)
+        self.context.readers.discard(subscriber)
         feed = self._feeds.get(subscriber.stream_id)
         if feed is not None and feed.leave(subscriber):
             del self._feeds[subscriber.stream_id]

@@ -10,7 +10,7 @@ from typing import Final
 from ...common.plain_text import GZIP, PIECE_BYTES, NotPlainText, decompress_gzip
 from ...storage.batches.codec import ZSTD_WINDOW_LOG_MAX
 from ...storage.batches.compression import zstd
-from ..requests.admission.turns import EXPANSION
+from ..requests.admission.thresholds import EXPANSION
 from ..requests.problems import invalid
 
 SLICE_BYTES: Final = 16 * 1024

@@ -9,7 +9,7 @@ import re
 from typing import Final
 
 from ...storage.batches.batch import NO_PRODUCER
-from ..requests.admission.turns import Flow, Kind, Turn
+from ..requests.writes.write import Kind
 from .origin import FORWARDED
 from .request import Request
 
@@ -29,27 +29,23 @@ _PRODUCER_FIELD: Final = slice(60, 68)
 """Position of `producer_id` in a batch."""
 
 
-def enter_admission(request: Request, kind: Kind, size: int, body: bytes = b"") -> Turn:
-    """Give a write its turn, which ends with the request. `body` is empty if it is compressed."""
-    edges = _edges_of(body)
+def enter_admission(request: Request, kind: Kind, size: int, body: bytes = b"") -> None:
+    """Ask for a write's turn. `body` is empty if it is compressed."""
+    write = request.write
     if "stream" in request.names:
-        request.stream = request.names["stream"]
-    elif found := _STREAM.search(edges):
+        write.stream = request.names["stream"]
+    elif found := _STREAM.search(_edges_of(body)):
         name = found[1].decode()
         if request.caller.may("write", stream=name):
-            request.stream = name
-    request.slot.stream = request.stream
-    flow = Flow(request.stream, kind, FORWARDED in request.headers)
-    turn = request.turn = request.context.admission.enter(flow, size, request.body_bytes_taken)
-    if (producer := _producer_of(request, edges)) is not None:
-        turn.keep_order((request.names.get("stream"), producer))
-    return turn
+            write.stream = name
+    request.slot.stream = write.stream
+    write.enter(kind, size, order_of(request, body), is_forwarded=FORWARDED in request.headers)
 
 
-def follows_waiting_request(request: Request, body: bytes) -> bool:
-    """Return whether a tiny write's producer has an earlier one that is not submitted yet."""
-    key = request.names.get("stream"), _producer_of(request, body)
-    return key in request.context.admission.producers
+def order_of(request: Request, body: bytes) -> tuple[str | None, int] | None:
+    """Return the stream and producer whose order a write has to keep, if it has a producer."""
+    producer = producer_of_body(request, body)
+    return None if producer is None else (request.names.get("stream"), producer)
 
 
 def producer_of_body(request: Request, body: bytes) -> int | None:

@@ -11,7 +11,7 @@ from typing import Final
 import aiohttp
 
 from ..requests.admission.context import Context
-from ..requests.admission.turns import GIVE_UP_S
+from ..requests.admission.thresholds import GIVE_UP_S
 from .request import Request
 
 DEPOSED_S: Final = 0.2

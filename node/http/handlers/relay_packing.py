@@ -20,15 +20,17 @@ from ...requests.writes.conditions import parse_conditions
 from ..bodies import read_typed_body
 from ..origin import CONTINUED
 from ..relay.messages import APPEND_BYTES_MAX, RelayedAppend
-from ..request import Request
+from ..request import Outgoing, Request
 from ..responses import prefers_msgpack
 from .records import APPEND, JsonAppend, MsgpackAppend, idempotency_key, packed_append
 
 
-async def pack_for_relay(request: Request, query: AppendQuery) -> RelayedAppend | None:
+async def pack_for_relay(
+    request: Request, query: AppendQuery, converted: Outgoing | None
+) -> RelayedAppend | None:
     """Return the append of a request whose body was read; None if it has to go by HTTP."""
     try:
-        append = await _pack(request, query)
+        append = await _pack(request, query, converted)
         if append is None or append.condition is None:
             return append
         parse_conditions(append.condition)
@@ -38,9 +40,11 @@ async def pack_for_relay(request: Request, query: AppendQuery) -> RelayedAppend 
     return append if fits else None
 
 
-async def _pack(request: Request, query: AppendQuery) -> RelayedAppend | None:
-    context, converted = request.context, request.converted
-    stream = request.names.get("stream") or request.stream or ""
+async def _pack(
+    request: Request, query: AppendQuery, converted: Outgoing | None
+) -> RelayedAppend | None:
+    context = request.context
+    stream = request.names.get("stream") or request.write.stream or ""
     raw = (request.body or b"") if converted is None else converted.body
     if len(raw) > APPEND_BYTES_MAX or not context.stream_config(stream):
         return None

@@ -60,7 +60,7 @@ def _with_server_facts(status: ClusterInfo, context: Context) -> ClusterInfo:
         expiring_tokens=expiring,
         short_lived_tokens=context.access.short_lived(expiring),
         overload=load.overload(),
-        polls=slot_usage(len(load.polls), config.polls_max, load.polls.values()),
+        polls=slot_usage(len(context.readers), config.polls_max, context.readers.streams),
         connections=slot_usage(context.connections, connections_max, load.connections.values()),
         stream_usage=context.live_replica().stream_sizes.usage(),
     )

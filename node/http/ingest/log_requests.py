@@ -20,12 +20,12 @@ from cute_logger.common.units import MiB
 from cute_logger.replication.model.types import Receipt
 
 from ...config import LOG_BYTES_MAX
-from ...requests.admission.turns import TINY_BYTES, Turn
+from ...requests.admission.thresholds import TINY_BYTES
 from ...requests.names import STREAM_NAME, checked_name
 from ...requests.problems import Problem, invalid
 from ...requests.queries import AppendQuery, WriteQuery
 from ...requests.reads.freshness import catch_up_before_refusing
-from ..bodies import body_too_large, check_headers, refuse_unless_room, reserve_bytes, wait_for_body
+from ..bodies import body_too_large, check_headers, wait_for_body
 from ..encodings import SLICE_BYTES, decompress_slices, estimated_size
 from ..flows import enter_admission
 from ..request import Request
@@ -67,7 +67,7 @@ async def store_logs(
     """
     context, stream = request.context, checked_name(*_given_stream(request), writes=True)
     request.caller.check("write", stream=stream)
-    request.stream = request.slot.stream = stream
+    request.write.stream = request.slot.stream = stream
     if (request.content_length or 0) > context.log_bytes_max and context.has_caught_up:
         await catch_up_before_refusing(context)  # a stream's new settings may have raised the limit
     if encoding := check_headers(request, context.log_bytes_max):
@@ -85,11 +85,10 @@ async def store_logs(
                 batches.finish()
 
             try:
-                turn = await body.convert(steps, pack, is_encoded=bool(encoding))
+                await body.convert(steps, pack, is_encoded=bool(encoding))
             finally:  # the bytes that the request holds are charged when it ends
-                size = max(body.size, batches.size)
-                request.caller.charge(max(0, size - request.body_bytes_taken))
-        turn.submit(batches.bytes_in_memory)
+                request.write.charge_expansion(max(body.size, batches.size))
+        request.write.submit(batches.bytes_in_memory)
 
         def on_stored(receipt: Receipt | None) -> web.Response:
             counts = Counter[str]() if receipt and receipt.duplicate else packer.counts
@@ -128,7 +127,7 @@ class _Body:
                 await self._read(request)
             else:
                 if self._spool.has_room(size := request.content_length or 0):
-                    refuse_unless_room(request, size)
+                    request.write.check_room(size)
                 await wait_for_body(request, self._read, is_retried=True)
         except (HttpProcessingError, web.RequestPayloadError) as error:
             raise invalid("body", "invalid transfer encoding") from error
@@ -136,7 +135,7 @@ class _Body:
 
     async def convert(
         self, steps: Sequence[Step], pack: Callable[[Bytes], None], *, is_encoded: bool
-    ) -> Turn:
+    ) -> None:
         """Wait for a turn; call `pack` on a thread with the body, after `steps` have rewritten it.
 
         A body that is much larger than estimated starts again, in the lane for its size.
@@ -144,7 +143,7 @@ class _Body:
 
         def run() -> bool:
             data = self._received.finish()
-            size_max = None if turn.lane is large else 2 * max(turn.size, TINY_BYTES)
+            size_max = None if write.is_in_largest_lane else 2 * max(write.turn_bytes, TINY_BYTES)
             try:
                 for step in steps:
                     data = (
@@ -156,19 +155,19 @@ class _Body:
             pack(data)
             return True
 
-        size, large = len(self._received), self._request.context.admission.large
+        size, write = len(self._received), self._request.write
         if is_encoded and self._received.bytes_in_memory == size:
             size = min(estimated_size(self._received.finish()[:size]), LOG_BYTES_MAX)
-        turn = enter_admission(self._request, "logs", size)
-        while not await turn.run(run):
-            await turn.grow(2 * self.size)
-        return turn
+        enter_admission(self._request, "logs", size)
+        while not await write.run(run):
+            await write.wait_for_turn(2 * self.size)
 
     async def _read(self, request: Request) -> None:
         spool = self._spool
         while chunk := await request.content.readany():
             self._check_size(chunk, spool)
-            reserve_bytes(request, spool.bytes_in_memory + len(chunk))
+            count = spool.bytes_in_memory + len(chunk)
+            request.write.hold(count, count)
             if spool.has_room(len(chunk)):
                 spool.add(chunk)
             else:

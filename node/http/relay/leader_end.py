@@ -19,13 +19,14 @@ from ...requests.admission.access import Caller
 from ...requests.admission.binary_connection import BinaryConnection
 from ...requests.admission.context import Context
 from ...requests.admission.slot import ConnectionSlot
-from ...requests.admission.time_slices import CpuShare, packed_cost_us
-from ...requests.admission.turns import TINY_BYTES, Flow, Turn
+from ...requests.admission.time_slices import APPEND_US
 from ...requests.names import checked_key, checked_name
 from ...requests.problems import Problem, to_problem
-from ...requests.writes.appends import SentAppend, checked_append, estimated_size, small_append_of
+from ...requests.writes.appends import SentAppend
 from ...requests.writes.conditions import parse_conditions
-from ...requests.writes.vectors import Outcome, VectorBuilder
+from ...requests.writes.packed_appends import PackedAppends
+from ...requests.writes.vectors import Outcome
+from ...requests.writes.write import Write
 from ..bodies import RECORDS_PATH
 from ..flows import producer_of_batch
 from ..responses import problem_response
@@ -37,21 +38,14 @@ logger = logging.getLogger(__name__)
 LINKS_MAX: Final = 64
 """Limit on a node's relay connections, whose buffers no budget counts."""
 _HELLO_BYTES_MAX: Final = 1 * KiB
-_APPEND_US: Final = 25
-"""Estimated CPU time in µs to admit a tiny append."""
 _ROUTE: Final = (RECORDS_PATH, "POST")
 _requests_decoder: Final[msgspec.msgpack.Decoder[Requests]] = msgspec.msgpack.Decoder(Requests)
 
 
-class _Call(msgspec.Struct):
+class _Call(Write):
     """One relayed append in flight."""
 
     append: RelayedAppend
-    caller: Caller
-    began: float
-    taken: int = 0
-    """Bytes of the body budget that it holds."""
-    turn: Turn | None = None
 
 
 class RelayConnection(BinaryConnection):
@@ -66,11 +60,9 @@ class RelayConnection(BinaryConnection):
         super().__init__(context, slot)
         self._accepted = accepted
         self._received = bytearray()
-        self._vector = VectorBuilder(context, self._on_outcomes)
-        self._in_flight = 0
-        self._turns: dict[int, Turn] = {}
-        """The turns of the appends in flight, by their numbers."""
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._appends = PackedAppends[_Call](context, self._on_outcomes, is_forwarded=True)
+        self._calls: dict[int, _Call] = {}
+        """The appends in flight, by their numbers."""
         self._slice_wait: asyncio.Task[None] | None = None
         self._replies: list[Reply] = []
         self._reply_bytes = 0
@@ -79,8 +71,8 @@ class RelayConnection(BinaryConnection):
         super().connection_lost(exc)
         self._accepted.discard(self)
         self._received.clear()
-        for turn in self._turns.values():
-            turn.on_disconnect()
+        for call in self._calls.values():
+            call.on_disconnect()
 
     def close_if_waiting(self) -> None:
         """Do nothing: appends end by their timeouts."""
@@ -95,7 +87,7 @@ class RelayConnection(BinaryConnection):
         return self._is_write_paused or has_backlog
 
     def _is_in_use(self) -> bool:
-        return self._in_flight > 0
+        return bool(self._calls)
 
     def _partial_progress(self) -> int:
         return min(len(self._received), 1)
@@ -145,7 +137,7 @@ class RelayConnection(BinaryConnection):
 
     async def _resume(self) -> None:
         # Each waiting append is another client's, so the link's share pays for only one of them.
-        await self._context.time_slices.take(self._slot.share, _APPEND_US)
+        await self._context.time_slices.take(self._slot.share, APPEND_US)
         self._slice_wait = None
         self._process_messages()
         self._apply_backpressure()
@@ -158,13 +150,13 @@ class RelayConnection(BinaryConnection):
             for item in items:
                 if not isinstance(item, Departure):
                     self._begin(item)
-                elif item.number in self._turns:
-                    self._turns[item.number].on_disconnect()
+                elif item.number in self._calls:
+                    self._calls[item.number].on_disconnect()
             count += len(items) or 1
             if count >= messages.ITEMS_MAX or time_slices.is_overdrawn:
                 self._wait_for_time_slice()
                 break
-        time_slices.spend(_APPEND_US * count)
+        time_slices.spend(APPEND_US * count)
 
     def _next_message(self) -> Requests | None:
         try:
@@ -182,16 +174,15 @@ class RelayConnection(BinaryConnection):
         if (caller := self._caller_of(append)) is None:
             self._reply(Reply(append.number, None))
             return
-        call = _Call(append, caller, perf_counter())
-        self._in_flight += 1
-        context.begin_request()
+        call = self._calls[append.number] = _Call(append, context=context)
+        call.begin(perf_counter())
         try:
             context.check_stopping()
-            caller.admit()
+            call.admit(caller, charging="at_end")
             caller.check("write", stream=checked_name("stream", append.stream, writes=True))
-            size = len(append.batch) + len(append.condition or "")
-            context.bodies.take(size, size, append.stream)
-            call.taken = size
+            call.stream, size = append.stream, len(append.batch) + len(append.condition or "")
+            call.hold(size, size)
+            call.quota_bytes = append.body_bytes
             self._submit(call)
         except Exception as error:
             self._finish(call, error)
@@ -207,8 +198,8 @@ class RelayConnection(BinaryConnection):
             return None
 
     def _submit(self, call: _Call) -> None:
-        """Add a tiny append to the vector, and let any other wait for its turn. Raises Problem."""
-        context, append, admission = self._context, call.append, self._context.admission
+        """Queue an append after its producer's earlier ones. Raises Problem."""
+        append = call.append
         sent = SentAppend(
             append.stream,
             append.batch,
@@ -217,30 +208,14 @@ class RelayConnection(BinaryConnection):
             None if append.key is None else checked_key(append.key, "Idempotency-Key"),
         )
         producer = producer_of_batch(sent.raw)
-        is_next = (sent.stream, producer) not in admission.producers
-        if call.taken <= TINY_BYTES and is_next and not context.time_slices.is_overdrawn:
-            checked = small_append_of(context, sent, context.stream_config(sent.stream))
-            if checked is not None:
-                self._vector.add(checked, append.timeout_ms / 1000, call)
-                return
-        flow = Flow(sent.stream, "packed", is_forwarded=True)
-        turn = admission.enter(flow, estimated_size(sent.raw), call.taken)
-        turn.arrived_at -= append.waited_ms / 1000
-        call.turn = self._turns[append.number] = turn
-        if producer is not None:
-            turn.keep_order((sent.stream, producer))
-        self._tasks.add(task := asyncio.create_task(self._submit_in_turn(call, turn, sent)))
-        task.add_done_callback(self._tasks.discard)
-
-    async def _submit_in_turn(self, call: _Call, turn: Turn, sent: SentAppend) -> None:
-        try:
-            await turn.wait()
-            await self._context.time_slices.take(CpuShare(), packed_cost_us(turn.cost))
-            checked = await checked_append(self._context, sent, turn)
-            turn.submit(call.taken)
-            self._vector.add(checked, call.append.timeout_ms / 1000, call)
-        except Exception as error:
-            self._finish(call, error)
+        self._appends.add(
+            call,
+            sent,
+            append.timeout_ms / 1000,
+            None if producer is None else (sent.stream, producer),
+            waited_s=append.waited_ms / 1000,
+            must_wait=self._context.time_slices.is_overdrawn,
+        )
 
     # ---- replying
 
@@ -251,23 +226,19 @@ class RelayConnection(BinaryConnection):
 
     def _finish(self, call: _Call, outcome: Outcome) -> None:
         """Reply to an append, count it like an HTTP request, and release what it holds."""
-        context, append = self._context, call.append
+        append, error = call.append, None
         if isinstance(outcome, Exception):
-            reply = self._error_reply(append, outcome)
+            reply, error = self._error_reply(append, outcome), outcome
         else:
             encode = msgspec.msgpack.encode if append.wants_msgpack else msgspec.json.encode
             reply = Reply(append.number, 200, encode(outcome))
-        if reply.status is not None:
-            call.caller.charge(len(reply.body) + (append.body_bytes if call.taken else 0))
-            context.traffic.count_response(_ROUTE, reply.status)
-            context.traffic.time(_ROUTE, perf_counter() - call.began)
-        if call.turn is not None:
-            self._turns.pop(append.number, None)
-            call.turn.finish()
-        context.bodies.give_back(call.taken)
+        if reply.status is None:
+            call.release()  # it comes again by HTTP
+        else:
+            call.caller.charge(len(reply.body))
+            call.finish(_ROUTE, reply.status, error)
+        self._calls.pop(append.number, None)
         self._reply(reply)
-        self._in_flight -= 1
-        context.end_request()
 
     def _error_reply(self, append: RelayedAppend, error: Exception) -> Reply:
         if append.creates and isinstance(error, UnknownStream):
@@ -276,7 +247,6 @@ class RelayConnection(BinaryConnection):
         if not isinstance(error, Problem | ReplicationError):
             extra = rate_limited(request_id=request_id)
             logger.error("request failed", exc_info=error, extra=extra)
-        self._context.admission.count_if_overload(error, append.stream, append.body_bytes)
         response = problem_response(to_problem(error, writes=True), request_id)
         body, retry_after = cast("bytes", response.body), response.headers.get("Retry-After")
         return Reply(append.number, response.status, body, retry_after)

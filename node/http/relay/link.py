@@ -11,7 +11,7 @@ import msgspec
 from aiohttp import web
 
 from ...requests.admission.context import Context
-from ...requests.admission.turns import GIVE_UP_S
+from ...requests.admission.thresholds import GIVE_UP_S
 from ..bodies import JSON, MSGPACK
 from ..leader_watch import DEPOSED_S, MARGIN_S, WATCH_S, NotConnected, ResponseLost, is_deposed
 from ..own_writes import OwnWrites
@@ -77,8 +77,7 @@ class Link(asyncio.Protocol):
             self._loop.call_soon(self._flush)
         append.number = next(self._numbers)
         now = self._used_at = self._loop.time()
-        waited_s = self._context.admission.now() - request.turn.arrived_at if request.turn else 0.0
-        call = _Call(request, append, self._loop.create_future(), now, now - waited_s)
+        call = _Call(request, append, self._loop.create_future(), now, now - request.write.waited_s)
         self._calls[append.number] = call
         self._unsent.append(call)
         return call.response

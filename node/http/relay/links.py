@@ -16,7 +16,7 @@ from cute_logger.replication.transport.resolver import Resolver
 
 from ...requests.admission.certificates import tls_context_for
 from ...requests.admission.context import Context
-from ...requests.admission.turns import TINY_BYTES
+from ...requests.admission.thresholds import TINY_BYTES
 from ..flows import producer_of_batch
 from ..own_writes import OwnWrites
 from ..request import Request

@@ -1,4 +1,4 @@
-"""The streams that overload a node, and that hold its long polls and connections."""
+"""The streams that overload a node, and that hold its connections."""
 
 from __future__ import annotations
 
@@ -35,8 +35,6 @@ class LoadTally:
     """Counts by stream; the stream None stands for requests that have no single or known one."""
 
     def __init__(self, now: Callable[[], float] | None = None) -> None:
-        self.polls: dict[object, str | None] = {}
-        """The stream of each waiting read or subscriber that counts against `polls_max`."""
         self.connections: dict[object, str | None] = {}
         """The stream of each open connection's latest request."""
         self.totals = Counter(refused=0, dropped=0, delayed=0)

@@ -1,10 +1,4 @@
-"""Admission of writes, for all protocols: a request waits for its *turn* before any work on it.
-
-    turn = admission.enter(flow, size, held)   the request has arrived, and holds only its body
-    await turn.wait()                          from here on it is never refused for memory
-    await turn.run(decode)
-    turn.submit()                              its records go to the replica, or to the leader
-    turn.finish()                              always, whatever became of it
+"""The *turn* that a write waits for before any work on it. Protocols use `writes/write.py`.
 
 A decode cannot be interrupted, so requests of very different costs use different *lanes*. A lane
 limits the cost that is being decoded and the bytes that wait for their commit. That bounds the
@@ -20,18 +14,12 @@ from enum import Enum, auto
 from typing import Final, Literal, NamedTuple, TypeAlias, TypeVar
 
 from ....common.units import KiB, MiB
-from ....replication.errors import Throttled
 from ..problems import Problem
 from .decode_runner import DecodeRunner
 from .fair_queue import FairQueue
 from .load_tally import LoadTally
+from .thresholds import GIVE_UP_S, TINY_BYTES
 
-TINY_BYTES: Final = 4 * KiB
-"""Size up to which a request that does not expand needs no turn, only a time slice."""
-EXPANSION: Final = 8
-"""Factor by which compressed data is assumed to expand, until its size is known."""
-GIVE_UP_S: Final = 2.0
-"""Wait after which a sender that closes its connection has given up. Others want no response."""
 WORK_MAX: Final = 512 * KiB
 """Cost being decoded at which a lane starts no further request; the unit is a byte of JSON."""
 WINDOW_BYTES: Final = 2 * MiB
@@ -327,15 +315,6 @@ class Admission:
         if 2 * own * len(self.held_bytes) >= total:  # half of the mean
             return 0
         return budget_bytes // (16 if stream is None else 8)
-
-    def count_if_overload(self, error: Exception, stream: str | None, size: int) -> None:
-        """Count a write's error if it is due to a full budget or queue, and not to a quota."""
-        if isinstance(error, Throttled) or is_budget_refusal(error):
-            self.load.count_refusal(stream, size)
-
-
-def is_budget_refusal(error: Exception) -> bool:
-    return isinstance(error, Problem) and error.code == "throttled" and "limit_bytes" in error.facts
 
 
 def _subtract(counts: Counter[T], key: T, amount: int) -> None:

@@ -13,6 +13,7 @@ import pytest
 from cute_logger import Record
 from cute_logger.client.protocol.batches import pack_rows, to_row
 from cute_logger.node.requests.admission import binary_connection
+from cute_logger.node.requests.writes.write import Write
 from support.door import (
     APPEND,
     HELLO,
@@ -314,14 +315,14 @@ async def test_requests_in_flight_are_bounded(node, monkeypatch) -> None:
     monkeypatch.setattr("cute_logger.node.frames.connection.REQUESTS_MAX", 4)
     await node.create("orders")
     largest = 0
-    began = node.context.begin_request
+    begin = Write.begin
 
-    def counted() -> None:
+    def counted(write: Write, began: float) -> None:
         nonlocal largest
-        began()
+        begin(write, began)
         largest = max(largest, node.context.in_flight)
 
-    monkeypatch.setattr(node.context, "begin_request", counted)
+    monkeypatch.setattr(Write, "begin", counted)
     async with door(node.config.http) as end:
         assert (await end.frame()).body()["requests_max"] == 4
         end.send(*(append(n, batch(b"%d" % n)) for n in range(1, 101)))

@@ -185,8 +185,8 @@ async def test_upload_time_does_not_count_as_waiting(leader, follower) -> None:
             connection._request.began -= 3600
             await sender.send(Encoded("http", request.data[-1:]))
             await until(lambda: leader.context.in_flight)
-            (turn,) = next(iter(leader.server.relays))._turns.values()
-            assert leader.context.admission.now() - turn.arrived_at < 3600
+            (write,) = next(iter(leader.server.relays))._calls.values()
+            assert 0 < write.waited_s < 3600
         assert await sender.is_acknowledged(request)
 
 

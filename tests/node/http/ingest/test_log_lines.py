@@ -400,7 +400,7 @@ async def test_a_retry_with_a_key_completes_a_request_of_several_batches(
     cluster, monkeypatch, path
 ) -> None:
     leader, follower, _ = cluster
-    append, calls = batches._append, itertools.count()
+    append, calls = batches.append_on_leader, itertools.count()
 
     async def fail_third(*arguments: Any) -> Any:
         if next(calls) == 2:
@@ -412,7 +412,7 @@ async def test_a_retry_with_a_key_completes_a_request_of_several_batches(
         await post(node, body, JSON, path, status, Idempotency_Key="k")
 
     monkeypatch.setattr(batches, "RECORDS_MAX", 2)
-    monkeypatch.setattr(batches, "_append", fail_third)
+    monkeypatch.setattr(batches, "append_on_leader", fail_third)
     for node, status in [(follower, 504), (leader, 200), (follower, 200)]:
         await send(node, "aaaabcd", status)
     await send(leader, "aaaaxyz", 409)
@@ -543,14 +543,14 @@ def _large(kind: str, size: int) -> tuple[bytes, str, int]:
 @pytest.mark.parametrize("kind", [LINES, FORM, PROTOBUF, JSON])
 async def test_a_large_request_is_converted_in_bounded_memory(node, kind, monkeypatch) -> None:
     body, path, count = _large(kind, extent(12, 64) * MIB)
-    append, peaks = batches._append, []
+    append, peaks = batches.append_on_leader, []
 
     async def measure(*arguments: Any) -> Any:
         peaks.append((tracemalloc.get_traced_memory()[1], node.context.bodies.taken))
         tracemalloc.stop()
         return await append(*arguments)
 
-    monkeypatch.setattr(batches, "_append", measure)
+    monkeypatch.setattr(batches, "append_on_leader", measure)
     monkeypatch.setattr(batches, "APPEND_BYTES", MIB // 2)
     monkeypatch.setattr(spool, "MEMORY_BYTES", MIB)
 

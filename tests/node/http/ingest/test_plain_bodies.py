@@ -126,7 +126,7 @@ async def test_a_follower_converts_splits_and_forwards(cluster) -> None:
 async def test_a_failure_after_the_first_batch_is_not_reported_as_a_refusal(
     logs, monkeypatch
 ) -> None:
-    append = batches._append
+    append = batches.append_on_leader
 
     async def fail_second(*arguments: Any) -> Any:
         if await values(logs):
@@ -134,7 +134,7 @@ async def test_a_failure_after_the_first_batch_is_not_reported_as_a_refusal(
         return await append(*arguments)
 
     monkeypatch.setattr(batches, "RECORDS_MAX", 2)
-    monkeypatch.setattr(batches, "_append", fail_second)
+    monkeypatch.setattr(batches, "append_on_leader", fail_second)
     await logs.refused("POST", PATH, "batch_too_large", **sent(b"a\nb\nc", Idempotency_Key="k"))
     problem = await logs.refused("POST", PATH, "outcome_unknown", **sent(b"a\nb\nc"))
     assert problem["detail"] == "the first 2 records were appended, then: deleted"
@@ -152,7 +152,7 @@ async def test_a_line_without_a_key_keeps_the_whole_body_out_of_a_compacted_stre
 
 
 async def test_later_batches_outlast_refusals_that_pass(logs, monkeypatch) -> None:
-    append, refusals = batches._append, ["throttled", "no_leader"]
+    append, refusals = batches.append_on_leader, ["throttled", "no_leader"]
     redirects = []
 
     async def refuse_second(request: Any, query: Any, *arguments: Any) -> Any:
@@ -162,7 +162,7 @@ async def test_later_batches_outlast_refusals_that_pass(logs, monkeypatch) -> No
         return await append(request, query, *arguments)
 
     monkeypatch.setattr(batches, "RECORDS_MAX", 2)
-    monkeypatch.setattr(batches, "_append", refuse_second)
+    monkeypatch.setattr(batches, "append_on_leader", refuse_second)
     await logs.call("POST", f"{PATH}?redirect=1", status=200, **sent(b"a\nb\nc"))
     assert await values(logs) == [b"a", b"b", b"c"]
     assert redirects == [1, 0, 0, 0]  # a redirect would have the first batch sent again

@@ -1,0 +1,260 @@
+"""A write in flight, in any protocol: the one owner of its body bytes, turn, quota and counts.
+
+    write = Write(context=context)
+    write.begin(began)                     it is in flight, and a stopping node waits for it
+    write.admit(caller, charging=…)        the token's quota
+    write.hold(count, size)                the body budget, as the bytes arrive
+    if write.needs_turn(order):
+        write.enter(kind, size, order)
+        await write.wait_for_turn()        from here on it is never refused for memory
+    write.submit(size)                     its records go to the replica, or to the leader
+    write.finish(route, status)            always, whatever became of it
+
+HTTP and Kafka give one to every request, since any may have a body. Only writes take a turn.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Hashable, Sequence
+from time import perf_counter
+from typing import Literal, TypeAlias, TypeVar
+
+import msgspec
+
+from cute_logger.replication.errors import Throttled
+
+from ..admission.access import ANYBODY, STRANGER, Caller
+from ..admission.context import Context
+from ..admission.thresholds import TINY_BYTES
+from ..admission.turns import Flow, Kind, Turn
+from ..problems import Problem
+
+__all__ = ["Kind", "Write", "finish_together", "is_budget_refusal"]
+
+T = TypeVar("T")
+Route: TypeAlias = tuple[str, str]
+"""The labels `route` and `method` of the request metrics."""
+Charging: TypeAlias = Literal["on_arrival", "at_end"]
+"""The moment at which a write's bytes are charged to its token.
+
+Of writes that arrive together, `on_arrival` admits as many as the quota allows. `at_end` admits
+all of them, and later ones pay the debt.
+"""
+
+
+class Write(msgspec.Struct, kw_only=True, eq=False):
+    """One request from its first bytes to its outcome. A struct, to be cheap to create."""
+
+    context: Context
+    stream: str | None = None
+    """The stream that the write is accounted to, once it is known."""
+    caller: Caller = STRANGER
+    began: float = 0.0
+    """The `perf_counter` from which its duration is measured."""
+    held_bytes: int = 0
+    """Bytes of the body budget that it holds."""
+    quota_bytes: int = 0
+    """Bytes to charge `at_end`: the largest size that the body has had, as sent or expanded."""
+    _charging: Charging = "on_arrival"
+    _size: int = 0
+    """Size of the whole body, as far as it is known."""
+    _turn: Turn | None = None
+    _is_in_flight: bool = False
+    _was_refused: bool = False
+
+    def begin(self, began: float) -> None:
+        self.began, self._is_in_flight = began, True
+        self.context.in_flight += 1
+
+    # ---- the token
+
+    def admit(
+        self, caller: Caller, *, charging: Charging, size: int = 0, is_continued: bool = False
+    ) -> None:
+        """Count a request of `size` bytes against its token. Raises Problem `throttled`.
+
+        One that `is_continued` belongs to a request that was admitted as a whole.
+        """
+        self.caller = caller
+        if caller is ANYBODY:
+            return
+        if not is_continued:
+            caller.admit()
+        self._charging = charging
+        if charging == "on_arrival":
+            caller.charge(size)
+
+    async def wait_for_quota(self, caller: Caller, *, is_control: bool) -> None:
+        """Like `admit` on arrival, but wait instead of refusing. Raises Problem."""
+        self.caller = caller
+        while pause_s := caller.delay_s(is_control=is_control):
+            await asyncio.sleep(pause_s)
+        self.context.access.check_valid(caller)
+        caller.count(self.held_bytes, is_control=is_control)
+
+    def note_expansion(self, size: int) -> None:
+        """Record that the body takes `size` bytes decompressed or as records, for the quota."""
+        self.quota_bytes = max(self.quota_bytes, size)
+
+    def charge_expansion(self, size: int) -> None:
+        """Like `note_expansion`, but charge the bytes beyond those that it holds at once."""
+        self.caller.charge(max(0, size - self.held_bytes))
+
+    # ---- the body budget
+
+    def hold(self, count: int, size: int) -> None:
+        """Hold `count` bytes in all, of a body of `size`. Raises Problem `throttled`."""
+        if count > self.held_bytes:
+            self._size = size
+            self.context.bodies.take(count - self.held_bytes, size, self.stream)
+            self.held_bytes = count
+            if count > self.quota_bytes:
+                self.quota_bytes = count
+
+    def try_hold(self, size: int) -> bool:
+        """Hold a whole body if it fits, for a caller that waits; the wait counts as one refusal."""
+        try:
+            self.hold(size, size)
+        except Problem as problem:
+            self._count_if_overload(problem)
+            return False
+        return True
+
+    def check_room(self, size: int) -> None:
+        """Refuse a body before it is read, if waiting writes leave no room for its `size`."""
+        if self.context.admission.held_bytes:
+            self._size = size
+            self.context.bodies.check_room(size, self.stream)
+
+    # ---- the turn
+
+    def needs_turn(self, order: Hashable | None = None) -> bool:
+        """Return whether the body is more than tiny, or an earlier write of `order` still waits."""
+        return self.held_bytes > TINY_BYTES or order in self.context.admission.producers
+
+    def enter(
+        self,
+        kind: Kind,
+        size: int,
+        order: Hashable | None = None,
+        *,
+        is_forwarded: bool = False,
+        waited_s: float = 0.0,
+    ) -> None:
+        """Ask for a turn for a body that has arrived, and may expand to `size` bytes.
+
+        Writes of the same `order` are submitted in the order of these calls, and dropped together.
+        `waited_s` is the time that the sender has waited at a follower.
+        """
+        flow = Flow(self.stream, kind, is_forwarded)
+        turn = self._turn = self.context.admission.enter(flow, size, self.held_bytes)
+        turn.arrived_at -= waited_s
+        if order is not None:
+            turn.keep_order(order)
+
+    @property
+    def has_turn(self) -> bool:
+        """Whether `enter` was called."""
+        return self._turn is not None
+
+    @property
+    def turn_bytes(self) -> int:
+        """The size for which the write has asked for its turn."""
+        return self._entered.size
+
+    @property
+    def is_in_largest_lane(self) -> bool:
+        return self._entered.lane is self.context.admission.large
+
+    @property
+    def waited_s(self) -> float:
+        """Time since the write asked for its turn; 0 if it needs none."""
+        return 0.0 if self._turn is None else self.context.admission.now() - self._turn.arrived_at
+
+    @property
+    def _entered(self) -> Turn:
+        assert self._turn is not None
+        return self._turn
+
+    def try_start(self) -> bool:
+        """Start the work if that needs no wait; return whether it has started."""
+        return self._entered.try_start()
+
+    async def wait_for_turn(self, size: int = 0) -> None:
+        """Wait until the work may start; with `size`, until it may expand to that many bytes.
+
+        Raises Problem `throttled` if the sender has given up.
+        """
+        await self._entered.grow(size)
+
+    async def run(self, decode: Callable[[], T]) -> T:
+        """Wait for the turn, and return the result of `decode`, which runs on a thread."""
+        await self.wait_for_turn()
+        return await self._entered.run(decode)
+
+    def submit(self, size: int) -> None:
+        """End the work, and let the next write start; this one keeps `size` bytes until its end.
+
+        Raises Problem like `wait_for_turn`. Afterwards a sender that leaves no longer drops it.
+        """
+        if self._turn is not None:
+            self._turn.submit(size)
+
+    def on_disconnect(self) -> None:
+        """Drop the write, and the later ones of its order, if the sender has given up on it."""
+        if self._turn is not None:
+            self._turn.on_disconnect()
+
+    # ---- the end
+
+    def finish(
+        self,
+        route: Route,
+        status: int | None,
+        error: Exception | None = None,
+        *,
+        is_timed: bool = True,
+    ) -> None:
+        """Charge, count and release the write; `status` is None if it gets no response."""
+        if error is not None:
+            self._count_if_overload(error)
+        finish_together((self,), route, status, is_timed=is_timed)
+
+    def release(self) -> None:
+        """Give back all that the write holds, without counting it. Later calls do nothing."""
+        context = self.context
+        if self.held_bytes:
+            context.bodies.give_back(self.held_bytes)
+            self.held_bytes = 0
+        if self._turn is not None:
+            self._turn.finish()
+        if self._is_in_flight:
+            self._is_in_flight = False
+            context.in_flight -= 1
+            if context.stopping:
+                context.wake_if_idle()
+
+    def _count_if_overload(self, error: Exception) -> None:
+        """Count an error that is due to a full budget or queue, and not to a quota."""
+        if not self._was_refused and (isinstance(error, Throttled) or is_budget_refusal(error)):
+            self._was_refused = True
+            self.context.load.count_refusal(self.stream, self._size)
+
+
+def finish_together(
+    writes: Sequence[Write], route: Route, status: int | None, *, is_timed: bool = True
+) -> None:
+    """Like `Write.finish`, for writes that began together and have the same outcome."""
+    for write in writes:
+        if write._charging == "at_end":
+            write.caller.charge(write.quota_bytes)
+        write.release()
+    traffic, count = writes[0].context.traffic, len(writes)
+    traffic.count_response(route, status, count)
+    if is_timed:
+        traffic.time(route, perf_counter() - writes[0].began, count)
+
+
+def is_budget_refusal(error: Exception) -> bool:
+    return isinstance(error, Problem) and error.code == "throttled" and "limit_bytes" in error.facts
