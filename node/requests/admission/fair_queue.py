@@ -1,15 +1,16 @@
 """The order in which waiting writes are served. No I/O, and no clock: callers pass the time.
 
 Flows share the service by cost. Within a flow the oldest request goes first, until its senders
-begin to give up. From then on the oldest would be abandoned just as it is served, so the newest
-goes first, except for requests that have outlasted the senders that gave up.
+begin to give up. The oldest would then be abandoned just as it is served, so the newest goes first,
+for as long as the backlog is too long to be served in time. A request that has outlasted the
+senders that gave up goes before all.
 """
 
 from __future__ import annotations
 
 import itertools
 import math
-from bisect import insort
+from bisect import bisect_left, insort
 from collections.abc import Hashable
 from heapq import heappop, heappush
 from operator import attrgetter
@@ -19,6 +20,9 @@ IMPATIENT_S: Final = 30.0
 """Time for which a flow remembers that a sender gave up."""
 MARGIN_S: Final = 0.5
 """Time by which a request must outlast those that were abandoned, to count as patient."""
+IN_TIME: Final = 0.75
+"""Part of a sender's timeout within which its turn must begin; the rest is for the work."""
+_ARRIVAL: Final = attrgetter("arrived_at")
 
 
 class Waiter(Protocol):
@@ -35,15 +39,29 @@ T = TypeVar("T", bound=Waiter)
 class _Backlog(Generic[T]):
     """The waiting requests of one flow, oldest first."""
 
-    def __init__(self) -> None:
+    def __init__(self, now: float) -> None:
         self.waiters: list[T] = []
         self.patience_s = 0.0
         """The longest wait after which a sender has recently given up."""
         self.impatient_until = -math.inf
+        self.in_time_s = 0.0
+        """The longest wait that would have served the latest sender that gave up."""
+        self._served_at = now
+        self._interval_s = 0.0
+        """Mean time between two served requests, over about as many as are waiting."""
 
     def pop(self, now: float) -> T:
-        is_patient = now - self.waiters[0].arrived_at > self.patience_s + MARGIN_S
-        return self.waiters.pop(0 if is_patient or now >= self.impatient_until else -1)
+        waiters = self.waiters
+        self._interval_s += (now - self._served_at - self._interval_s) / len(waiters)
+        self._served_at = now
+        is_patient = now - waiters[0].arrived_at > self.patience_s + MARGIN_S
+        if is_patient or now >= self.impatient_until:
+            return waiters.pop(0)
+        if len(waiters) * self._interval_s > self.in_time_s:
+            return waiters.pop()
+        # Arrival order works again, except for the requests that are already too late.
+        first = bisect_left(waiters, now - self.in_time_s, key=_ARRIVAL)
+        return waiters.pop(min(first, len(waiters) - 1))
 
 
 class FairQueue(Generic[T]):
@@ -70,9 +88,9 @@ class FairQueue(Generic[T]):
 
     def add(self, waiter: T) -> None:
         if waiter.flow not in self._backlogs:
-            self._backlogs[waiter.flow] = _Backlog()
+            self._backlogs[waiter.flow] = _Backlog(waiter.arrived_at)
             self._schedule(waiter, self._clock)
-        insort(self._backlogs[waiter.flow].waiters, waiter, key=attrgetter("arrived_at"))
+        insort(self._backlogs[waiter.flow].waiters, waiter, key=_ARRIVAL)
 
     def remove(self, waiter: T) -> None:
         waiters = self._backlogs[waiter.flow].waiters
@@ -99,6 +117,7 @@ class FairQueue(Generic[T]):
         backlog, waited_s = self._backlogs.get(waiter.flow), now - waiter.arrived_at
         if backlog is None:
             return
+        backlog.in_time_s = IN_TIME * waited_s
         if now >= backlog.impatient_until or waited_s > backlog.patience_s - MARGIN_S / 2:
             backlog.patience_s, backlog.impatient_until = waited_s, now + IMPATIENT_S
 

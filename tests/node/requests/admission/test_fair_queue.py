@@ -83,3 +83,57 @@ def test_five_times_the_capacity_wastes_little_and_spares_patient_senders(timeou
         waiting.remove(served := queue.pop(now))
         useful += now + 2 * SERVICE_S - served.arrived_at < served.timeout_s
     assert useful > 0.95 * steps
+
+
+def closed_loop_timeouts(senders: int, timeout_s: float, burst: int) -> list[float]:
+    """Return the times of timeouts, if senders with one request each are joined by a burst.
+
+    The burst arrives at second 10, and does not retry. The others send again at once.
+    """
+    queue, waiting, timeouts = FairQueue[Request](), dict[Request, bool](), []
+
+    def send(now: float, is_steady: bool) -> None:
+        waiting[request := Request(arrived_at=now, timeout_s=timeout_s)] = is_steady
+        queue.add(request)
+
+    for _ in range(senders):
+        send(0, is_steady=True)
+    for step in range(1, 1500):
+        now = step * SERVICE_S
+        for _ in range(burst if step == 100 else 0):
+            send(now, is_steady=False)
+        ended = [each for each in waiting if now - each.arrived_at >= timeout_s]
+        for gone in ended:
+            queue.record_departure(gone, now)
+            queue.remove(gone)
+            timeouts.append(now)
+        for each in [*ended, *([queue.pop(now)] if queue else [])]:
+            if waiting.pop(each):
+                send(now, is_steady=True)
+    return timeouts
+
+
+@pytest.mark.parametrize("burst", [100, 500])
+@pytest.mark.parametrize(("senders", "timeout_s"), [(3, 8), (8, 8), (30, 8), (55, 8), (20, 3)])
+def test_timeouts_end_after_a_burst_if_arrival_order_serves_all(senders, timeout_s, burst) -> None:
+    assert not closed_loop_timeouts(senders, timeout_s, 0)
+    timeouts = closed_loop_timeouts(senders, timeout_s, burst)
+    assert timeouts
+    assert max(timeouts) < 10 + 5 * timeout_s
+
+
+@pytest.mark.parametrize("load", [1.2, 1.5, 2, 3])
+def test_mild_overload_wastes_little(load) -> None:
+    queue, waiting, useful, steps, sent = FairQueue[Request](), [], 0, 2000, 0
+    for step in range(steps):
+        now = step * SERVICE_S
+        while sent < (step + 1) * load:
+            waiting.append(Request(arrived_at=now, timeout_s=5))
+            queue.add(waiting[-1])
+            sent += 1
+        while now - waiting[0].arrived_at >= 5:
+            queue.record_departure(waiting[0], now)
+            queue.remove(waiting.pop(0))
+        waiting.remove(served := queue.pop(now))
+        useful += now + 2 * SERVICE_S - served.arrived_at < served.timeout_s
+    assert useful > 0.95 * steps
