@@ -212,8 +212,8 @@ class NodeConfig:
     bodies_bytes_max: int = _setting(
         32 * MiB,
         size(MiB, 1024 * MiB),
-        "Memory for request bodies as they are sent; 429 when exceeded. While some streams fill it,"
-        " the others may use an eighth more.",
+        "Memory for request bodies as they are sent; 429 when exceeded. While some writes fill it,"
+        " much smaller requests and other streams may use an eighth more.",
     )
     answers_bytes_max: int = _setting(
         32 * MiB, size(16 * MiB, 1024 * MiB), "Memory for read responses; 429 when exceeded."

@@ -117,6 +117,8 @@ class _Body:
         self._spools = spools
         self._received = spools.enter_context(closing(Spool(request.context, is_received=True)))
         self._spool = self._received
+        self._announced_bytes = min(request.content_length or 0, self._received.memory_max)
+        """The part of the body's announced size that will be in memory."""
         self.size = 0
         """Size of the body, as far as it was decompressed."""
 
@@ -126,8 +128,7 @@ class _Body:
             if request.content.is_eof():
                 await self._read(request)
             else:
-                if self._spool.has_room(size := request.content_length or 0):
-                    request.write.check_room(size)
+                request.write.check_room(self._announced_bytes)
                 await wait_for_body(request, self._read, is_retried=True)
         except (HttpProcessingError, web.RequestPayloadError) as error:
             raise invalid("body", "invalid transfer encoding") from error
@@ -166,8 +167,7 @@ class _Body:
         spool = self._spool
         while chunk := await request.content.readany():
             self._check_size(chunk, spool)
-            count = spool.bytes_in_memory + len(chunk)
-            request.write.hold(count, count)
+            request.write.hold(spool.bytes_in_memory + len(chunk), self._announced_bytes)
             if spool.has_room(len(chunk)):
                 spool.add(chunk)
             else:

@@ -34,7 +34,7 @@ class Spool:
         self._taken = ExitStack()
         self._file: IO[bytes] | None = None
         self._size = 0
-        self._memory_max = min(MEMORY_BYTES, context.bodies.bytes_max // 4)
+        self.memory_max = min(MEMORY_BYTES, context.bodies.bytes_max // 4)
         self._pieces: list[bytes] = []
         self.bytes_in_memory = 0
         self._window, self._start = b"", 0
@@ -44,7 +44,7 @@ class Spool:
 
     def has_room(self, size: int) -> bool:
         """Return whether `size` more bytes can be added without writing to the disk."""
-        return self.bytes_in_memory + size <= self._memory_max
+        return self.bytes_in_memory + size <= self.memory_max
 
     def add(self, piece: bytes) -> None:
         has_room = self.has_room(len(piece))
@@ -101,7 +101,7 @@ class Spool:
             self._file.writelines(self._pieces)
             self._file.flush()
         self._pieces, self.bytes_in_memory = [], 0
-        self._memory_max = min(self._memory_max, _WRITE_BYTES)
+        self.memory_max = min(self.memory_max, _WRITE_BYTES)
 
 
 Bytes: TypeAlias = bytes | Spool

@@ -180,8 +180,8 @@ class RelayConnection(BinaryConnection):
             context.check_stopping()
             call.admit(caller, charging="at_end")
             caller.check("write", stream=checked_name("stream", append.stream, writes=True))
-            call.stream, size = append.stream, len(append.batch) + len(append.condition or "")
-            call.hold(size, size)
+            call.stream = append.stream
+            call.hold(len(append.batch) + len(append.condition or ""))
             call.quota_bytes = append.body_bytes
             self._submit(call)
         except Exception as error:

@@ -126,7 +126,7 @@ class Lane:
             self._work -= turn.cost
         else:
             self._count_submitted(turn, -1)
-        _subtract(self._active, turn.flow, turn.cost)
+        _add(self._active, turn.flow, -turn.cost)
         self._scale, self._has_progressed = 1, True
         self._start_waiting()
 
@@ -161,12 +161,16 @@ class Lane:
 class Turn:
     """One write, from its arrival to its outcome."""
 
-    def __init__(self, admission: Admission, flow: Flow, size: int, held_bytes: int) -> None:
+    def __init__(
+        self, admission: Admission, flow: Flow, size: int, held_bytes: int, was_unknown: bool
+    ) -> None:
         self.flow = flow
         self.size = size
         """Estimated bytes after decompression; once submitted, the bytes that are kept."""
         self.held_bytes = held_bytes
         """Bytes of the body budget that the request holds."""
+        self.was_unknown = was_unknown
+        """Whether it took those bytes before its stream was known."""
         self.cost = _cost_of(flow.kind, size)
         self.arrived_at = admission.now()
         self.state = _State.NEW
@@ -240,7 +244,7 @@ class Turn:
             self.lane.release(self)
             self.state = _State.FINISHED
             self._unlink()
-            _subtract(self._admission.held_bytes, self.flow.stream, self.held_bytes)
+            self._admission.count_held(self, -1)
 
     def on_disconnect(self) -> None:
         """Drop the request, and its producer's later ones, if the sender has given up on it."""
@@ -283,6 +287,10 @@ class Admission:
         self.now = now
         self.held_bytes: Counter[str | None] = Counter()
         """Bytes of the body budget that the requests with a turn hold, by stream."""
+        self._unknown_bytes = 0
+        """The part of those that was taken for an unknown stream."""
+        self._squares = 0
+        """Sum of the squares of those requests' sizes, for their mean size weighted by bytes."""
         self.producers: dict[object, Turn] = {}
         """Each producer's latest request that is not submitted yet."""
         self.small = Lane(now, is_small=True)
@@ -292,10 +300,16 @@ class Admission:
         self.medium = Lane(now)
         self.large = Lane(now)
 
-    def enter(self, flow: Flow, size: int, held_bytes: int) -> Turn:
+    def enter(self, flow: Flow, size: int, held_bytes: int, *, was_unknown: bool = False) -> Turn:
         """Return the turn of a request that has arrived whole; the caller must `finish` it."""
-        self.held_bytes[flow.stream] += held_bytes
-        return Turn(self, flow, size, held_bytes)
+        turn = Turn(self, flow, size, held_bytes, was_unknown)
+        self.count_held(turn, 1)
+        return turn
+
+    def count_held(self, turn: Turn, sign: int) -> None:
+        _add(self.held_bytes, turn.flow.stream, sign * turn.held_bytes)
+        self._unknown_bytes += sign * turn.held_bytes * turn.was_unknown
+        self._squares += sign * turn.held_bytes**2
 
     def lane_for(self, kind: Kind, size: int) -> Lane:
         if kind == "packed":
@@ -306,18 +320,20 @@ class Admission:
             return self.small_conversions
         return self.medium if _cost_of(kind, size) < _LARGE_COST else self.large
 
-    def overdraft(self, stream: str | None, budget_bytes: int) -> int:
-        """Return the bytes by which a request may exceed a body budget that other streams fill.
+    def overdraft(self, stream: str | None, size: int, budget_bytes: int) -> int:
+        """Return the bytes by which a request may exceed a body budget that waiting writes fill.
 
-        A request whose stream is not known may be a part of the flood, so it gets half as much.
+        An eighth more is open to a request that is no part of that flood: it is less than half as
+        large as their mean, or its stream holds less than half of the streams' mean. Requests whose
+        stream is unknown count as one stream.
         """
-        total, own = self.held_bytes.total(), self.held_bytes[stream]
-        if 2 * own * len(self.held_bytes) >= total:  # half of the mean
-            return 0
-        return budget_bytes // (16 if stream is None else 8)
+        total = self.held_bytes.total()
+        own = self._unknown_bytes if stream is None else self.held_bytes[stream]
+        is_light = 2 * size * total < self._squares or 2 * own * len(self.held_bytes) < total
+        return budget_bytes // 8 if is_light else 0
 
 
-def _subtract(counts: Counter[T], key: T, amount: int) -> None:
-    counts[key] -= amount
+def _add(counts: Counter[T], key: T, amount: int) -> None:
+    counts[key] += amount
     if not counts[key]:
         del counts[key]

@@ -59,6 +59,8 @@ class Write(msgspec.Struct, kw_only=True, eq=False):
     _charging: Charging = "on_arrival"
     _size: int = 0
     """Size of the whole body, as far as it is known."""
+    _was_unknown: bool = False
+    """Whether the bytes were taken before the stream was known."""
     _turn: Turn | None = None
     _is_in_flight: bool = False
     _was_refused: bool = False
@@ -90,7 +92,7 @@ class Write(msgspec.Struct, kw_only=True, eq=False):
         self.caller = caller
         while pause_s := caller.delay_s(is_control=is_control):
             await asyncio.sleep(pause_s)
-        self.context.access.check_valid(caller)
+        self.check_token()
         caller.count(self.held_bytes, is_control=is_control)
 
     def note_expansion(self, size: int) -> None:
@@ -101,13 +103,21 @@ class Write(msgspec.Struct, kw_only=True, eq=False):
         """Like `note_expansion`, but charge the bytes beyond those that it holds at once."""
         self.caller.charge(max(0, size - self.held_bytes))
 
+    def check_token(self) -> None:
+        """Raise Problem `unauthenticated` if the token was revoked or has expired meanwhile."""
+        if self.caller is not ANYBODY:
+            self.context.access.check_valid(self.caller)
+
     # ---- the body budget
 
-    def hold(self, count: int, size: int) -> None:
-        """Hold `count` bytes in all, of a body of `size`. Raises Problem `throttled`."""
+    def hold(self, count: int, size: int = 0) -> None:
+        """Hold `count` bytes in all; `size` is that of the whole body, if more is announced.
+
+        Raises Problem `throttled` unless that leaves room for smaller bodies.
+        """
         if count > self.held_bytes:
-            self._size = size
-            self.context.bodies.take(count - self.held_bytes, size, self.stream)
+            self._size, self._was_unknown = size if size > count else count, self.stream is None
+            self.context.bodies.take(count - self.held_bytes, self._size, self.stream)
             self.held_bytes = count
             if count > self.quota_bytes:
                 self.quota_bytes = count
@@ -115,7 +125,7 @@ class Write(msgspec.Struct, kw_only=True, eq=False):
     def try_hold(self, size: int) -> bool:
         """Hold a whole body if it fits, for a caller that waits; the wait counts as one refusal."""
         try:
-            self.hold(size, size)
+            self.hold(size)
         except Problem as problem:
             self._count_if_overload(problem)
             return False
@@ -148,7 +158,9 @@ class Write(msgspec.Struct, kw_only=True, eq=False):
         `waited_s` is the time that the sender has waited at a follower.
         """
         flow = Flow(self.stream, kind, is_forwarded)
-        turn = self._turn = self.context.admission.enter(flow, size, self.held_bytes)
+        turn = self._turn = self.context.admission.enter(
+            flow, size, self.held_bytes, was_unknown=self._was_unknown
+        )
         turn.arrived_at -= waited_s
         if order is not None:
             turn.keep_order(order)
@@ -184,9 +196,10 @@ class Write(msgspec.Struct, kw_only=True, eq=False):
     async def wait_for_turn(self, size: int = 0) -> None:
         """Wait until the work may start; with `size`, until it may expand to that many bytes.
 
-        Raises Problem `throttled` if the sender has given up.
+        Raises Problem: `throttled` if the sender has given up, or `unauthenticated`.
         """
         await self._entered.grow(size)
+        self.check_token()
 
     async def run(self, decode: Callable[[], T]) -> T:
         """Wait for the turn, and return the result of `decode`, which runs on a thread."""
@@ -198,6 +211,7 @@ class Write(msgspec.Struct, kw_only=True, eq=False):
 
         Raises Problem like `wait_for_turn`. Afterwards a sender that leaves no longer drops it.
         """
+        self.check_token()
         if self._turn is not None:
             self._turn.submit(size)
 

@@ -97,7 +97,7 @@ async def test_full_budget_spares_queued_requests_and_other_streams(node, route)
         await enqueue(node, queued, request)
         await enqueue(node, filler, encode("json", "bulk", BULK))
         bodies.take(rest := bodies.bytes_max - bodies.taken)
-        assert not await late.ask(encode("json", "bulk", ["refused"]))
+        assert not await late.ask(encode("json", "bulk", BULK))
         assert await light.ask(encode(route, "orders", BULK[:1]))
     assert await queued.is_acknowledged(request)
     assert node.context.load.totals["refused"] == 1

@@ -17,10 +17,12 @@ import msgpack
 import pytest
 
 from cute_logger.node.http import own_writes
+from cute_logger.node.http.ingest import batches
 from cute_logger.node.http.relay import link
 from cute_logger.node.requests.admission import access, turns
 from cute_logger.node.requests.admission.turns import Flow
-from support import door
+from cute_logger.node.requests.writes.write import Write
+from support import door, kafka
 from support.waiting import DEADLINE_S, until
 from support.write_routes import Encoded, Sender, encode, post
 
@@ -38,7 +40,7 @@ class Way:
         self.protocol = protocol
         self.leader = leader
         self.context = leader.context
-        self._receiver = receiver
+        self.receiver = receiver
         self._stack = stack
         self._names = (f"token-{number}" for number in itertools.count())
 
@@ -52,7 +54,7 @@ class Way:
 
     async def send(self, *requests: Encoded) -> Sender:
         """Send the requests on one new connection."""
-        sender = self._stack.enter_context(closing(Sender(self._receiver.config.http)))
+        sender = self._stack.enter_context(closing(Sender(self.receiver.config.http)))
         for request in requests:
             await sender.send(request)
         return sender
@@ -236,6 +238,191 @@ async def test_compressed_body_is_charged_once_at_its_expanded_size(way, path) -
     assert await way.ask(request) == 200
     await way.idle()
     assert 100_000 - DEADLINE_S < way.charged(token) < 101_000
+
+
+async def test_write_leaves_room_for_smaller_ones(way) -> None:
+    larger, bodies = way.request(LARGER), way.context.bodies
+    sender = await way.send(larger._replace(data=b""))
+    with way.full():
+        bodies.give_back(11_000)
+        await sender.send(larger)
+        await until(lambda: way.context.load.totals["refused"])
+        assert await way.ask(way.request(TINY)) == 200
+        assert await way.values() == [TINY]
+        bodies.take(11_000)
+
+
+@contextmanager
+def flooded(way: Way, streams: int) -> Iterator[None]:
+    """Fill the leader's budget with waiting writes of 1 MB; the first stream is `orders`."""
+    writes = []
+    for name in itertools.islice(itertools.cycle(["orders", *map(str, range(1, streams))]), 100):
+        writes.append(write := Write(context=way.context, stream=name))
+        if write.try_hold(1_000_000):
+            write.enter("logs", write.held_bytes)
+    assert not writes[-1].held_bytes
+    try:
+        yield
+    finally:
+        for write in writes:
+            write.release()
+
+
+@pytest.mark.parametrize("streams", [1, 60])
+@pytest.mark.parametrize("size", [100, 100_000])
+async def test_smaller_write_is_served_in_a_flood_even_on_its_stream(way, streams, size) -> None:
+    """The larger one is too large for the relay, so a follower forwards it by HTTP."""
+    request = way.request("x" * size)
+    with flooded(way, streams):
+        sender = await way.send(way.request("first"), request)
+        async with asyncio.timeout(DEADLINE_S):
+            assert [await sender.status(request) for _ in range(2)] == [200, 200]
+
+
+@pytest.mark.parametrize("way", ["http", "relay"], indirect=True)
+async def test_workers_and_consumers_are_served_in_a_flood_of_many_streams(way) -> None:
+    node, path = way.receiver, "/v1/groups/{}/streams/orders/{}"
+    node.http.headers["Authorization"] = f"Bearer {ROOT}"
+    await node.append("orders", "a")
+    transaction = {"appends": [{"stream": "orders", "records": [{"value": LARGER}]}]}
+    with flooded(way, 60):
+        await node.call("POST", path.format("packers", "jobs"), status=200, json={"take": 1})
+        await node.call("PUT", path.format("billing", "offset"), status=200, json={"offset": 0})
+        await node.call("POST", path.format("mail", "lease"), status=200, json={"member": "a"})
+        await node.call("POST", "/v1/tx", status=200, json=transaction)
+        async with kafka.kafka(way.leader.config.http) as end, asyncio.timeout(DEADLINE_S):
+            await end.ask("SaslHandshake", mechanism="PLAIN")
+            await end.ask("SaslAuthenticate", data=[b"\0\0" + ROOT.encode()])
+            topics = kafka.of("orders", timestamp=-1)
+            response = await end.ask("ListOffsets", 1, replica=-1, topics=topics)
+            assert kafka.one(response["topics"])["offset"] == 2
+
+
+@pytest.mark.parametrize("way", ["http", "frames"], indirect=True)
+async def test_small_write_that_arrives_in_pieces_does_not_count_as_large(way) -> None:
+    """Over HTTP it is chunked, so that its size is not known in advance."""
+    request = way.request(TINY)
+    if way.protocol == "http":
+        head, body = request.data.split(b"\r\n\r\n")
+        head = head.replace(b"Content-Length: %d" % len(body), b"Transfer-Encoding: chunked")
+        request = request._replace(
+            data=b"%b\r\n\r\n%x\r\n%b\r\n0\r\n\r\n" % (head, len(body), body)
+        )
+    with flooded(way, 60):
+        taken, refused = way.context.bodies.taken, way.context.load.totals["refused"]
+        sender = await way.send(request._replace(data=request.data[:-100]))
+        await until(
+            lambda: way.context.bodies.taken > taken or way.context.load.totals["refused"] > refused
+        )
+        await sender.send(request._replace(data=request.data[-100:]))
+        assert await sender.status(request) == 200
+
+
+@pytest.mark.parametrize("way", ["http"], indirect=True)
+async def test_start_of_a_large_log_request_leaves_room_for_smaller_ones(way) -> None:
+    request = post("/v1/logs/lines", 1000 * LARGER.encode(), "text/plain").with_token(ROOT)
+    with way.full():
+        way.context.bodies.give_back(11_000)
+        sender = await way.send(request._replace(data=request.data[:8000]))
+        await until(lambda: way.context.load.totals["refused"] or way.context.in_flight)
+        assert await way.ask(way.request(4 * TINY)) == 200
+        assert await sender.status(request) == 429
+        way.context.bodies.take(11_000)
+
+
+@pytest.mark.parametrize("way", ["http"], indirect=True)
+@pytest.mark.parametrize("is_known", [True, False])
+async def test_flood_leaves_the_overdraft_to_other_streams(way, is_known) -> None:
+    """A transaction's stream is unknown until it has arrived, like that of a first Produce."""
+    flood = [Write(context=way.context, stream="bulk" if is_known else None) for _ in range(50)]
+    for write in flood:
+        if write.try_hold(1_000_000):
+            write.stream = "bulk"
+            write.enter("logs", write.held_bytes)
+    try:
+        assert way.context.bodies.taken < way.context.bodies.bytes_max
+        assert await way.ask(way.request(300 * LARGER)) != 429
+    finally:
+        for write in flood:
+            write.release()
+
+
+async def end_token(way: Way, how: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    if how == "revoked":
+        await way.leader.call("DELETE", "/v1/tokens/token-0", status=204)
+    else:
+        monkeypatch.setattr(way.leader.replica.tokens, "now_ms", lambda: 2**62)
+
+
+async def check_unauthenticated(way: Way, sender: Sender, request: Encoded) -> None:
+    if way.protocol == "kafka":
+        with pytest.raises(ConnectionResetError):
+            await sender.status(request)
+    else:
+        assert await sender.status(request) == 401
+    await way.idle()
+    assert await way.values() == []
+
+
+@pytest.mark.parametrize("how", ["revoked", "expired"])
+async def test_write_that_waits_for_its_turn_ends_with_its_token(way, how, monkeypatch) -> None:
+    request = way.request(LARGER, await way.token(expires_in_ms=3_600_000))
+    with way.busy():
+        sender = await way.send(request)
+        await until(lambda: way.context.admission.held_bytes["orders"])
+        await end_token(way, how, monkeypatch)
+    await check_unauthenticated(way, sender, request)
+
+
+async def test_write_whose_token_ends_during_its_work_is_not_stored(way, monkeypatch) -> None:
+    """Each protocol waits once more after the turn has begun: for a time slice, or a thread."""
+    request, has_paused = way.request(LARGER, await way.token()), asyncio.Event()
+    may_continue, wait_for_turn = asyncio.Event(), Write.wait_for_turn
+
+    async def pause(write: Write, size: int = 0) -> None:
+        await wait_for_turn(write, size)
+        if write.context is way.context:
+            has_paused.set()
+            await may_continue.wait()
+
+    monkeypatch.setattr(Write, "wait_for_turn", pause)
+    with way.busy():
+        sender = await way.send(request)
+        await until(lambda: way.context.admission.held_bytes["orders"])
+    await has_paused.wait()
+    await end_token(way, "revoked", monkeypatch)
+    may_continue.set()
+    await check_unauthenticated(way, sender, request)
+
+
+@pytest.mark.parametrize("way", ["http"], indirect=True)
+@pytest.mark.parametrize("route", ["plain", "lines", "otlp", "transactions"])
+async def test_waiting_body_is_not_converted_for_a_revoked_token(way, route, monkeypatch) -> None:
+    request = encode(route, "orders", [LARGER] * 60).with_token(await way.token())
+    admission = way.context.admission
+    turn = admission.enter(Flow("other", "records"), 1 << 20, 1)
+    assert turn.try_start()
+    sender = await way.send(request)
+    await until(lambda: admission.medium.queue)
+    await end_token(way, "revoked", monkeypatch)
+    monkeypatch.setattr(admission.medium, "runner", None)
+    turn.finish()
+    await check_unauthenticated(way, sender, request)
+
+
+@pytest.mark.parametrize("way", ["http", "relay"], indirect=True)
+async def test_later_batches_of_a_body_end_with_its_token(way, monkeypatch) -> None:
+    append, token = batches.append_on_leader, await way.token()
+
+    async def revoke_after_first(*arguments: Any) -> Any:
+        if await way.values() == ["a", "b"]:
+            await end_token(way, "revoked", monkeypatch)
+        return await append(*arguments)
+
+    monkeypatch.setattr(batches, "RECORDS_MAX", 2)
+    monkeypatch.setattr(batches, "append_on_leader", revoke_after_first)
+    assert await way.ask(post(RECORDS, b"a\nb\nc", "text/plain").with_token(token)) == 504
+    assert await way.values() == ["a", "b"]
 
 
 @pytest.mark.parametrize(("subscribers_first", "waiting"), [(True, 10), (False, 5)])

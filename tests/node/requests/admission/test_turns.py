@@ -9,7 +9,6 @@ import pytest
 
 from cute_logger.common.units import KiB, MiB
 from cute_logger.node.requests.admission import turns
-from cute_logger.node.requests.admission.context import Budget
 from cute_logger.node.requests.admission.load_tally import LoadTally
 from cute_logger.node.requests.admission.turns import Admission, Flow, Kind, Turn
 from cute_logger.node.requests.problems import Problem
@@ -122,16 +121,6 @@ async def test_request_is_dropped_during_its_work_but_not_after_its_submission(w
     with pytest.raises(Problem, match="gave up"):
         working.submit()
     assert writes.admission.load.totals["dropped"] == 1
-
-
-async def test_only_other_streams_may_overdraw_a_full_budget(writes) -> None:
-    budget = Budget("bodies", 32 * MiB, writes.admission.overdraft)
-    budget.take(32 * MiB)
-    writes.enter(32 * MiB)
-    for stream, size in (("bulk", 1), (None, 3 * MiB), ("orders", 5 * MiB)):
-        with pytest.raises(Problem):
-            budget.take(size, size, stream)
-    budget.take(3 * MiB, 3 * MiB, "orders")
 
 
 @pytest.mark.parametrize("seed", seeds(10))
