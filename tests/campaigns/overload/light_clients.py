@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator, Awaitable
 from contextlib import asynccontextmanager
 
 from cute_logger.client import AsyncClient
+from cute_logger.testing.cluster import ProcessCluster
 from support.command import cute
 from support.waiting import until
 
@@ -20,10 +21,10 @@ _DOCTOR_S = 10.0
 
 
 class LightClients:
-    def __init__(self, log: AsyncClient, servers: list[str]) -> None:
+    def __init__(self, log: AsyncClient, cluster: ProcessCluster) -> None:
         self.errors = Counter[str]()
         self._log = log
-        self._servers = servers
+        self._cluster = cluster
         self._appends: list[tuple[float, float]] = []
         """The time at which each append was due, and its latency."""
         self._received: dict[str, set[int]] = {"worker": set(), "consumer": set()}
@@ -86,7 +87,8 @@ class LightClients:
 
     async def _diagnose(self) -> None:
         while True:
-            finished = await cute("doctor", "--server", ",".join(self._servers))
+            servers = ",".join(self._cluster.urls)
+            finished = await cute("doctor", "--server", servers, **self._cluster.variables)
             if finished.code:
                 self.errors[f"doctor: {finished.stdout.decode()[:200]}{finished.stderr[:200]}"] += 1
             await asyncio.sleep(_DOCTOR_S)

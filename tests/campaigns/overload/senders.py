@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import random
+import ssl
 import time
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from functools import cache
 
 from support.write_routes import Encoded, Sender
 
@@ -23,6 +25,28 @@ _CALM_S = 3.0
 """Time in which every request must succeed at once, for the cluster to count as recovered."""
 
 
+_trust = cache(ssl.create_default_context)
+
+
+@dataclass(frozen=True)
+class Target:
+    """The node that the senders connect to, and what they send."""
+
+    address: tuple[str, int]
+    ca: str | None
+    """The file of the certificate authority, if the node uses TLS."""
+    request: Encoded
+    has_own_streams: bool
+    """Whether each sender adds its number to the stream in the request's query."""
+
+    def sender(self, number: int) -> tuple[Sender, Encoded]:
+        request = self.request
+        if self.has_own_streams:
+            data = request.data.replace(b" HTTP/1.1", b"-%d HTTP/1.1" % number, 1)
+            request = request._replace(data=data)
+        return Sender(self.address, _trust(cafile=self.ca) if self.ca else None), request
+
+
 @dataclass
 class Phase:
     """The outcomes of attempts that ended while `factor` times the capacity was offered."""
@@ -34,34 +58,30 @@ class Phase:
     counts: Counter[str] = field(default_factory=Counter)
 
 
-async def measure_capacity(
-    address: tuple[str, int], request: Encoded, records: int, seconds: float
-) -> float:
+async def measure_capacity(target: Target, records: int, seconds: float) -> float:
     """Return the requests a second that a few senders get through, if each waits for its last."""
 
-    async def repeat() -> int:
-        sender, count = Sender(address), 0
+    async def repeat(sender: Sender, request: Encoded) -> int:
+        count = 0
         while time.monotonic() < began + seconds:
             count += await sender.ask(request)
         sender.close()
         return count
 
     began, senders = time.monotonic(), min(max(4, POLITE_RECORDS // records), 64)
-    counts = await asyncio.gather(*(repeat() for _ in range(senders)))
+    counts = await asyncio.gather(*(repeat(*target.sender(number)) for number in range(senders)))
     return sum(counts) / (time.monotonic() - began)
 
 
 class OpenLoop:
     """Requests at a fixed rate. After a timeout a sender closes its connection, and retries."""
 
-    def __init__(
-        self, address: tuple[str, int], request: Encoded, capacity: float, timeout_s: float
-    ) -> None:
-        self._address = address
-        self._request = request
+    def __init__(self, target: Target, capacity: float, timeout_s: float) -> None:
+        self._target = target
         self._capacity = capacity
         self._timeout_s = timeout_s
-        self._idle: list[Sender] = []
+        self._idle: list[tuple[Sender, Encoded]] = []
+        self._senders = 0
         self._pending: set[asyncio.Task[None]] = set()
         self._phase = Phase(0)
         self._troubled_at = 0.0
@@ -82,7 +102,7 @@ class OpenLoop:
         while time.monotonic() < min(max(ended, self._troubled_at), ended + RECOVERY_S) + _CALM_S:
             await self._offer(0.2)
         await asyncio.gather(*self._pending)
-        for sender in self._idle:
+        for sender, _ in self._idle:
             sender.close()
         return phases, max(0.0, self._troubled_at - ended)
 
@@ -116,15 +136,18 @@ class OpenLoop:
                 return
 
     async def _attempt(self) -> str:
-        sender = self._idle.pop() if self._idle else Sender(self._address)
+        if not self._idle:
+            self._idle.append(self._target.sender(self._senders))
+            self._senders += 1
+        sender, request = self._idle.pop()
         try:
             async with asyncio.timeout(self._timeout_s):
-                return "acknowledged" if await sender.ask(self._request) else "refused"
+                return "acknowledged" if await sender.ask(request) else "refused"
         except OSError as error:
             sender.close()
             return "timed out" if isinstance(error, TimeoutError) else "refused"
         finally:
-            self._idle.append(sender)
+            self._idle.append((sender, request))
 
 
 def run_in_process(function, *arguments):

@@ -11,7 +11,9 @@ from dataclasses import dataclass
 
 from .senders import RECOVERY_S
 
-SHIPPERS = ("lines", "otlp")
+OWN_STREAMS = "streams"
+"""The row in which each sender of `lines` has a stream of its own."""
+SHIPPERS = ("lines", "otlp", OWN_STREAMS)
 """Routes with compressed bodies, which cost little to refuse."""
 SHIPPERS_SHARE = 0.8
 UNCOMPRESSED_SHARE = 0.5
