@@ -26,6 +26,8 @@ RETRY_SHARES: Final = 2
 _CREDIT_US: Final = 2_000
 """Head start in virtual time that lets a previously idle client run before busy ones."""
 REQUEST_US: Final = 100
+ADMIT_US: Final = 50
+"""Estimated CPU time in µs to route and admit an HTTP request or a Produce of up to 1 KiB."""
 APPEND_US: Final = 25
 """Estimated CPU time in µs to admit a tiny packed append, as a frame or from the relay."""
 _KIB_US: Final = 50

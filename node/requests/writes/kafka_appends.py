@@ -36,10 +36,9 @@ def kafka_append(
     """
     # The base offset that clients write is meaningless.
     body = b"".join((bytes(8), memoryview(batch.data)[8:]))
-    is_too_large = (is_indexed or has_compact_policy(config)) and expands_beyond(
-        batch, BODY_BYTES_MAX
-    )
-    keyless = len(keyless_positions(body)) if has_compact_policy(config) and not is_too_large else 0
+    is_compacted = has_compact_policy(config)
+    is_too_large = (is_indexed or is_compacted) and expands_beyond(batch, BODY_BYTES_MAX)
+    keyless = len(keyless_positions(body)) if is_compacted and not is_too_large else 0
     producer = None
     if batch.producer_id >= 0 and not batch.is_transactional:
         producer = ProducerStamp(batch.producer_id, batch.producer_epoch, batch.base_sequence)

@@ -87,9 +87,9 @@ class Write(msgspec.Struct, kw_only=True, eq=False):
         if charging == "on_arrival":
             caller.charge(size)
 
-    async def wait_for_quota(self, caller: Caller, *, is_control: bool) -> None:
-        """Like `admit` on arrival, but wait instead of refusing. Raises Problem."""
-        self.caller = caller
+    async def wait_for_quota(self, *, is_control: bool) -> None:
+        """Like `admit` on arrival for `caller`, but wait instead of refusing. Raises Problem."""
+        caller = self.caller
         while pause_s := caller.delay_s(is_control=is_control):
             await asyncio.sleep(pause_s)
         self.check_token()
