@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import random
 from collections import Counter
 from dataclasses import dataclass
@@ -66,14 +67,17 @@ def test_newest_goes_first_only_for_a_while_after_a_sender_gave_up() -> None:
     assert queue.pop(60 + IMPATIENT_S) is oldest
 
 
+@pytest.mark.parametrize("streams", [1, 20, 10_000])
 @pytest.mark.parametrize("timeouts", [[5], [3, 10], [2, 4, 6, 8]])
-def test_five_times_the_capacity_wastes_little_and_spares_patient_senders(timeouts) -> None:
+def test_five_times_the_capacity_wastes_little_and_spares_patient_senders(
+    timeouts, streams
+) -> None:
     queue, waiting, useful, steps = FairQueue[Request](), [], 0, 1000
-    choose = random.Random(0).choice
+    choose, flows = random.Random(0).choice, itertools.cycle(map(str, range(streams)))
     for step in range(steps):
         now = step * SERVICE_S
         for timeout_s in [choose(timeouts) for _ in range(5)] + [15] * (step % 10 == 0):
-            waiting.append(Request(arrived_at=now, timeout_s=timeout_s))
+            waiting.append(Request(next(flows), arrived_at=now, timeout_s=timeout_s))
             queue.add(waiting[-1])
         for gone in [each for each in waiting if now - each.arrived_at >= each.timeout_s]:
             assert gone.timeout_s in timeouts
@@ -85,15 +89,19 @@ def test_five_times_the_capacity_wastes_little_and_spares_patient_senders(timeou
     assert useful > 0.95 * steps
 
 
-def closed_loop_timeouts(senders: int, timeout_s: float, burst: int) -> list[float]:
+def closed_loop_timeouts(
+    senders: int, timeout_s: float, burst: int, *, has_own_streams: bool
+) -> list[float]:
     """Return the times of timeouts, if senders with one request each are joined by a burst.
 
     The burst arrives at second 10, and does not retry. The others send again at once.
     """
     queue, waiting, timeouts = FairQueue[Request](), dict[Request, bool](), []
+    numbers = itertools.count()
 
     def send(now: float, is_steady: bool) -> None:
-        waiting[request := Request(arrived_at=now, timeout_s=timeout_s)] = is_steady
+        flow = str(next(numbers)) if has_own_streams else "logs"
+        waiting[request := Request(flow, arrived_at=now, timeout_s=timeout_s)] = is_steady
         queue.add(request)
 
     for _ in range(senders):
@@ -113,11 +121,13 @@ def closed_loop_timeouts(senders: int, timeout_s: float, burst: int) -> list[flo
     return timeouts
 
 
-@pytest.mark.parametrize("burst", [100, 500])
+@pytest.mark.parametrize(("burst", "own"), [(100, False), (500, False), (500, True)])
 @pytest.mark.parametrize(("senders", "timeout_s"), [(3, 8), (8, 8), (30, 8), (55, 8), (20, 3)])
-def test_timeouts_end_after_a_burst_if_arrival_order_serves_all(senders, timeout_s, burst) -> None:
-    assert not closed_loop_timeouts(senders, timeout_s, 0)
-    timeouts = closed_loop_timeouts(senders, timeout_s, burst)
+def test_timeouts_end_after_a_burst_if_arrival_order_serves_all(
+    senders, timeout_s, burst, own
+) -> None:
+    assert not closed_loop_timeouts(senders, timeout_s, 0, has_own_streams=own)
+    timeouts = closed_loop_timeouts(senders, timeout_s, burst, has_own_streams=own)
     assert timeouts
     assert max(timeouts) < 10 + 5 * timeout_s
 

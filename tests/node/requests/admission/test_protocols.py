@@ -1,4 +1,4 @@
-"""What HTTP, frames, the relay and Kafka have in common when they admit a write, and what differs.
+"""Admission of a write by HTTP, frames, the relay and Kafka: the common rules, and differences.
 
 Quotas are one byte or one request in a long time, so that the clock changes no result.
 """
