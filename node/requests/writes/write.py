@@ -30,7 +30,7 @@ from ..admission.thresholds import TINY_BYTES
 from ..admission.turns import Flow, Kind, Turn
 from ..problems import Problem
 
-__all__ = ["Kind", "Write", "finish_together", "is_budget_refusal"]
+__all__ = ["Kind", "Write", "is_budget_refusal"]
 
 T = TypeVar("T")
 Route: TypeAlias = tuple[str, str]
@@ -105,8 +105,7 @@ class Write(msgspec.Struct, kw_only=True, eq=False):
 
     def check_token(self) -> None:
         """Raise Problem `unauthenticated` if the token was revoked or has expired meanwhile."""
-        if self.caller is not ANYBODY:
-            self.context.access.check_valid(self.caller)
+        self.context.access.check_valid(self.caller)
 
     # ---- the body budget
 
@@ -211,7 +210,8 @@ class Write(msgspec.Struct, kw_only=True, eq=False):
 
         Raises Problem like `wait_for_turn`. Afterwards a sender that leaves no longer drops it.
         """
-        self.check_token()
+        if self.caller is not ANYBODY:  # saves a call in every append
+            self.check_token()
         if self._turn is not None:
             self._turn.submit(size)
 
@@ -229,11 +229,22 @@ class Write(msgspec.Struct, kw_only=True, eq=False):
         error: Exception | None = None,
         *,
         is_timed: bool = True,
+        others: Sequence[Write] = (),
     ) -> None:
-        """Charge, count and release the write; `status` is None if it gets no response."""
+        """Charge, count and release the write; `status` is None if it gets no response.
+
+        `others` are writes that began with this one, and end in the same way.
+        """
         if error is not None:
             self._count_if_overload(error)
-        finish_together((self,), route, status, is_timed=is_timed)
+        for write in (self, *others):
+            if write._charging == "at_end":
+                write.caller.charge(write.quota_bytes)
+            write.release()
+        traffic, count = self.context.traffic, 1 + len(others)
+        traffic.count_response(route, status, count)
+        if is_timed:
+            traffic.time(route, perf_counter() - self.began, count)
 
     def release(self) -> None:
         """Give back all that the write holds, without counting it. Later calls do nothing."""
@@ -254,20 +265,6 @@ class Write(msgspec.Struct, kw_only=True, eq=False):
         if not self._was_refused and (isinstance(error, Throttled) or is_budget_refusal(error)):
             self._was_refused = True
             self.context.load.count_refusal(self.stream, self._size)
-
-
-def finish_together(
-    writes: Sequence[Write], route: Route, status: int | None, *, is_timed: bool = True
-) -> None:
-    """Like `Write.finish`, for writes that began together and have the same outcome."""
-    for write in writes:
-        if write._charging == "at_end":
-            write.caller.charge(write.quota_bytes)
-        write.release()
-    traffic, count = writes[0].context.traffic, len(writes)
-    traffic.count_response(route, status, count)
-    if is_timed:
-        traffic.time(route, perf_counter() - writes[0].began, count)
 
 
 def is_budget_refusal(error: Exception) -> bool:
