@@ -24,7 +24,7 @@ import msgspec
 
 from cute_logger.replication.errors import Throttled
 
-from ..admission.access import ANYBODY, STRANGER, Caller
+from ..admission.access import ANYBODY, Caller
 from ..admission.context import Context
 from ..admission.thresholds import TINY_BYTES
 from ..admission.turns import Flow, Kind, Turn
@@ -49,7 +49,8 @@ class Write(msgspec.Struct, kw_only=True, eq=False):
     context: Context
     stream: str | None = None
     """The stream that the write is accounted to, once it is known."""
-    caller: Caller = STRANGER
+    caller: Caller = ANYBODY
+    """The caller whose quota and token apply; it grants no rights."""
     began: float = 0.0
     """The `perf_counter` from which its duration is measured."""
     held_bytes: int = 0
@@ -78,12 +79,9 @@ class Write(msgspec.Struct, kw_only=True, eq=False):
 
         One that `is_continued` belongs to a request that was admitted as a whole.
         """
-        self.caller = caller
-        if caller is ANYBODY:
-            return
+        self.caller, self._charging = caller, charging
         if not is_continued:
             caller.admit()
-        self._charging = charging
         if charging == "on_arrival":
             caller.charge(size)
 
