@@ -174,11 +174,11 @@ class RelayConnection(BinaryConnection):
         if (caller := self._caller_of(append)) is None:
             self._reply(Reply(append.number, None))
             return
-        call = self._calls[append.number] = _Call(append, context=context)
+        call = self._calls[append.number] = _Call(append, context=context, charging="at_end")
         call.begin(perf_counter())
         try:
             context.check_stopping()
-            call.admit(caller, charging="at_end")
+            call.admit(caller)
             caller.check("write", stream=checked_name("stream", append.stream, writes=True))
             call.stream = append.stream
             call.hold(len(append.batch) + len(append.condition or ""))

@@ -1,8 +1,8 @@
 """A write in flight, in any protocol: the one owner of its body bytes, turn, quota and counts.
 
-    write = Write(context=context)
+    write = Write(context=context, charging=…)
     write.begin(began)                     it is in flight, and a stopping node waits for it
-    write.admit(caller, charging=…)        the token's quota
+    write.admit(caller)                    the token's quota
     write.hold(count, size)                the body budget, as the bytes arrive
     if write.needs_turn(order):
         write.enter(kind, size, order)
@@ -47,6 +47,7 @@ class Write(msgspec.Struct, kw_only=True, eq=False):
     """One request from its first bytes to its outcome. A struct, to be cheap to create."""
 
     context: Context
+    charging: Charging
     stream: str | None = None
     """The stream that the write is accounted to, once it is known."""
     caller: Caller = ANYBODY
@@ -57,7 +58,6 @@ class Write(msgspec.Struct, kw_only=True, eq=False):
     """Bytes of the body budget that it holds."""
     quota_bytes: int = 0
     """Bytes to charge `at_end`: the largest size that the body has had, as sent or expanded."""
-    _charging: Charging = "on_arrival"
     _size: int = 0
     """Size of the whole body, as far as it is known."""
     _was_unknown: bool = False
@@ -72,17 +72,15 @@ class Write(msgspec.Struct, kw_only=True, eq=False):
 
     # ---- the token
 
-    def admit(
-        self, caller: Caller, *, charging: Charging, size: int = 0, is_continued: bool = False
-    ) -> None:
+    def admit(self, caller: Caller, size: int = 0, *, is_continued: bool = False) -> None:
         """Count a request of `size` bytes against its token. Raises Problem `throttled`.
 
         One that `is_continued` belongs to a request that was admitted as a whole.
         """
-        self.caller, self._charging = caller, charging
+        self.caller = caller
         if not is_continued:
             caller.admit()
-        if charging == "on_arrival":
+        if self.charging == "on_arrival":
             caller.charge(size)
 
     async def wait_for_quota(self, *, is_control: bool) -> None:
@@ -236,7 +234,7 @@ class Write(msgspec.Struct, kw_only=True, eq=False):
         if error is not None:
             self._count_if_overload(error)
         for write in (self, *others):
-            if write._charging == "at_end":
+            if write.charging == "at_end":
                 write.caller.charge(write.quota_bytes)
             write.release()
         traffic, count = self.context.traffic, 1 + len(others)

@@ -257,7 +257,7 @@ def flooded(way: Way, streams: int) -> Iterator[None]:
     """Fill the leader's budget with waiting writes of 1 MB; the first stream is `orders`."""
     writes = []
     for name in itertools.islice(itertools.cycle(["orders", *map(str, range(1, streams))]), 100):
-        writes.append(write := Write(context=way.context, stream=name))
+        writes.append(write := Write(context=way.context, charging="at_end", stream=name))
         if write.try_hold(1_000_000):
             write.enter("logs", write.held_bytes)
     assert not writes[-1].held_bytes
@@ -334,7 +334,10 @@ async def test_start_of_a_large_log_request_leaves_room_for_smaller_ones(way) ->
 @pytest.mark.parametrize("is_known", [True, False])
 async def test_flood_leaves_the_overdraft_to_other_streams(way, is_known) -> None:
     """A transaction's stream is unknown until it has arrived, like that of a first Produce."""
-    flood = [Write(context=way.context, stream="bulk" if is_known else None) for _ in range(50)]
+    flood = [
+        Write(context=way.context, charging="at_end", stream="bulk" if is_known else None)
+        for _ in range(50)
+    ]
     for write in flood:
         if write.try_hold(1_000_000):
             write.stream = "bulk"
