@@ -61,7 +61,7 @@ def _with_server_facts(status: ClusterInfo, context: Context) -> ClusterInfo:
         short_lived_tokens=context.access.short_lived(expiring),
         replaced_tokens=context.access.replaced_expiries(),
         overload=load.overload(),
-        polls=slot_usage(len(load.polls), config.polls_max, load.polls.values()),
+        polls=slot_usage(len(context.readers), config.polls_max, context.readers.streams),
         connections=slot_usage(context.connections, connections_max, load.connections.values()),
         stream_usage=context.live_replica().stream_sizes.usage(),
     )
