@@ -47,8 +47,8 @@ test-slow: $(STAMP)  ## run the other tests: faults, upgrades, the web UI, the m
 	$(PYTEST) --suite slow
 
 test-fast: $(STAMP)  ## run only the tests whose nodes run in the test's own process
-	$(PYTEST) --suite quick $(addprefix tests/,common storage replication client node) \
-		--ignore=tests/node/cli
+	$(PYTEST) --suite quick $(addprefix tests/,common storage replication client node commands) \
+		--ignore=tests/commands/cli
 
 test-all: $(STAMP)  ## run test and test-slow with all seeds and faults, then with the newest dependencies
 	$(INSTALL) --editable '.[pyright,spark]'
@@ -146,7 +146,7 @@ fuzz: $(STAMP)
 # A recent pip resolves the dependencies of the tests in half the time.
 # The tests import a small part of the libraries, so Python compiles only that, at its first use.
 # The editable install links file by file: a module that was added or removed needs it again.
-$(BIN)/cute $(STAMP): pyproject.toml $(wildcard $(CONSTRAINTS)) $(shell find client common node replication storage testing -type d ! -name __pycache__)
+$(BIN)/cute $(STAMP): pyproject.toml $(wildcard $(CONSTRAINTS)) $(shell find client commands common node replication storage testing -type d ! -name __pycache__)
 	$(BIN)/pip --version >/dev/null 2>&1 || $(PYTHON) -m venv $(VENV)
 	$(if $(filter $(STAMP),$@),$(INSTALL) 'pip>=25')
 	$(INSTALL) --no-compile --editable '.[$(if $(filter $(STAMP),$@),dev,node)]'

@@ -1,5 +1,5 @@
 """Clients that also read what `cute history copy` has trimmed. They need the extra `parquet`."""
 
-from .node.history.replay.client import AsyncHistoryClient, HistoryClient
+from .commands.history.replay.client import AsyncHistoryClient, HistoryClient
 
 __all__ = ["AsyncHistoryClient", "HistoryClient"]

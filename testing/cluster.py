@@ -25,7 +25,7 @@ from subprocess import DEVNULL, Popen, TimeoutExpired
 from typing import Final, Self
 
 from ..client import Client, LeaseLost
-from ..node.local_cluster import HOST, NodeLayout, query_readiness
+from ..commands.local_cluster import HOST, MAIN, NodeLayout, query_readiness
 from ..replication.model.partitions import base_stream_name
 from .local_node import CLEARING, DELAY_S_MAX, LocalNode
 
@@ -33,7 +33,7 @@ NAMES: Final = ("n1", "n2", "n3")
 SETTLE_S: Final = 60.0
 """The longest wait for nodes to follow a leader; a busy machine needs some seconds."""
 POLL_S: Final = 0.01
-CUTE: Final = (sys.executable, "-P", "-m", "cute_logger.node.cli.main")
+CUTE: Final = (sys.executable, "-P", "-m", MAIN)
 NO_SYSTEM_CAS: Final = {"SSL_CERT_FILE": os.devnull}
 """Environment that skips loading the system's CAs in aiohttp, an eighth of a node's start-up."""
 
@@ -471,7 +471,7 @@ class ProcessCluster:
 
 def _write_certificates(folder: Path, count: int) -> Path:
     """Write a CA and certificates for `count` nodes on loopback into a new folder; return it."""
-    from ..node.certs.authority import load_or_create, write_files  # needs the extra `node`
+    from ..commands.certs.authority import load_or_create, write_files  # needs the extra `node`
 
     folder.mkdir()
     authority, _ = load_or_create(folder)

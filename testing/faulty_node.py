@@ -28,8 +28,8 @@ from functools import partial
 from math import inf
 from typing import Any, Final, TypeVar
 
-from ..node.cli.main import main
-from ..node.cli.node_command import quick_imports
+from ..commands.cli.main import main
+from ..commands.cli.node_command import quick_imports
 from .local_node import CLEARING, DELAY_S_MAX
 
 with quick_imports():

@@ -12,7 +12,7 @@ from math import inf
 from subprocess import PIPE, Popen, TimeoutExpired
 from typing import Final
 
-from ..node.local_cluster import NodeLayout, node_command, open_log
+from ..commands.local_cluster import NodeLayout, node_command, open_log
 
 STOP_S: Final = 30.0
 DELAY_S_MAX: Final = 3600

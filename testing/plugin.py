@@ -23,7 +23,7 @@ def _cute_clusters(
     try:
         from .cluster import CuteCluster
     except ModuleNotFoundError as error:
-        from ..node.cli import missing_dependency_message
+        from ..commands.cli import missing_dependency_message
 
         pytest.fail(missing_dependency_message(error), pytrace=False)
 

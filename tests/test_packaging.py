@@ -70,7 +70,7 @@ def test_client_needs_no_server_dependencies() -> None:
         "from cute_logger import Client\n"
         "Client('localhost:1').close()\n"
         "import cute_logger.testing.plugin\n"
-        "from cute_logger.node.cli import command\n"
+        "from cute_logger.commands.cli import command\n"
         "command()"
     )
     told = subprocess.run([sys.executable, "-c", script], capture_output=True, check=False)

@@ -117,7 +117,16 @@ def release(tmp_path_factory: pytest.TempPathFactory) -> Path:
         for old, new in TABLES["renamed"].items():
             source = re.sub(rf"\b{old}\b", new, source)
         path.write_text(sampled(source, counter) if path.name.startswith("test_") else source)
-    for name in ("common", "deploy", "docs", "node", "pyproject.toml", "tests/builds", "tools"):
+    for name in (
+        "commands",
+        "common",
+        "deploy",
+        "docs",
+        "node",
+        "pyproject.toml",
+        "tests/builds",
+        "tools",
+    ):
         (folder / name).symlink_to(ROOT / name)
     return folder
 

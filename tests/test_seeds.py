@@ -32,7 +32,7 @@ def project(tmp_path: Path) -> Path:
     (tmp_path / "tests").mkdir()
     shutil.copy(TESTS / "conftest.py", tmp_path / "tests")
     (tmp_path / "tests/test_property.py").write_text(PROPERTY)
-    (tmp_path / "tests/test_other.py").write_text("import cute_logger.node.backup.restoring")
+    (tmp_path / "tests/test_other.py").write_text("import cute_logger.commands.backup.restoring")
     return tmp_path
 
 

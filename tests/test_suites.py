@@ -22,5 +22,12 @@ def test_quick_suite_covers_every_package() -> None:
         if folder.is_relative_to(TESTS)
     }
     assert folders >= {"client", "cluster", "common", "node", "replication", "storage", "testing"}
-    assert folders >= {"node/backup", "node/cli", "node/frames", "node/http", "node/kafka"}
-    assert folders >= {"node/history", "node/http/ingest"}
+    assert folders >= {
+        "commands",
+        "commands/backup",
+        "commands/cli",
+        "node/frames",
+        "node/http",
+        "node/kafka",
+    }
+    assert folders >= {"commands/history", "node/http/ingest"}

@@ -14,7 +14,17 @@ from pathlib import Path
 from typing import Final
 
 ROOT: Final = Path(__file__).parents[1]
-FOLDERS: Final = ("client", "common", "node", "replication", "storage", "testing", "tests", "tools")
+FOLDERS: Final = (
+    "client",
+    "commands",
+    "common",
+    "node",
+    "replication",
+    "storage",
+    "testing",
+    "tests",
+    "tools",
+)
 RIDDLE: Final = re.compile(r"(What|Of|So|Who|As|It|By|Those)\b.*")
 
 

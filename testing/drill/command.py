@@ -15,9 +15,9 @@ from typing import Final, TextIO
 import click
 
 from ...client.transport.endpoints import mask_passwords
+from ...commands.cli.connect import ca_option, connected_client, json_option, token_option
+from ...commands.cli.output import print_json
 from ...common.units import duration_text, parse_period_ms
-from ...node.cli.connect import ca_option, connected_client, json_option, token_option
-from ...node.cli.output import print_json
 from ...node.setting_values import Number
 from ..cluster import CuteCluster
 from .drill import Drill, Event, Report, fault_cycle

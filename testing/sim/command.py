@@ -13,8 +13,8 @@ from importlib.util import find_spec
 
 import click
 
+from ...commands.cli.output import print_json, print_table
 from ...common.units import duration_text, parse_period_ms
-from ...node.cli.output import print_json, print_table
 from ...node.setting_values import Number
 from .app_seeds import report, run_seeds
 from .engine.modes import MODES, NAMED_MODES

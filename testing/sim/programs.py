@@ -23,7 +23,16 @@ from .system.process_state import run_exit_hooks
 RESTART_S: Final = 1.0
 """Time after which a program that ended with an error is started again."""
 _PACKAGE: Final = os.path.dirname(os.path.dirname(sync_client.__file__))
-_PARTS: Final = ("__init__", "client", "common", "node", "replication", "storage", "testing")
+_PARTS: Final = (
+    "__init__",
+    "client",
+    "commands",
+    "common",
+    "node",
+    "replication",
+    "storage",
+    "testing",
+)
 """This package's modules, listed because a source checkout also holds examples and tests."""
 _LIBRARIES: Final = (
     *(sysconfig.get_path(name) for name in ("stdlib", "platstdlib", "purelib", "platlib")),

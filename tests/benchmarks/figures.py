@@ -26,7 +26,7 @@ from benchmarks.tools.figures import Measured, fail_over, run_case, started
 from benchmarks.tools.processes import rss_mib_of
 from benchmarks.tools.systems import CuteSystem
 from benchmarks.tools.trial import Trial
-from cute_logger.node.bench.case import Case, Kind
+from cute_logger.commands.bench.case import Case, Kind
 
 ROOT = Path(__file__).parents[2]
 OURS = CuteSystem.name

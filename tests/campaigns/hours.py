@@ -27,7 +27,7 @@ from benchmarks.tools.processes import cpu_s_of, rss_mib
 from benchmarks.tools.report import BUILD, scratch
 from benchmarks.tools.systems import CuteSystem, cute_cluster, metrics_of
 from cute_logger.client import AsyncClient, OffsetTrimmed, TxAppend
-from cute_logger.node.local_cluster import NodeProcess
+from cute_logger.commands.local_cluster import NodeProcess
 
 KEPT = {"segment.bytes": "2MiB", "retention.bytes": "16MiB"}
 STREAMS = ("orders", "invoices", "jobs", "dead", "topic")

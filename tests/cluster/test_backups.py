@@ -16,11 +16,11 @@ import pytest
 
 from cute_logger.client import AsyncClient, Record
 from cute_logger.client.api.backups import BackupCalls
-from cute_logger.node.backup import create
-from cute_logger.node.backup.catalog import load_manifest, manifest_names
-from cute_logger.node.backup.contents import check
-from cute_logger.node.backup.location import Folder
-from cute_logger.node.backup.progress import NO_PROGRESS
+from cute_logger.commands.backup import create
+from cute_logger.commands.backup.catalog import load_manifest, manifest_names
+from cute_logger.commands.backup.contents import check
+from cute_logger.commands.backup.location import Folder
+from cute_logger.commands.backup.progress import NO_PROGRESS
 from cute_logger.testing.cluster import ProcessCluster
 from support.command import cute
 from support.processes import http

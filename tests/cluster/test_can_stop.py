@@ -13,10 +13,10 @@ from typing import Any
 import pytest
 
 from cute_logger import AsyncClient, ClusterInfo, NodeInfo, NoLeader
+from cute_logger.commands.health import quorum
+from cute_logger.commands.health.quorum import check_can_stop, stop_verdict
+from cute_logger.commands.health.survey import Survey
 from cute_logger.common.health.verdict import assess
-from cute_logger.node.health import quorum
-from cute_logger.node.health.quorum import check_can_stop, stop_verdict
-from cute_logger.node.health.survey import Survey
 from cute_logger.testing.cluster import CuteCluster
 from support.command import cute_here
 from support.extent import sampled

@@ -11,7 +11,7 @@ from urllib.request import Request, urlopen
 import pytest
 
 from cute_logger import Client, InvalidRequest
-from cute_logger.node.cli.main import run
+from cute_logger.commands.cli.main import run
 from cute_logger.testing.cluster import ProcessCluster, Site
 from support.builds import RELEASE_0_7, command_of
 

@@ -13,8 +13,8 @@ import pytest
 from cryptography.hazmat.primitives import serialization
 
 from cute_logger.client.transport.trust import current_tls_context, load_ca_context
+from cute_logger.commands.certs.authority import load_or_create
 from cute_logger.common.tls.certificates import BadCertificate, Certificates
-from cute_logger.node.certs.authority import load_or_create
 from support.certificates import HOST, certified, files_of
 
 FORMS: dict[str, Callable[[bytes], bytes]] = {

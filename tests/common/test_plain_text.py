@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from cute_logger.client.transport.trust import load_ca_context
+from cute_logger.commands.certs.authority import Authority
 from cute_logger.common.plain_text import PIECE_BYTES, NotPlainText, to_plain_text
-from cute_logger.node.certs.authority import Authority
 
 zipped = partial(gzip.compress, mtime=0)
 """Deterministic gzip, because test parameters must be equal in all processes."""

@@ -10,7 +10,7 @@ import click
 import pytest
 
 from cute_logger.client import AsyncClient, TxAppend, UnknownStream
-from cute_logger.node.cli import streams_command
+from cute_logger.commands.cli import streams_command
 from cute_logger.replication import levels
 from cute_logger.replication.api import status
 from cute_logger.replication.api.limits import limit_usage

@@ -19,7 +19,7 @@ from support.command import cute
 from support.ports import free_ports
 
 DEADLINE_S = 60.0
-COMMAND = "from cute_logger.node.cli.node_command import node; node()"
+COMMAND = "from cute_logger.commands.cli.node_command import node; node()"
 
 
 @pytest.fixture

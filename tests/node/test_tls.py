@@ -18,11 +18,11 @@ from unittest.mock import Mock, call
 import pytest
 
 from cute_logger.client import AsyncClient, ClusterUnreachable, InvalidRequest
+from cute_logger.commands.certs import authority
 from cute_logger.common.tls import certificates as certificates_module
 from cute_logger.common.tls import handshakes
 from cute_logger.common.tls.certificates import BadCertificate, Certificates
 from cute_logger.node import node as node_module
-from cute_logger.node.certs import authority
 from cute_logger.node.config import ConfigError
 from cute_logger.node.service_manager import ServiceManager
 from support.certificates import HOST, certified, files_of, settings_of

@@ -9,8 +9,8 @@ import msgspec
 import pytest
 
 from cute_logger.client.models.cluster import cluster_from
-from cute_logger.node.health.diagnosis import build_report
-from cute_logger.node.health.survey import Survey
+from cute_logger.commands.health.diagnosis import build_report
+from cute_logger.commands.health.survey import Survey
 from cute_logger.replication import levels
 from cute_logger.replication.api.groups import check_jobs_level
 from cute_logger.replication.engine.forced_recovery import force

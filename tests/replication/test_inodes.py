@@ -16,8 +16,8 @@ import msgspec
 import pytest
 
 from cute_logger.client.models.cluster import cluster_from
-from cute_logger.node.health.diagnosis import diagnose
-from cute_logger.node.health.survey import Survey
+from cute_logger.commands.health.diagnosis import diagnose
+from cute_logger.commands.health.survey import Survey
 from cute_logger.replication.config import Limits
 from cute_logger.replication.errors import DiskFull
 from cute_logger.replication.model.types import Append

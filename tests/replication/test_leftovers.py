@@ -11,8 +11,8 @@ import msgspec
 import pytest
 
 from cute_logger.client.models.cluster import cluster_from
-from cute_logger.node.health.diagnosis import diagnose
-from cute_logger.node.health.survey import Survey
+from cute_logger.commands.health.diagnosis import diagnose
+from cute_logger.commands.health.survey import Survey
 from cute_logger.replication.engine import forced_recovery, leftovers
 from cute_logger.replication.engine.forced_recovery import Recovery, force
 from cute_logger.replication.replica import Replica

@@ -7,8 +7,8 @@ from hashlib import sha256
 import pytest
 from msgspec.structs import replace
 
-from cute_logger.node.backup.catalog import BackupState
-from cute_logger.node.backup.verify import _describe_difference
+from cute_logger.commands.backup.catalog import BackupState
+from cute_logger.commands.backup.verify import _describe_difference
 from cute_logger.replication import levels
 from cute_logger.replication.errors import InvalidRequest, NotReady, UnknownToken
 from cute_logger.replication.state import tokens

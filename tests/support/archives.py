@@ -10,8 +10,8 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from cute_logger.client import AsyncClient
-from cute_logger.node.backup.archive import Archive
-from cute_logger.node.backup.location import Folder
+from cute_logger.commands.backup.archive import Archive
+from cute_logger.commands.backup.location import Folder
 from cute_logger.testing.cluster import CUTE
 from support.waiting import DEADLINE_S
 

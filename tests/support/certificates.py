@@ -18,11 +18,11 @@ from cryptography.hazmat.primitives.serialization import (
     load_pem_private_key,
 )
 
+from cute_logger.commands.certs.authority import Authority, load_or_create, write_files
 from cute_logger.common.tls.certificates import TlsFiles
-from cute_logger.node.certs.authority import Authority, load_or_create, write_files
 
 HOST = "127.0.0.1"
-_BACKDATING = "cute_logger.node.certs.authority.CLOCKS_APART"
+_BACKDATING = "cute_logger.commands.certs.authority.CLOCKS_APART"
 
 
 def certified(

@@ -14,7 +14,7 @@ import threading
 from dataclasses import dataclass
 from unittest import mock
 
-from cute_logger.node.cli.main import run
+from cute_logger.commands.cli.main import run
 from cute_logger.testing.cluster import CUTE
 
 from .waiting import DEADLINE_S

@@ -223,18 +223,17 @@ def _serve(channel: socket.socket) -> tuple[dict[str, Any], list[int]]:
 
 
 def _import_modules(kind: str) -> None:
-    from cute_logger.node.cli.main import COMMANDS
-    from cute_logger.node.cli.node_command import quick_imports
+    from cute_logger.commands.cli.main import COMMANDS
+    from cute_logger.commands.cli.node_command import quick_imports
     from cute_logger.node.preload import preload
 
-    del sys.modules[MAIN]  # it runs as `__main__`
     names = ["cute_logger.node.node"]
     if kind == "commands":
         names = [COMMANDS[name].target.partition(":")[0] for name in COMMANDS.keys() - NOT_FORKED]
         names.append("cute_logger.client.sync_client")
     with quick_imports():
         for name in sorted(names):
-            importlib.import_module(name, "cute_logger.node.cli")
+            importlib.import_module(name, "cute_logger.commands.cli")
         if kind == "nodes":
             preload()
 

@@ -6,9 +6,9 @@ from collections.abc import Iterable, Sequence
 from unittest import mock
 
 from cute_logger import Record
-from cute_logger.node.history.catalog import FORMAT, Catalog, Commit
-from cute_logger.node.history.parquet import Writer
-from cute_logger.node.history.source import last_record
+from cute_logger.commands.history.catalog import FORMAT, Catalog, Commit
+from cute_logger.commands.history.parquet import Writer
+from cute_logger.commands.history.source import last_record
 
 HOUR_MS = 3_600_000
 

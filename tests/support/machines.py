@@ -21,7 +21,7 @@ from typing import Final
 from packaging.requirements import Requirement
 
 ROOT: Final = Path(__file__).parents[2]
-PACKAGES: Final = ("client", "common", "node", "replication", "storage", "testing")
+PACKAGES: Final = ("client", "commands", "common", "node", "replication", "storage", "testing")
 PYTHON: Final = f"/usr/bin/python{sys.version_info.major}.{sys.version_info.minor}"
 """The system's Python; other installations are in folders that a hardened service cannot see."""
 STOP_TIMEOUT_S: Final = 60
@@ -67,7 +67,7 @@ def _install(home: Path) -> None:
     _run(PYTHON, "-m", "compileall", "-q", str(libraries / "cute_logger"))
     command = home / "bin/cute"
     command.write_text(
-        "#!/opt/cute/bin/python\nfrom cute_logger.node.cli.main import main\n\nmain()\n"
+        "#!/opt/cute/bin/python\nfrom cute_logger.commands.cli.main import main\n\nmain()\n"
     )
     command.chmod(0o755)
 

@@ -19,8 +19,8 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from cute_logger.client import AsyncClient
-from cute_logger.node.backup.location import Folder, ObjectStorage
-from cute_logger.node.cli.main import main
+from cute_logger.commands.backup.location import Folder, ObjectStorage
+from cute_logger.commands.cli.main import main
 
 KILLED = 137
 STEPS = {

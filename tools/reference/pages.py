@@ -13,8 +13,8 @@ from typing import Final, TypeGuard
 
 import click
 
+from cute_logger.commands.cli.main import cute
 from cute_logger.common.health.verdict import CODES
-from cute_logger.node.cli.main import cute
 from cute_logger.node.config import SETTINGS
 from cute_logger.node.config_sources import default_text
 from cute_logger.node.requests.problems import TABLE, Facts

@@ -42,7 +42,7 @@ LINE_BYTES_MAX = 25
 URL = "s3://bucket/history"
 MEASURED = """
 import sys, time
-from cute_logger.node.cli.main import run
+from cute_logger.commands.cli.main import run
 code = run()
 print(open("/proc/self/status").read().split("VmHWM:")[1].split()[0], time.process_time())
 sys.exit(code)

@@ -8,8 +8,8 @@ import time
 
 from benchmarks.tools.trial import Trial
 from cute_logger import AsyncClient, Record
-from cute_logger.node.backup.location import Folder
-from cute_logger.node.history.catalog import Catalog
+from cute_logger.commands.backup.location import Folder
+from cute_logger.commands.history.catalog import Catalog
 from cute_logger.testing.cluster import ProcessCluster
 from support.command import cute_here
 from support.hourly_history import HOUR_MS, write_hourly

@@ -24,7 +24,7 @@ PARTS = 20
 """Streams in one transaction."""
 MEASURED = """
 import sys, time
-from cute_logger.node.cli.main import run
+from cute_logger.commands.cli.main import run
 code = run()
 peak_kib = open("/proc/self/status").read().split("VmHWM:")[1].split()[0]
 print(peak_kib, time.process_time(), file=sys.stderr)

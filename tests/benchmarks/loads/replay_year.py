@@ -17,8 +17,8 @@ from benchmarks.loads.history import MEMORY_MIB_MAX
 from benchmarks.loads.replay import run_measured
 from benchmarks.tools.trial import Trial
 from cute_logger import AsyncClient, Record
-from cute_logger.node.backup.location import Folder
-from cute_logger.node.history.catalog import Catalog
+from cute_logger.commands.backup.location import Folder
+from cute_logger.commands.history.catalog import Catalog
 from cute_logger.testing.cluster import ProcessCluster
 from support.builds import command_of
 from support.hourly_history import HOUR_MS, write_hourly

@@ -1,7 +1,7 @@
 """The systems that Cute Logger is compared with, one module each.
 
 Each module has a `System` (its servers, see `tools/systems.py`), a `Target` (its standard Python
-client, see `cute_logger.node.bench.target`), and `why_not`, which returns the reason if the
+client, see `cute_logger.commands.bench.target`), and `why_not`, which returns the reason if the
 system is unavailable. The clients are listed in `requirements.txt`; none is a dependency of the
 product.
 """

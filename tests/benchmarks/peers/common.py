@@ -13,7 +13,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import ClassVar, Protocol
 
-from cute_logger.node.bench.target import Acknowledged, Sender
+from cute_logger.commands.bench.target import Acknowledged, Sender
 from support.ports import free_ports
 
 STOP_S = 20.0

@@ -14,8 +14,8 @@ from typing import Any
 import grpc
 
 from benchmarks.tools.systems import ADMIN
-from cute_logger.node.bench.case import Case
-from cute_logger.node.bench.target import Sender
+from cute_logger.commands.bench.case import Case
+from cute_logger.commands.bench.target import Sender
 
 from .common import ThreeNodes, batches, values_in, worker_of
 from .etcd_messages import message

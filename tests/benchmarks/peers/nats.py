@@ -20,8 +20,8 @@ from nats.js import JetStreamContext
 from nats.js.api import StorageType, StreamConfig
 
 from benchmarks.tools.systems import ADMIN
-from cute_logger.node.bench.case import Case
-from cute_logger.node.bench.target import Sender
+from cute_logger.commands.bench.case import Case
+from cute_logger.commands.bench.target import Sender
 
 from .common import ThreeNodes, batches, values_in, worker_of
 

@@ -6,9 +6,9 @@ import sys
 from collections.abc import Sequence
 
 from benchmarks.peers import load
-from cute_logger.node.bench.case import Assignment
-from cute_logger.node.bench.target import Target
-from cute_logger.node.bench.worker import serve
+from cute_logger.commands.bench.case import Assignment
+from cute_logger.commands.bench.target import Target
+from cute_logger.commands.bench.worker import serve
 
 
 def main() -> None:

@@ -55,10 +55,18 @@ def note_turn(trial: Trial, ours: Medians, theirs: Medians) -> None:
         trial.note(name, cells)
 
 
+def _link(package: Path, build: Path) -> None:
+    """Make `package` import a checkout. One without `commands/` has those modules in `node/`."""
+    package.mkdir()
+    parts = {"commands": build / "node"} | {each.name: each for each in build.iterdir()}
+    for name, target in parts.items():
+        (package / name).symlink_to(target)
+
+
 def _run(words: Sequence[str], build: Path, data: Path) -> tuple[Medians, bool]:
     """Run the load once on a checkout; return its results, and whether it kept its bounds."""
     folder = Path(mkdtemp(dir=data))
-    (folder / "cute_logger").symlink_to(build)
+    _link(folder / "cute_logger", build)
     folders = f"--data={data}", f"--results={folder}"
     done = subprocess.run(
         [sys.executable, "-P", "-m", "benchmarks", *words, *folders],

@@ -13,10 +13,10 @@ from pathlib import Path
 
 from benchmarks.tools.processes import cpu_s_of
 from benchmarks.tools.systems import CuteSystem, System
-from cute_logger.node.bench.case import Case
-from cute_logger.node.bench.results import Outcome
-from cute_logger.node.bench.runner import measure
-from cute_logger.node.bench.target import Target
+from cute_logger.commands.bench.case import Case
+from cute_logger.commands.bench.results import Outcome
+from cute_logger.commands.bench.runner import measure
+from cute_logger.commands.bench.target import Target
 
 START_TIMEOUT_S = 120.0
 TICK_S = 0.005

@@ -13,10 +13,10 @@ from typing import Protocol
 import aiohttp
 
 from cute_logger.client import AsyncClient
-from cute_logger.node.bench.case import Case, Kind
-from cute_logger.node.bench.runner import WORKER
-from cute_logger.node.bench.target import CuteTarget, Target
-from cute_logger.node.local_cluster import NodeLayout, NodeProcess, start_node, wait_for_leader
+from cute_logger.commands.bench.case import Case, Kind
+from cute_logger.commands.bench.runner import WORKER
+from cute_logger.commands.bench.target import CuteTarget, Target
+from cute_logger.commands.local_cluster import NodeLayout, NodeProcess, start_node, wait_for_leader
 from support.ports import free_ports
 
 ADMIN = Case(Kind.ONE_IN_FLIGHT)

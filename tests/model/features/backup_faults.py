@@ -12,9 +12,9 @@ from contextlib import suppress
 from pathlib import Path
 
 from cute_logger.client import AsyncClient
-from cute_logger.node.backup.archive import Archive
-from cute_logger.node.backup.catalog import BadBackup, load_manifest, prune
-from cute_logger.node.backup.location import Folder
+from cute_logger.commands.backup.archive import Archive
+from cute_logger.commands.backup.catalog import BadBackup, load_manifest, prune
+from cute_logger.commands.backup.location import Folder
 from support.archives import following, pieces_in, until_archived
 from support.command import Finished, cute
 from support.data_folders import flip

@@ -8,7 +8,7 @@ from typing import Any
 
 from cute_logger import AsyncClient
 from cute_logger.client.api.cluster import ProbeCalls
-from cute_logger.node.health.quorum import check_can_stop
+from cute_logger.commands.health.quorum import check_can_stop
 
 from ..model import expect
 from ..run import Run, eventually, operation

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from cute_logger.client.models.cluster import cluster_from
-from cute_logger.node.health.diagnosis import diagnose
-from cute_logger.node.health.survey import Survey
+from cute_logger.commands.health.diagnosis import diagnose
+from cute_logger.commands.health.survey import Survey
 from cute_logger.replication.api import status
 from support import kafka
 from support.applied import lower

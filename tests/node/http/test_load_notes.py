@@ -14,8 +14,8 @@ from typing import Any
 import pytest
 
 from cute_logger.client import AsyncClient, LogHandler, Record
+from cute_logger.commands.health.log_streams import find_log_streams
 from cute_logger.common.health.model import Finding
-from cute_logger.node.health.log_streams import find_log_streams
 from cute_logger.node.requests.admission import load_tally
 from cute_logger.replication.api import stream_sizes
 from cute_logger.replication.api.alarms import alerts

@@ -10,7 +10,7 @@ import zlib
 
 import pytest
 
-from cute_logger.node.cli.main import run
+from cute_logger.commands.cli.main import run
 from cute_logger.node.requests.writes.kafka_appends import kafka_append
 from cute_logger.replication.errors import (
     InvalidRequest,

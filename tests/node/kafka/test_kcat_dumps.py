@@ -13,7 +13,7 @@ import pytest
 from confluent_kafka import Producer
 
 from cute_logger.client import Record
-from cute_logger.node.cli.transfer.importing import parse_record
+from cute_logger.commands.cli.transfer.importing import parse_record
 from support.command import cute_here
 from support.kafka import DEADLINE_S
 

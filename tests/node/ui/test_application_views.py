@@ -11,7 +11,7 @@ import pytest
 import pytest_asyncio
 
 from cute_logger.client import AsyncClient, Record
-from cute_logger.node.cli.transfer.importing import parse_record
+from cute_logger.commands.cli.transfer.importing import parse_record
 from cute_logger.node.logs import LINES_KEPT
 from cute_logger.replication.state.settings import KEPT
 from cute_logger.testing.cluster import ProcessCluster

@@ -1,4 +1,4 @@
-// A load's worker process on a peer, in Go: the same lines in and out as cute_logger.node.bench.worker.
+// A load's worker process on a peer, in Go: the same lines in and out as cute_logger.commands.bench.worker.
 //
 //	stdin:  the job, one line of JSON      stdout:  ready
 //	        the common start, seconds               the share, one line of JSON
@@ -74,7 +74,7 @@ func (s *share) fail(failure error, records int) {
 	}
 }
 
-// histogram has the buckets of cute_logger.node.bench.histogram: powers of 1.01, of microseconds.
+// histogram has the buckets of cute_logger.commands.bench.histogram: powers of 1.01, of microseconds.
 type histogram struct {
 	counts map[int]int
 	sum    float64

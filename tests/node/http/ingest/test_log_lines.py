@@ -18,8 +18,8 @@ from typing import Any
 import pytest
 
 from cute_logger.client import AsyncClient, Record, StreamExists
-from cute_logger.node.health.diagnosis import diagnose, notes
-from cute_logger.node.health.survey import Survey
+from cute_logger.commands.health.diagnosis import diagnose, notes
+from cute_logger.commands.health.survey import Survey
 from cute_logger.node.http.ingest import batches, json_scanner, lines, spool
 from cute_logger.node.http.ingest.otlp_messages import protobuf_field
 from cute_logger.node.log_lines.fields import LineConverter

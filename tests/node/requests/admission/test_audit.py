@@ -11,9 +11,9 @@ import pytest
 
 from cute_logger.client import AsyncClient, Forbidden, InvalidRequest
 from cute_logger.client.api.backups import BackupCalls
-from cute_logger.node.backup import create
-from cute_logger.node.backup.location import Folder
-from cute_logger.node.backup.progress import NO_PROGRESS
+from cute_logger.commands.backup import create
+from cute_logger.commands.backup.location import Folder
+from cute_logger.commands.backup.progress import NO_PROGRESS
 from cute_logger.node.http.origin import ORIGIN
 from cute_logger.node.requests.admission import audit
 from cute_logger.node.requests.admission.access import Access

@@ -14,10 +14,10 @@ import pytest
 
 from cute_logger.client import AsyncClient, Client, Gap, Record, SessionLost, TxAppend
 from cute_logger.client.api.backups import BackupCalls
-from cute_logger.node.backup import create
-from cute_logger.node.backup.location import Folder
-from cute_logger.node.backup.point_in_time import RestorePoint
-from cute_logger.node.backup.progress import NO_PROGRESS
+from cute_logger.commands.backup import create
+from cute_logger.commands.backup.location import Folder
+from cute_logger.commands.backup.point_in_time import RestorePoint
+from cute_logger.commands.backup.progress import NO_PROGRESS
 from cute_logger.node.requests.reads import log_pages
 from cute_logger.replication.errors import NotReady
 from cute_logger.replication.model.patterns import compile_patterns
@@ -26,7 +26,7 @@ from cute_logger.replication.streams.compaction.schedule import pass_for_stream
 from cute_logger.replication.streams.global_order import merge
 from support.replicas import kafka_append_of
 
-from ...backup.test_backups import restored
+from ....commands.backup.test_backups import restored
 
 NAMES = ["o-c", "o-a", "o-b"]
 COMPACTED = {"cleanup.policy": "compact", "segment.bytes": "16KiB", "min.compaction.lag.ms": "1d"}

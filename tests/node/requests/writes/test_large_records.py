@@ -18,10 +18,10 @@ from cute_logger import AsyncClient, BatchTooLarge, RecordTooLarge, TxAppend
 from cute_logger.client.api.backups import BackupCalls
 from cute_logger.client.protocol import wire
 from cute_logger.client.protocol.batches import pack_rows
-from cute_logger.node.backup import catalog, create
-from cute_logger.node.backup.contents import check
-from cute_logger.node.backup.location import Folder
-from cute_logger.node.backup.progress import NO_PROGRESS
+from cute_logger.commands.backup import catalog, create
+from cute_logger.commands.backup.contents import check
+from cute_logger.commands.backup.location import Folder
+from cute_logger.commands.backup.progress import NO_PROGRESS
 from cute_logger.node.requests.reads import freshness
 from cute_logger.replication.levels import NEWEST_LEVEL
 from cute_logger.replication.model.types import Append

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from cute_logger.client import AsyncClient, Client, Gap, Record, RemovedJobs
-from cute_logger.node.health.diagnosis import diagnose
-from cute_logger.node.health.survey import Survey
+from cute_logger.commands.health.diagnosis import diagnose
+from cute_logger.commands.health.survey import Survey
 from cute_logger.replication import replica
 from cute_logger.replication.state.jobs.removed import RECENT_MAX, RECENT_S, RemovalReports
 

@@ -8,11 +8,11 @@ from random import Random
 
 import pytest
 
-from cute_logger.node.backup import catalog
-from cute_logger.node.backup.catalog import Backup, SegmentPiece
-from cute_logger.node.backup.location import BackupLocation, Folder
-from cute_logger.node.backup.progress import NO_PROGRESS
-from cute_logger.node.backup.restoring import BUILDING, build
+from cute_logger.commands.backup import catalog
+from cute_logger.commands.backup.catalog import Backup, SegmentPiece
+from cute_logger.commands.backup.location import BackupLocation, Folder
+from cute_logger.commands.backup.progress import NO_PROGRESS
+from cute_logger.commands.backup.restoring import BUILDING, build
 from cute_logger.replication.engine.forced_recovery import EVENTS
 from cute_logger.replication.engine.recovery import open_folder
 from cute_logger.replication.state.sections import log_states

@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from cute_logger.node.health.quorum import stop_verdict
+from cute_logger.commands.health.quorum import stop_verdict
 from support.extent import extent
 from support.stops import Case, all_cases, rehearsal
 

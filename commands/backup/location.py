@@ -1,0 +1,481 @@
+"""Locations of backups and history: a folder, or object storage that `fsspec` knows.
+
+Files have names relative to the location, with "/" between their parts. A write is atomic and
+durable. Every method blocks, and may be called by several threads.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import re
+import shutil
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Container, Hashable, Iterable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from datetime import datetime
+from io import BytesIO
+from pathlib import Path
+from typing import IO, Any, NamedTuple, Protocol, TypeVar
+from urllib.parse import unquote
+
+from cute_logger.node.setting_values import parse_path
+from cute_logger.storage.errors import StorageError
+from cute_logger.storage.filesystem import OS_FILES, inherit_owner
+
+PARTIAL_SUFFIX = ".partial"
+_HAS_BUCKETS = re.compile("s3a?:|gcs?:|gs:|az:|abfss?:")
+"""Schemes of storage that needs no folders, and whose buckets are never created here."""
+_NOISE = re.compile(
+    r"An error occurred \(.*?\) when .*?: |\?list-type=[^\" ]*"
+    r"|Parameter validation failed:\s*|: Bucket name must match.*"
+)
+"""Boilerplate in the error messages of Amazon's library."""
+SYNC_BYTES = 1 << 20
+"""Bytes per fsync: the fsync of a node on the same disk waits behind all unsynced writes."""
+IN_FLIGHT_MAX = 48
+"""Concurrent requests for small files, so that the round trip does not limit a copy."""
+READ_AHEAD_BYTES = 48 << 20
+PART_BYTES = 8 << 20
+"""Bytes per request for a file that is not held in memory."""
+LISTING_S = 10.0
+"""Time for which a listing tells that a file whose read was denied exists."""
+_COLD = ("GLACIER", "DEEP_ARCHIVE")
+"""S3's storage classes whose objects cannot be read."""
+_MAKING_FOLDER = threading.Lock()
+"""Keeps other threads out of a new folder until it has its owner, which their files inherit."""
+
+K = TypeVar("K")
+T = TypeVar("T")
+
+
+class InvalidLocation(StorageError):
+    """The URL names no usable location, or a package that it needs is not installed."""
+
+
+class UnreachableLocation(StorageError):
+    """The location cannot be reached; the message says which, and why."""
+
+
+class UnreadableFile(StorageError):
+    """The location lists a file, but does not return its bytes; the message says why."""
+
+    @property
+    def is_transient(self) -> bool:
+        """True if the server failed, and did not refuse the read."""
+        failure = self.__cause__
+        return isinstance(failure, UnreachableLocation) and not isinstance(
+            failure.__cause__, PermissionError
+        )
+
+
+class StoredFile(NamedTuple):
+    """A file in a listing."""
+
+    size: int
+    written_ms: int | None
+    """Time of the last write, by the location's clock; None if the listing lacks it."""
+    is_cold: bool = False
+    """True if the file was moved to cold storage."""
+
+
+class BackupLocation(Hashable, Protocol):
+    url: str
+
+    def files(self, folder: str = "") -> dict[str, StoredFile]:
+        """Return every file below `folder`, by name; none if it is not there."""
+        ...
+
+    def top_level_names(self) -> list[str]:
+        """Return the names of the files and folders directly at the location."""
+        ...
+
+    def exists(self, name: str) -> bool: ...
+
+    def read(self, name: str) -> bytes:
+        """Return a file's bytes. Raises FileNotFoundError, UnreadableFile."""
+        ...
+
+    def parts(self, name: str, size: int) -> Iterator[bytes]:
+        """Yield the bytes of a file that is expected to have `size`. Raises FileNotFoundError."""
+        ...
+
+    def write(self, name: str, data: bytes) -> None: ...
+
+    def create(self, name: str, data: bytes) -> None:
+        """Write a new file. Of concurrent callers all but one get FileExistsError."""
+        ...
+
+    def upload(self, name: str, source: IO[bytes]) -> None:
+        """Write a large file. After an error it may exist with a part of its bytes."""
+        ...
+
+    def move(self, name: str, target: str) -> None:
+        """Rename a file; `target` appears whole. Raises FileNotFoundError."""
+        ...
+
+    def remove(self, name: str) -> None: ...
+
+    def remove_empty_folders(self, folder: str) -> None:
+        """Remove the folders at and below `folder` that contain no file."""
+        ...
+
+    def written_ms(self, name: str) -> int:
+        """Return the time of a file's last write, by the location's clock."""
+        ...
+
+
+def read_ahead(read: Callable[[K], T], files: Iterable[K], size: Callable[[K], int]) -> Iterator[T]:
+    """Read files in order, as many at a time as fit into `READ_AHEAD_BYTES`."""
+    waiting, ahead = deque[tuple[Future[T], int]](), 0
+    with ThreadPoolExecutor(IN_FLIGHT_MAX) as readers:
+        for file in files:
+            waiting.append((readers.submit(read, file), size(file)))
+            ahead += waiting[-1][1]
+            while ahead >= READ_AHEAD_BYTES or len(waiting) == IN_FLIGHT_MAX:
+                ahead -= waiting[0][1]
+                yield waiting.popleft()[0].result()
+        while waiting:
+            yield waiting.popleft()[0].result()
+
+
+def parse_location(url: str) -> BackupLocation:
+    """Return the location that `url` names. Raises InvalidLocation."""
+    scheme, is_url, rest = url.strip().partition("://")
+    scheme = scheme.lower()
+    if not is_url or scheme == "file":
+        return Folder(_folder_path(url.strip(), rest if is_url else None))
+    if scheme in ("http", "https"):
+        server = f"{scheme}://{rest.partition('/')[0]}"
+        raise InvalidLocation(f"{url}: expected s3://bucket/folder, with AWS_ENDPOINT_URL={server}")
+    try:
+        import fsspec.config
+        import fsspec.core
+    except ImportError as error:
+        raise InvalidLocation(f"{url} is not a folder; s3://… needs `pip install s3fs`") from error
+    options = {}
+    if scheme in ("s3", "s3a"):  # the library's default is 10 connections
+        configured = fsspec.config.conf.get("s3", {}).get("config_kwargs", {})
+        options["config_kwargs"] = {"max_pool_connections": IN_FLIGHT_MAX} | configured
+    try:
+        system, root = fsspec.core.url_to_fs(f"{scheme}://{rest}", **options)
+    except (ImportError, ValueError) as error:
+        raise InvalidLocation(f"{url}: {error}") from error
+    if not root.strip("/"):
+        raise InvalidLocation(f"{url} has no bucket name: expected s3://bucket/folder")
+    return ObjectStorage(f"{scheme}://{rest.rstrip('/')}", system, root)
+
+
+def _folder_path(url: str, rest: str | None) -> str:
+    """Return a folder's absolute path; `rest` is the part after `file://`, if any."""
+    if rest is not None:
+        rest = unquote(rest.removeprefix("localhost"))
+        if not rest.startswith("/"):
+            raise InvalidLocation(f"{url} refers to another host: expected file:///folder")
+    try:
+        path = os.path.abspath(parse_path(url if rest is None else rest))
+    except ValueError as error:
+        wanted = "expected a local or mounted folder, or s3://bucket/folder"
+        raise InvalidLocation(f"{url} is not a folder on this machine: {wanted}") from error
+    if os.path.exists(path) and not os.path.isdir(path):
+        raise InvalidLocation(f"{path} is a file: expected a folder")
+    return path
+
+
+class Folder:
+    def __init__(self, path: str) -> None:
+        self.url = path
+        self._root = Path(path)
+
+    def files(self, folder: str = "") -> dict[str, StoredFile]:
+        def raise_unless_missing(error: OSError) -> None:
+            if not isinstance(error, FileNotFoundError | NotADirectoryError):
+                raise error  # an unreadable folder must not pass for an empty one
+
+        found = {}
+        for parent, _, names in os.walk(self._root / folder, onerror=raise_unless_missing):
+            prefix = "".join(f"{part}/" for part in Path(parent).relative_to(self._root).parts)
+            for name in names:
+                with suppress(FileNotFoundError):  # removed meanwhile
+                    facts = os.stat(f"{parent}/{name}")
+                    found[prefix + name] = StoredFile(facts.st_size, facts.st_mtime_ns // 1_000_000)
+        return found
+
+    def top_level_names(self) -> list[str]:
+        return os.listdir(self._root) if self._root.exists() else []
+
+    def exists(self, name: str) -> bool:
+        return os.path.isfile(self._root / name)
+
+    def read(self, name: str) -> bytes:
+        try:
+            return (self._root / name).read_bytes()
+        except OSError as error:
+            if isinstance(error, FileNotFoundError) or error.errno in (errno.EMFILE, errno.ENFILE):
+                raise
+            raise UnreadableFile(error.strerror) from error
+
+    def parts(self, name: str, size: int) -> Iterator[bytes]:
+        with open(self._root / name, "rb") as file:
+            while part := file.read(PART_BYTES):
+                yield part
+
+    def write(self, name: str, data: bytes) -> None:
+        self.upload(name, BytesIO(data))
+
+    def create(self, name: str, data: bytes) -> None:
+        self._write(name, BytesIO(data), _rename_unless_exists)
+
+    def upload(self, name: str, source: IO[bytes]) -> None:
+        try:
+            self._write(name, source, OS_FILES.rename)
+        except FileNotFoundError:  # another process has removed the folder while it was empty
+            self._write(name, source, OS_FILES.rename)
+
+    def _write(self, name: str, source: IO[bytes], rename: Callable[[str, str], None]) -> None:
+        path = str(self._root / name)
+        # Containers that share a folder have the same process ids.
+        folder, partial = _make_parent(path), f"{path}.{os.urandom(6).hex()}{PARTIAL_SUFFIX}"
+        source.seek(0)
+        try:
+            with open(partial, "wb") as file:
+                while part := source.read(SYNC_BYTES):
+                    file.write(part)
+                    file.flush()
+                    os.fsync(file.fileno())
+            inherit_owner(partial)
+        except OSError as error:
+            with suppress(OSError):
+                os.unlink(partial)  # a full disk needs the room
+            raise OSError(error.errno, error.strerror, folder) from error
+        rename(partial, path)
+        OS_FILES.sync_folder(folder)
+
+    def move(self, name: str, target: str) -> None:
+        folder = _make_parent(str(self._root / target))
+        OS_FILES.rename(str(self._root / name), str(self._root / target))
+        OS_FILES.sync_folder(folder)
+
+    def remove(self, name: str) -> None:
+        (self._root / name).unlink(missing_ok=True)
+
+    def remove_empty_folders(self, folder: str) -> None:
+        for path, _, names in os.walk(self._root / folder, topdown=False):
+            if not names:
+                with suppress(OSError):  # it has folders that are not empty
+                    os.rmdir(path)
+
+    def written_ms(self, name: str) -> int:
+        return (self._root / name).stat().st_mtime_ns // 1_000_000
+
+
+def _make_parent(path: str) -> str:
+    """Create the folder of a file unless it exists, and return it."""
+    folder = os.path.dirname(path)
+    with _MAKING_FOLDER:
+        if not os.path.isdir(folder):
+            OS_FILES.make_folder(folder)
+            OS_FILES.sync_folder(os.path.dirname(os.path.abspath(folder)))
+    return folder
+
+
+def _rename_unless_exists(source: str, target: str) -> None:
+    try:
+        os.link(source, target)
+    except OSError as error:
+        raise OSError(error.errno, f"cannot make a hard link: {error.strerror}", target) from error
+    finally:
+        os.unlink(source)
+
+
+class ObjectStorage:
+    """A location in object storage. It touches only files below its URL, where it has rights."""
+
+    def __init__(self, url: str, system: Any, root: str) -> None:
+        self.url = re.sub("//[^/]*@", "//", url)
+        """The address, without a password."""
+        self._system = system
+        self._root = root.rstrip("/")
+        self._listed: tuple[float, Container[str]] = 0.0, ()
+        """The last listing's monotonic time and names."""
+
+    @contextmanager
+    def _translate_errors(self) -> Iterator[None]:
+        """Raise any error of the storage library as UnreachableLocation, except that a file is
+        missing or exists.
+        """
+        try:
+            yield
+        except (FileNotFoundError, FileExistsError, UnreachableLocation):
+            raise
+        except Exception as error:
+            reason = _NOISE.sub("", str(error))
+            if _error_code(error) == "InvalidObjectState":
+                reason = "a file is in cold storage: restore it to a storage class that can be read"
+            elif isinstance(error, PermissionError):
+                rights = "valid credentials with list, read, write and delete permissions"
+                reason = f"access denied ({reason.rstrip('.')}); requires {rights}"
+            elif type(error).__name__ == "NoCredentialsError":
+                reason = "no credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
+            raise UnreachableLocation(f"{self.url}: {reason or type(error).__name__}") from error
+
+    def _check_bucket(self) -> None:
+        """Raise UnreachableLocation if "not found" can only mean that the bucket is missing."""
+        if _HAS_BUCKETS.match(self.url):
+            raise UnreachableLocation(f"{self.url}: no such bucket") from None
+
+    def files(self, folder: str = "") -> dict[str, StoredFile]:
+        found = self._find(f"{folder}/" if folder else "")
+        self._listed = time.monotonic(), found
+        return dict(found)
+
+    def _find(self, prefix: str) -> dict[str, StoredFile]:
+        with self._translate_errors():
+            self._system.invalidate_cache()
+            # Without a prefix s3fs asks of an empty folder whether it is a file.
+            try:
+                found = self._system.find(self._root, prefix=prefix, detail=True)
+            except FileNotFoundError:
+                self._check_bucket()
+                return {}
+        names = {
+            path[len(self._root) + 1 :]: _to_stored_file(facts) for path, facts in found.items()
+        }
+        return {
+            name: stored
+            for name, stored in names.items()
+            if name.startswith(prefix) and not name.endswith("/")  # consoles store folders so
+        }
+
+    def top_level_names(self) -> list[str]:
+        with self._translate_errors(), suppress(FileNotFoundError):
+            paths = self._system.ls(self._root, detail=False, refresh=True)
+            return [path.rstrip("/").rpartition("/")[2] for path in paths]
+        return []
+
+    def exists(self, name: str) -> bool:
+        with self._translate_errors(), suppress(FileNotFoundError):
+            self._system.invalidate_cache()
+            with suppress(PermissionError):  # see `read`
+                return bool(self._system.info(f"{self._root}/{name}")["type"] == "file")
+            return name in self._find(name)
+        return False
+
+    def read(self, name: str) -> bytes:
+        try:
+            return self._get(name)
+        except UnreachableLocation as error:
+            # S3 reports a missing file as access denied, unless the caller may list the bucket.
+            listed_at, names = self._listed
+            is_listed = name in names and time.monotonic() < listed_at + LISTING_S
+            is_denied = isinstance(error.__cause__, PermissionError)
+            if not (is_denied and is_listed):
+                if name not in self._find(name):
+                    raise FileNotFoundError(name) from None
+                if is_denied:  # another process may have created it since
+                    with suppress(UnreachableLocation):
+                        return self._get(name)
+            raise UnreadableFile(_NOISE.sub("", str(error.__cause__))) from error
+
+    def _get(self, name: str) -> bytes:
+        with self._translate_errors():
+            # Without `start`, s3fs first asks for the size, in a request of its own.
+            data: bytes = self._system.cat_file(f"{self._root}/{name}", start=0)
+        return data
+
+    def _get_small(self, name: str, size: int) -> bytes | None:
+        """Read a file with one request; return None if that leaves its content in doubt."""
+        with self._translate_errors():
+            try:
+                data: bytes = self._system.cat_file(f"{self._root}/{name}", start=0, end=size + 1)
+            except OSError as error:
+                # S3 may deny a missing file (see `read`), and refuses any range of an empty one.
+                if isinstance(error, PermissionError) or _error_code(error) == "InvalidRange":
+                    return None
+                raise
+        return data if len(data) <= size else None
+
+    def parts(self, name: str, size: int) -> Iterator[bytes]:
+        if size <= PART_BYTES and (data := self._get_small(name, size)) is not None:
+            yield data
+            return
+        if not self.exists(name):
+            raise FileNotFoundError(name)
+        with (
+            self._translate_errors(),
+            self._system.open(f"{self._root}/{name}", cache_type="none") as file,
+        ):
+            while part := file.read(PART_BYTES):
+                yield part
+
+    def write(self, name: str, data: bytes) -> None:
+        self._put(name, lambda path: self._system.pipe_file(path, data))
+
+    def create(self, name: str, data: bytes) -> None:
+        try:
+            self._put(name, lambda path: self._system.pipe_file(path, data, mode="create"))
+        except UnreachableLocation:
+            if self.exists(name):  # s3fs recognizes only Amazon's wording of that refusal
+                raise FileExistsError(name) from None
+            raise
+
+    def upload(self, name: str, source: IO[bytes]) -> None:
+        def put(path: str) -> None:
+            source.seek(0)
+            with self._system.open(path, "wb", block_size=PART_BYTES) as file:
+                shutil.copyfileobj(source, file, PART_BYTES)
+
+        self._put(name, put)
+
+    def _put(self, name: str, put: Callable[[str], object]) -> None:
+        path = f"{self._root}/{name}"
+        with self._translate_errors():
+            try:
+                put(path)
+            except FileNotFoundError:
+                self._check_bucket()
+                self._system.makedirs(path.rpartition("/")[0], exist_ok=True)
+                put(path)
+
+    def move(self, name: str, target: str) -> None:
+        try:
+            with self._translate_errors():
+                self._system.cp_file(f"{self._root}/{name}", f"{self._root}/{target}")
+        except UnreachableLocation:
+            if name in self._find(name):  # see `read`
+                raise
+            raise FileNotFoundError(name) from None
+        self.remove(name)
+
+    def remove(self, name: str) -> None:
+        with self._translate_errors():
+            self._system.rm_file(f"{self._root}/{name}")
+
+    def remove_empty_folders(self, folder: str) -> None:
+        if _HAS_BUCKETS.match(self.url):
+            return
+        with self._translate_errors():
+            for path, _, names in self._system.walk(f"{self._root}/{folder}", topdown=False):
+                if not names:
+                    with suppress(OSError):  # it has folders that are not empty
+                        self._system.rmdir(path)
+
+    def written_ms(self, name: str) -> int:
+        with self._translate_errors():
+            return int(self._system.modified(f"{self._root}/{name}").timestamp() * 1000)
+
+
+def _error_code(error: Exception) -> str | None:
+    """Return S3's code for an error of `s3fs`, which chains that of Amazon's library."""
+    response = getattr(error.__cause__, "response", None)
+    return response.get("Error", {}).get("Code") if isinstance(response, dict) else None
+
+
+def _to_stored_file(facts: dict[str, Any]) -> StoredFile:
+    """Convert an entry of a listing by `fsspec`; its systems name the time differently."""
+    written = facts.get("LastModified") or facts.get("last_modified") or facts.get("mtime")
+    written_ms = int(written.timestamp() * 1000) if isinstance(written, datetime) else None
+    return StoredFile(facts["size"], written_ms, facts.get("StorageClass") in _COLD)

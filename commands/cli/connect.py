@@ -1,0 +1,222 @@
+"""The options that select the cluster, and the client built from them.
+
+The client is imported lazily, because `cute up` does not need it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shlex
+from collections.abc import AsyncIterator, Callable, Coroutine
+from contextlib import asynccontextmanager, suppress
+from functools import partial, wraps
+from importlib.util import find_spec
+from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
+
+import click
+
+from ...common.defaults import DEFAULT_SERVERS
+from .output import escape_controls
+
+if TYPE_CHECKING:
+    from ...client.api.base import Calls
+    from ...client.async_client import AsyncClient
+
+FIRST_CONTACT_S = 5.0
+"""Timeout for reaching the first node. Later calls wait longer, to ride out node restarts."""
+
+COMPLETION_S = 1.0
+
+SKIP_GAPS_HINT = "use --skip-gaps to continue with the remaining records"
+
+P = ParamSpec("P")
+T = TypeVar("T")
+C = TypeVar("C", bound="Calls")
+
+
+def server_option(command: Callable[P, T]) -> Callable[P, T]:
+    """Add `--server`, `--token-file` and `--ca` to a command."""
+    return click.option(
+        "--server",
+        metavar="URL[,URL…]",
+        help="Nodes to connect to. Default: CUTE_SERVER, or the nodes of `cute up`.",
+    )(token_option(ca_option(command)))
+
+
+def token_option(command: Callable[P, T]) -> Callable[P, T]:
+    """Add `--token-file`, whose content replaces the variable CUTE_TOKEN."""
+
+    def export_token(_: click.Context, __: click.Parameter, path: str | None) -> None:
+        if path is not None:
+            from cute_logger.node.secret_files import read_secret
+
+            try:
+                os.environ["CUTE_TOKEN"] = read_secret(path)
+            except ValueError as error:
+                raise click.BadParameter(str(error)) from error
+
+    return click.option(
+        "--token-file",
+        metavar="FILE",
+        expose_value=False,
+        callback=export_token,
+        help="File containing the access token. Default: the token in CUTE_TOKEN.",
+    )(command)
+
+
+def ca_option(command: Callable[P, T]) -> Callable[P, T]:
+    """Add `--ca`, which sets the variable CUTE_CA, so worker processes get it too."""
+
+    def export_ca(_: click.Context, __: click.Parameter, path: str | None) -> None:
+        if path is not None:
+            os.environ["CUTE_CA"] = path
+        elif not os.environ.get("CUTE_CA"):  # empty means unset, as for CUTE_SERVER
+            os.environ.pop("CUTE_CA", None)
+
+    return click.option(
+        "--ca",
+        metavar="FILE",
+        expose_value=False,
+        callback=export_ca,
+        help="CA certificate (PEM) for verifying TLS nodes. Default: CUTE_CA.",
+    )(command)
+
+
+def complete_stream_names(ctx: click.Context, _: click.Parameter, incomplete: str) -> list[str]:
+    """Return the stream names with this prefix, for shell completion; none without a cluster."""
+    from ...client.api.streams import StreamCalls
+    from ...client.errors import CuteError
+
+    async def fetch_streams() -> list[str]:
+        async with create_client(StreamCalls, ctx.params.get("server")) as client:
+            return [info.name for info in await client.streams(timeout=COMPLETION_S)]
+
+    try:
+        with ctx.scope():
+            names = asyncio.run(fetch_streams())
+    except (CuteError, click.UsageError):
+        return []
+    return [name for name in names if name.startswith(incomplete)]
+
+
+stream_argument = click.argument("stream", shell_complete=complete_stream_names)
+
+
+def json_option(command: Callable[P, T]) -> Callable[P, T]:
+    """Add `--json` to a command."""
+    return click.option("as_json", "--json", is_flag=True, help="Print JSON.")(command)
+
+
+history_option = click.option(
+    "--history",
+    metavar="LOCATION",
+    help="Also read the trimmed records, from this location of `cute history copy`.",
+)
+strict_option = click.option(
+    "--strict",
+    is_flag=True,
+    expose_value=False,
+    callback=lambda context, _, value: context.meta.update(strict=value),
+    help="Fail if the result may lack records that a trim or retention has removed.",
+)
+
+
+def async_command(command: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, T]:
+    """Run an async command on an event loop of its own."""
+
+    @wraps(command)
+    def run(*args: P.args, **kwargs: P.kwargs) -> T:
+        return asyncio.run(command(*args, **kwargs))
+
+    return run
+
+
+def server_urls(server: str | None) -> list[str]:
+    """Return the URLs from `--server`, CUTE_SERVER or the default, in that order."""
+    from ...client.transport.endpoints import split_urls
+
+    group_server = click.get_current_context().find_root().obj
+    text = server or group_server or os.environ.get("CUTE_SERVER") or DEFAULT_SERVERS
+    return split_urls(text)
+
+
+def create_client(kind: Callable[..., C], server: str | None) -> C:
+    """Return a client for the command's nodes. Raises click.UsageError for an invalid URL.
+
+    A `kind` with only the calls that the command needs is faster to import.
+    """
+    try:
+        strict = click.get_current_context().meta.get("strict", False)
+        return kind(server_urls(server), ca=os.environ.get("CUTE_CA"), strict=strict)
+    except ValueError as error:
+        raise click.UsageError(str(error)) from error
+
+
+@asynccontextmanager
+async def responding_client(kind: Callable[..., C], server: str | None) -> AsyncIterator[C]:
+    """Yield a client of class `kind` once a node has responded to it.
+
+    Raises ClusterUnreachable if none responds within 5 s, click.UsageError for an invalid URL.
+    """
+    from ...client.errors import OffsetTrimmed, Unavailable
+
+    context = click.get_current_context()
+    if context.meta.get("strict") and context.params.get("skip_gaps"):
+        raise click.UsageError("--strict and --skip-gaps exclude each other")
+    async with create_client(kind, server) as client:
+        with suppress(Unavailable):  # a node responded; it may become available during retries
+            await client.cluster(timeout=FIRST_CONTACT_S)
+        try:
+            yield client
+        except (TypeError, ValueError) as error:
+            raise click.UsageError(_pattern_hint(error) or str(error)) from error
+        except OffsetTrimmed as error:
+            if "skip_gaps" in context.params and not context.meta.get("strict"):
+                error.add_note(SKIP_GAPS_HINT)
+            raise
+
+
+def _pattern_hint(error: Exception) -> str | None:
+    """Return a hint if `error` rejects a pattern given where a stream name is expected."""
+    context = click.get_current_context()
+    given = context.params.get("stream") or context.params.get("name") or ""
+    if not (is_pattern(given) and str(error).startswith(f"stream: {given!r}")):
+        return None
+    pattern, key = shlex.quote(given), shlex.quote(context.params.get("key") or "KEY")
+    wanted = f"--key {key}"
+    texts = {name: context.params.get(name) for name in ("contains", "excludes")}
+    if options := [f"--{name} {shlex.quote(text)}" for name, text in texts.items() if text]:
+        wanted = " ".join(options) + " -i" * context.params["ignore_case"]
+    read = (
+        f"`cute read {pattern} {escape_controls(wanted)}` searches them all;"
+        " add `-n 1` for the newest"
+    )
+    instead = {
+        "get": read,
+        "search": f"{read}. It also takes the terms of a query, and scans for them",
+        "commit": f"a group's position in the global order is named {shlex.quote(f'@{given}')}",
+    }.get(context.command.name or "", f"`cute stream ls {pattern}` lists those that match")
+    return f"{pattern} is a pattern, and this command takes one stream: {instead}"
+
+
+def is_pattern(name: str) -> bool:
+    return "*" in name or "," in name
+
+
+@asynccontextmanager
+async def connected_client(
+    server: str | None, history: str | None = None
+) -> AsyncIterator[AsyncClient]:
+    """Yield a full `AsyncClient` once a node has responded to it; see `responding_client`."""
+    from ...client.async_client import AsyncClient
+
+    kind: Callable[..., AsyncClient] = AsyncClient
+    if history is not None:
+        if find_spec("pyarrow") is None:
+            raise click.ClickException("--history needs pyarrow: pip install pyarrow")
+        from ..history.replay.client import AsyncHistoryClient
+
+        kind = partial(AsyncHistoryClient, history)
+    async with responding_client(kind, server) as client:
+        yield client

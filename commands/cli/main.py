@@ -1,0 +1,314 @@
+"""The console script `cute`.
+
+A command's module is imported when the command is called, so that `cute --help` and a shell's
+completion load neither aiohttp nor rich.
+
+Exit codes: 0 success, 1 refused or failed, 2 usage error, 3 outcome unknown (it may have happened),
+4 no node reachable, 130 interrupted.
+"""
+
+from __future__ import annotations
+
+import gc
+import importlib
+import os
+import re
+import sys
+from collections.abc import Sequence
+from typing import NamedTuple, NoReturn
+
+import click
+
+from .connect import SKIP_GAPS_HINT, ca_option, token_option
+from .output import escape_terminal_output
+
+FAILED, WRONG_USAGE, OUTCOME_UNKNOWN, UNREACHABLE, INTERRUPTED = 1, 2, 3, 4, 130
+
+
+class Command(NamedTuple):
+    target: str
+    """`module:attribute`, the module relative to this package."""
+    summary: str
+
+
+COMMANDS = {
+    "backup": Command(".backup.backup_command:backup", "Create, verify and restore backups."),
+    "bench": Command(".bench_command:bench", "Benchmark a cluster."),
+    "certs": Command(".certs.command:certs", "Create TLS certificates for nodes."),
+    "cluster": Command(".cluster_command:cluster", "Show status; manage members and leadership."),
+    "count": Command(".count_command:count", "Count records, over time and by a field."),
+    "doctor": Command(
+        ".health.doctor_command:doctor", "Check the cluster's health and list problems."
+    ),
+    "drill": Command("...testing.drill.command:drill", "Test clients against node failures."),
+    "export": Command(".transfer.lines_command:export", "Print a stream as JSON Lines."),
+    "get": Command(".search.command:get", "Print the newest record of a key."),
+    "group": Command(".group_command:group", "Consumer groups: offsets, lag, leases."),
+    "history": Command(".history_command:history", "Copy streams to Parquet files."),
+    "import": Command(".transfer.lines_command:import_", "Import an export, or history."),
+    "index": Command(".index_command:index", "Secondary indexes: create, list, remove."),
+    "log": Command(".log_command:log", "Inspect and verify a stopped node's files."),
+    "node": Command(".node_command:node", "Run one node in the foreground."),
+    "produce": Command(".produce_command:produce", "Append records, one per line."),
+    "read": Command(".read_command:read", "Print records and exit."),
+    "recover": Command(
+        ".recover_command:recover", "Recover from the permanent loss of a majority."
+    ),
+    "search": Command(
+        ".search.command:search", "Search records by fields, with secondary indexes."
+    ),
+    "ship": Command(".ship_command:ship", "Send log files, each line exactly once."),
+    "sim": Command("...testing.sim.command:sim", "Run deterministic fault simulations."),
+    "stream": Command(
+        ".streams_command:stream", "Create, list, show, alter, trim and remove streams."
+    ),
+    "support-bundle": Command(
+        ".health.support_bundle:support_bundle", "Collect logs, status and settings in one file."
+    ),
+    "tail": Command(".read_command:tail", "Print records as they arrive."),
+    "token": Command(".token_command:token", "Create, list and revoke access tokens."),
+    "up": Command(".up_command:up", "Run a local cluster."),
+}
+
+TASKS = {
+    "Write and read records": ("produce", "ship", "read", "tail", "get", "search", "count"),
+    "Manage streams and access": ("stream", "index", "group", "token", "certs"),
+    "Run a cluster": ("up", "node", "cluster"),
+    "Back up and export": ("backup", "export", "import", "history"),
+    "Diagnose and recover": ("doctor", "support-bundle", "log", "recover"),
+    "Test and measure": ("bench", "drill", "sim"),
+}
+"""The sections of `cute --help`. A command that none names is listed last."""
+
+OTHER_NAMES = {
+    "consume": "tail",
+    "create": "stream create",
+    "delete": "stream rm",
+    "describe": "stream info",
+    "groups": "group ls",
+    "list": "stream ls",
+    "ls": "stream ls",
+    "pub": "produce",
+    "publish": "produce",
+    "rm": "stream rm",
+    "status": "cluster status",
+    "streams": "stream ls",
+    "sub": "tail",
+    "subscribe": "tail",
+    "topic": "stream",
+    "topics": "stream ls",
+    "version": "--version",
+}
+"""Command aliases for names familiar from Kafka, NATS, Redis, Docker or Kubernetes."""
+OTHER_VERBS = {
+    "delete": ("rm", "revoke"),
+    "describe": ("info",),
+    "list": ("ls",),
+    "remove": ("rm",),
+    "reset": ("commit",),
+    "rm": ("revoke",),
+    "show": ("info",),
+}
+"""Aliases for subcommands of groups such as `cute stream`, used only if the group has no subcommand
+of that name.
+"""
+GROUPS_OF_VERBS = {
+    "alter": "stream",
+    "commit": "group",
+    "info": "stream",
+    "resend": "group",
+    "restore": "backup",
+    "revoke": "token",
+    "trim": "stream",
+}
+"""The command group to suggest when a subcommand is typed without its group."""
+
+
+class StdoutClosed(Exception):
+    """The reader of stdout has closed it, as `head` does. click would exit with 1."""
+
+
+class LazyGroup(click.Group):
+    """A group that imports a command when it is called and lists all without importing any."""
+
+    def list_commands(self, ctx: click.Context) -> list[str]:
+        return sorted(COMMANDS)
+
+    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
+        if cmd_name not in COMMANDS:
+            return None
+        module, _, attribute = COMMANDS[cmd_name].target.partition(":")
+        command = getattr(importlib.import_module(module, "cute_logger.commands.cli"), attribute)
+        gc.freeze()
+        gc.enable()
+        assert isinstance(command, click.Command)
+        _list_examples(command)
+        return command
+
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        """Resolve command aliases, and `help` before a command or after its group."""
+        if args[0] == "help":
+            args = [*args[1:], "--help"]
+        args = [*OTHER_NAMES.get(args[0], args[0]).split(), *args[1:]]
+        is_known = args[0].startswith("-") or args[0] in COMMANDS
+        if not (is_known or ctx.resilient_parsing):
+            from difflib import get_close_matches
+
+            near = get_close_matches(args[0], {**COMMANDS, **OTHER_NAMES})
+            if args[0] in GROUPS_OF_VERBS:
+                near = [f"{GROUPS_OF_VERBS[args[0]]} {args[0]}"]
+            hint = f" Did you mean {' or '.join(map(repr, near))}?" if near else ""
+            raise click.UsageError(f"No such command {args[0]!r}.{hint}", ctx)
+        name, command, rest = super().resolve_command(ctx, args)
+        if rest and isinstance(command, click.Group) and rest[0] not in command.commands:
+            if rest[0] == "help":
+                rest = [*rest[1:], "--help"]
+            verbs = [verb for verb in OTHER_VERBS.get(rest[0], ()) if verb in command.commands]
+            rest = [*verbs[:1], *rest[1:]] if verbs else rest
+        return name, command, rest
+
+    def invoke(self, ctx: click.Context) -> object:
+        try:
+            return super().invoke(ctx)
+        except BrokenPipeError as error:
+            raise StdoutClosed from error
+
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        others = [name for name in COMMANDS if not any(name in each for each in TASKS.values())]
+        width = max(map(len, COMMANDS))
+        for task, names in {**TASKS, "Other commands": others}.items():
+            rows = [
+                (each.ljust(width), COMMANDS[each].summary) for each in names if each in COMMANDS
+            ]
+            if rows:
+                with formatter.section(task):
+                    formatter.write_dl(rows)
+
+
+def _list_examples(command: click.Command) -> None:
+    """Give each example in the help of `command` and its subcommands an unwrapped line of its own.
+
+    In an epilog, several spaces separate the examples.
+    """
+    if found := re.fullmatch(r"(Examples?:) (.*)", command.epilog or ""):
+        command.epilog = "\n  ".join([f"\b\n{found[1]}", *re.split(r" {2,}", found[2])])
+    if isinstance(command, click.Group):
+        for inner in command.commands.values():
+            _list_examples(inner)
+
+
+@click.group(
+    cls=LazyGroup,
+    context_settings={"help_option_names": ["-h", "--help"]},
+    epilog="\b\nExample, in two terminals:\n  cute up\n  cute stream create orders\n\nAliases: "
+    + ", ".join(f"{name} ({meant})" for name, meant in OTHER_NAMES.items()),
+)
+@click.option(
+    "--server",
+    metavar="URL[,URL…]",
+    help="Nodes to connect to; one reachable node is enough. Default: CUTE_SERVER.",
+)
+@token_option
+@ca_option
+@click.version_option(package_name="cute-logger-cluster", prog_name="cute")
+@click.pass_context
+def cute(ctx: click.Context, server: str | None) -> None:
+    """A small, dependable, replicated distributed log."""
+    ctx.obj = server
+
+
+def main(arguments: Sequence[str] | None = None) -> NoReturn:
+    """Run `cute` and exit."""
+    sys.exit(run(arguments))
+
+
+def run(arguments: Sequence[str] | None = None) -> int:
+    """Run `cute` with `arguments` (by default the process's) and return its exit code."""
+    for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):
+        if getattr(sys, name) is None:  # closed by the parent process
+            setattr(sys, name, open(os.devnull, mode, encoding="utf-8"))  # noqa: SIM115  # kept open
+    with escape_terminal_output():
+        return _run_command(arguments)
+
+
+def _run_command(arguments: Sequence[str] | None) -> int:
+    try:
+        result = cute.main(arguments, prog_name="cute", standalone_mode=False)
+        sys.stdout.flush()
+        return result if isinstance(result, int) else 0
+    except click.exceptions.Exit as done:
+        return done.exit_code
+    except click.ClickException as error:
+        error.show()
+        return error.exit_code
+    except (KeyboardInterrupt, click.Abort):
+        return INTERRUPTED
+    except (BrokenPipeError, StdoutClosed):
+        # What is still buffered must not fail again at exit.
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+        return 0
+    except Exception as error:
+        code = _exit_code_of(error)
+        if code is None:
+            raise
+        click.echo(f"cute: {_error_text(error)}", err=True)
+        if step := _error_hint(error):
+            click.echo(f"  {step}", err=True)
+        return code
+
+
+def _error_text(error: Exception) -> str:
+    """Return the message for a failure; for an OSError without its errno."""
+    from ...client.transport.trust import CA_HINT  # `_error_hint` has the advice for commands
+
+    if isinstance(error, OSError) and type(error).__str__ is OSError.__str__ and error.strerror:
+        return ": ".join(str(part) for part in (error.filename, error.strerror) if part is not None)
+    return str(error).replace(CA_HINT, "")
+
+
+def _error_hint(error: Exception) -> str | None:
+    """Return a hint for an unreachable cluster, a missing token or stream, or a gap."""
+    from ...client.api.record_filter import NEEDS_0_8_NODES, NEEDS_NEWER_NODES
+    from ...client.errors import ClusterUnreachable, Unauthenticated, UnknownStream
+    from ...client.transport.proxies import is_from_proxy
+
+    for hint in (SKIP_GAPS_HINT, NEEDS_NEWER_NODES, NEEDS_0_8_NODES):
+        if hint in getattr(error, "__notes__", ()):
+            return hint
+    if isinstance(error, Unauthenticated) and is_from_proxy(error):
+        return "pass a proxy's password in the URL: --server https://USER:PASSWORD@HOST"
+    if isinstance(error, Unauthenticated):
+        return "pass a token with --token-file FILE or CUTE_TOKEN"
+    if isinstance(error, UnknownStream) and error.replaced_by is None and "stream" in error.facts:
+        if str(error.facts["stream"]).startswith("_"):
+            return "a system stream exists once the cluster has written its first record"
+        return f"`cute stream create {error.facts['stream']}` creates it; see also `cute stream ls`"
+    if not isinstance(error, ClusterUnreachable):
+        return None
+    reason = str(error)
+    if "certificate verification failed" in reason:
+        return "pass the nodes' CA with --ca FILE or CUTE_CA: ca.pem from `cute certs init`"
+    if "is not from a node" in reason:
+        return "another server responds there: check the port, and a proxy's path prefix"
+    if "does not use TLS" in reason:
+        return "use --server http://HOST:PORT to connect without TLS"
+    return "`cute up` starts a local cluster; for another, use --server HOST:PORT or CUTE_SERVER"
+
+
+def _exit_code_of(error: Exception) -> int | None:
+    """Return the exit code for an expected failure; None for a bug."""
+    from ...client.errors import ClusterUnreachable, OutcomeUnknown, Refused
+
+    if isinstance(error, ClusterUnreachable):
+        return UNREACHABLE
+    if isinstance(error, OutcomeUnknown):
+        return OUTCOME_UNKNOWN
+    if isinstance(error, Refused | OSError):
+        return FAILED
+    return None
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,161 @@
+"""`cute node`: one node in the foreground."""
+
+from __future__ import annotations
+
+import gc
+import os
+import signal
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import Any, Final
+
+import click
+
+from cute_logger.node.config import SETTINGS, ConfigError, NodeConfig, Setting
+from cute_logger.node.config_sources import default_text, load_config
+
+_ENCRYPTION: Final = "cryptography.fernet"
+"""The module that pysyncobj imports for its own encryption, which is unused since nodes use TLS."""
+_THREAD_STACK_BYTES: Final = 8 << 20
+"""Stack size of a node's threads, which is address space until it is used.
+
+Python 3.12 and 3.13 let a decoder nest 10,000 levels, over 3 MiB, however small the stack is. The
+default may be less: 2 MiB under `ulimit -s unlimited`.
+"""
+_EXAMPLE = """\b
+Example: the first of three nodes on one machine:
+  cute node --id n1 --data /tmp/n1 --http 127.0.0.1:8101 \\
+    --cluster n1=127.0.0.1:9101,n2=127.0.0.1:9102,n3=127.0.0.1:9103
+
+\b
+The same from a file, with one setting overridden by an environment variable:
+  CUTE_LOG_LEVEL=debug cute node --config n1.toml
+"""
+
+
+def _with_settings(command: Callable[..., None]) -> Callable[..., None]:
+    """Give the command one option per setting."""
+    for setting in reversed(list(SETTINGS.values())):
+        command = _option(setting)(command)
+    return command
+
+
+def _option(setting: Setting) -> Callable[[Callable[..., None]], Callable[..., None]]:
+    about = f"{setting.help} [{setting.variable}{_default_help(setting)}]"
+    if not setting.metavar:
+        flags = f"{setting.flag}/--no-{setting.flag[2:]}"
+        return click.option(flags, setting.name, default=None, help=about)
+    return click.option(setting.flag, setting.name, metavar=setting.metavar, help=about)
+
+
+def _default_help(setting: Setting) -> str:
+    default = default_text(setting)
+    return f"; default {default}" if default and setting.metavar else ""
+
+
+@click.command("node", epilog=_EXAMPLE)
+@click.option("--config", metavar="FILE", help="TOML configuration file. [CUTE_CONFIG]")
+@click.option(
+    "--check", is_flag=True, help="Check whether the node can start, without starting it."
+)
+@click.option(
+    "--reload",
+    "running",
+    metavar="PID",
+    type=click.IntRange(min=1),
+    help="Validate the settings, then signal the node with this PID to reload. If they are invalid,"
+    " report the error and send no signal.",
+)
+@_with_settings
+def node(check: bool, running: int | None, **flags: Any) -> None:
+    """Run one node in the foreground until SIGTERM or SIGINT. SIGHUP reloads its settings,
+    certificates and root token.
+
+    Every setting is available as a flag, a CUTE_… environment variable and a key in the
+    configuration file, in that order of precedence. Exit status: 0 after a clean stop, 1 if the
+    node cannot start, 2 for invalid settings, 70 if its disk or log failed. With --check: 0 if all
+    checks pass, 1 if something needs attention, 2 if the node could not start.
+    """
+    signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGHUP})  # until the node can act on it
+    read = partial(load_config, flags, os.environ)
+    try:
+        config = read()
+        if check:
+            from .health.node_check import check as check_node
+
+            sys.exit(check_node(config))
+        if running is not None:
+            _reload(running, config)
+            return
+        sys.exit(_run(config, read))
+    except ConfigError as error:
+        raise click.UsageError(str(error)) from error
+
+
+def _reload(running: int, config: NodeConfig) -> None:
+    """Validate the token and certificate files in the settings, then send SIGHUP to the node with
+    process id `running`. Raises ConfigError.
+    """
+    from cute_logger.node.requests.admission.access import root_tokens
+    from cute_logger.node.requests.admission.certificates import load_certificates
+
+    root_tokens(config)
+    certificates = load_certificates(config)
+    if certificates is not None and certificates.current.fault:
+        raise ConfigError(certificates.current.fault)
+    try:
+        os.kill(running, signal.SIGHUP)
+    except OSError as error:
+        raise click.ClickException(f"process {running}: {error.strerror}") from error
+    print(f"the settings are valid; process {running} reads them again, and logs what has changed")
+
+
+def _run(config: NodeConfig, read: Callable[[], NodeConfig]) -> int:
+    import asyncio
+
+    with quick_imports():
+        from cute_logger.node.event_loop import new_event_loop
+        from cute_logger.node.logs import configure_logging
+        from cute_logger.node.node import run_node
+        from cute_logger.node.preload import preload
+
+        from ...replication.runtime import gc_tuning
+
+        preload()
+
+    configure_logging(config.log_level, config.log_format)
+    # A log write completes on a thread, which needs the GIL three times, and would wait for
+    # 5 ms each time while the event loop is busy.
+    sys.setswitchinterval(0.001)
+    threading.stack_size(_THREAD_STACK_BYTES)
+    gc_tuning.tune_collector()
+    with asyncio.Runner(loop_factory=new_event_loop) as runner:
+        return runner.run(run_node(config, read))
+
+
+@contextmanager
+def quick_imports() -> Iterator[None]:
+    """Speed up imports by skipping three costs that dominate startup and are not needed.
+
+    These are garbage collection (imported objects are permanent, and are frozen); the system's CA
+    certificates, which aiohttp reads twice on import (`tls_context_for` reads them when needed);
+    and pysyncobj's encryption, which also uses 6 MiB of memory.
+    """
+    kept = {name: os.environ.get(name) for name in ("SSL_CERT_FILE", "SSL_CERT_DIR")}
+    os.environ.update(dict.fromkeys(kept, os.devnull))
+    gc.disable()
+    encryption = sys.modules.setdefault(_ENCRYPTION, None)  # type: ignore[arg-type]  # None makes the import fail
+    try:
+        yield
+    finally:
+        if encryption is None:
+            del sys.modules[_ENCRYPTION]
+        gc.enable()
+        gc.freeze()
+        for name, value in kept.items():
+            del os.environ[name]
+            if value is not None:
+                os.environ[name] = value

@@ -1,0 +1,350 @@
+"""`cute backup restore-stream`: a stream is restored, and its groups resume."""
+
+from __future__ import annotations
+
+import json
+import re
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import pytest
+
+from cute_logger.client import AsyncClient, Record
+from cute_logger.commands.backup import restore_stream
+from cute_logger.commands.backup.restore_stream import BATCH_BYTES, split_into_batches
+from cute_logger.storage.batches.record import StoredRecord
+from support.archives import following, until_archived
+from support.command import cute, cute_here
+from support.dead_letters import fail_jobs, states
+
+from ...node.conftest import Node, leading, node_config
+
+
+@pytest.fixture
+async def client(node: Node):
+    async with AsyncClient([node.config.http_url]) as client:
+        yield client
+
+
+@pytest.fixture
+def backup(node: Node, tmp_path: Path):
+    async def backup(command: str, *words: str, code: int = 0) -> Any:
+        words = (command, str(tmp_path / "backups"), *words, "--json")
+        run = cute if code else cute_here
+        done = await run("backup", *words, CUTE_SERVER=node.config.http_url)
+        assert done.code == code, done.stderr
+        return done.stderr if code else json.loads(done.stdout)
+
+    return backup
+
+
+async def work(node: Node, **body: Any) -> dict[str, Any]:
+    path = "/v1/groups/mailers/streams/mails/jobs"
+    return await node.call("POST", path, status=200, json=body)
+
+
+async def test_deleted_stream_is_restored_and_its_groups_resume(
+    node: Node, client: AsyncClient, backup
+) -> None:
+    """The stream's first records were trimmed before the backup."""
+    await client.create_stream("orders", {"retention.ms": "7d"}, partitions=2)
+    await client.create_index("orders", "by-key", "key")
+    record = Record("é", b"\xff", {"by": "me"}, 1_700_000_000_000)
+    await client.produce("orders", [*"abcdef", record, "h"])
+    await client.produce("orders@1", ["x", "y"])
+    await client.trim("orders", 3)
+    for group, offset in (("billing", 6), ("slow", 0), ("ready", 8)):
+        await client.commit_offset(group, "orders", offset)
+    await client.commit_offset("billing", "orders@1", 1)
+    await backup("create")
+    await client.delete_stream("orders")
+    await backup("create")
+
+    told = await backup("restore-stream", "orders")
+    assert told["records"] == 7
+    found = [record async for record in client.read_iter("orders")]
+    assert [each.value.decode() for each in found] == ["d", "e", "f", "é", "h"]
+    assert (found[3].key, found[3].headers, found[3].timestamp) == (
+        b"\xff",
+        {"by": "me"},
+        1_700_000_000_000,
+    )
+    there = await client.stream("orders")
+    assert (there.config["retention.ms"], len(there.partitions)) == (604_800_000, 2)
+    assert [index.name for index in await client.indexes("orders")] == ["by-key"]
+    offsets = {
+        (group.name, each.stream): (each.offset, each.lease)
+        for group in await client.groups()
+        for each in group.streams
+    }
+    assert offsets == {
+        ("billing", "orders"): (3, None),
+        ("billing", "orders@1"): (1, None),
+        ("slow", "orders"): (0, None),
+        ("ready", "orders"): (5, None),
+    }
+
+    # Typed again it changes nothing, though a group has gone on.
+    await client.commit_offset("billing", "orders", 4)
+    assert (await backup("restore-stream", "orders"))["records"] == 7
+    assert await client.committed_offset("billing", "orders") == 4
+    assert (await client.stream("orders")).high_watermark == 5
+
+
+async def test_workers_repeat_no_job_after_a_stream_restore(
+    node: Node, client: AsyncClient, backup
+) -> None:
+    await client.create_stream("mails")
+    await client.produce("mails", [*"abcdef"])
+    taken = await work(node, take=5)
+    await work(node, done=[{"lease": taken["lease"], "offsets": [0, 2, 4]}])
+    await backup("create")
+    await client.delete_stream("mails")
+    await backup("restore-stream", "mails")
+    again = await work(node, take=9)
+    assert [job["record"]["value"] for job in again["jobs"]] == ["b", "d", "f"]
+
+
+async def test_trimmed_records_are_restored_under_another_name(client: AsyncClient, backup) -> None:
+    await client.create_stream("orders")
+    await client.produce("orders", [*"abcdef"])
+    await client.commit_offset("billing", "orders", 1)
+    await backup("create")
+    await client.trim("orders", 3)
+    await backup("create")
+    assert "--as NAME" in await backup("restore-stream", "orders", code=2)
+    told = await backup("restore-stream", "orders", "--as", "trimmed")
+    assert [record.value async for record in client.read_iter("trimmed")] == [b"a", b"b", b"c"]
+    assert told["groups"] == [{"group": "billing", "stream": "trimmed", "offset": 1, "open": []}]
+
+
+async def test_dead_letters_keep_their_marks_at_their_new_offsets(
+    node: Node, client: AsyncClient, backup, tmp_path: Path
+) -> None:
+    location, server = tmp_path / "backups", {"CUTE_SERVER": node.config.http_url}
+    await fail_jobs(client, *"abcdef")
+    await backup("create")
+    with following(location, tmp_path / "follow.txt", server, "--every=100ms"):
+        await until_archived(location, client)
+        await client.dismiss("dead", [0, 5])
+        for offset in (2, 3):
+            await client.resend("dead", offset)
+            await client.trim("dead", offset)
+        await until_archived(location, client)
+    await backup("restore-stream", "dead", "--as", "trimmed")
+    assert await states(client, "trimmed") == {0: "dismissed", 1: "open", 2: "resent"}
+
+    await backup("create")
+    await client.delete_stream("dead")
+    done = await cute_here("backup", "restore-stream", str(location), "dead", **server)
+    assert "open dead letters in dead: 1, including any that were resent" in done.stderr
+    assert await states(client) == {0: "resent", 1: "open", 2: "dismissed"}
+
+
+async def test_restore_between_backups_warns_of_missing_marks(
+    client: AsyncClient, backup, tmp_path: Path
+) -> None:
+    await fail_jobs(client, "a")
+    await backup("create")
+    await client.resend("dead", 0)
+    await client.produce("jobs", ["b"])
+    await backup("create")
+    member = ("--data", str(tmp_path / "new"), "--id", "n1", "--cluster", "n1=127.0.0.1:1")
+    done = await cute_here(
+        "backup", "restore", str(tmp_path / "backups"), *member, "--until=jobs:1"
+    )
+    assert "dead letters of dead that were resent or dismissed after" in done.stderr
+
+
+async def test_trimmed_partition_is_restored(client: AsyncClient, backup) -> None:
+    await client.create_stream("clicks", partitions=2)
+    await client.produce("clicks", [*"ab"])
+    await client.produce("clicks@1", [*"xyz"])
+    await backup("create")
+    await client.trim("clicks@1", 2)
+    assert (await backup("restore-stream", "clicks", "--as", "trimmed"))["records"] == 2
+    assert [record.value async for record in client.read_iter("trimmed@1")] == [b"x", b"y"]
+
+
+def test_restore_batches_fit_the_body_limit() -> None:
+    """Nodes refuse larger bodies, so a large record is sent alone, and headers count too."""
+    sizes = [10, BATCH_BYTES // 2, 10, 8 * BATCH_BYTES, 10]
+    records = [StoredRecord(at, 0, None, b"", {"h": "x" * size}) for at, size in enumerate(sizes)]
+    found = [[record.offset for record in batch] for batch in split_into_batches(records)]
+    assert found == [[0, 1, 2], [3], [4]]
+
+
+async def test_restore_does_not_touch_a_stream_with_other_records(
+    client: AsyncClient, backup
+) -> None:
+    await client.create_stream("orders")
+    await client.produce("orders", [*"abc"])
+    await backup("create")
+    await client.delete_stream("orders")
+    await client.create_stream("orders")
+    await client.produce("orders", "new")
+    assert "with other records" in await backup("restore-stream", "orders", code=1)
+    assert (await client.stream("orders")).high_watermark == 1
+    assert "no backup" in await backup("restore-stream", "other", code=1)
+
+
+async def test_restore_distinguishes_streams_with_the_same_name(
+    client: AsyncClient, backup, tmp_path: Path
+) -> None:
+    """Each stream was backed up twice, and once more after its deletion."""
+    for values in ("abcde", "", "xyz", "n"):
+        await client.create_stream("orders")
+        await backup("create")
+        if values:
+            await client.produce("orders", [*values])
+        await backup("create")
+        await client.delete_stream("orders")
+        await backup("create")
+    min((tmp_path / "backups/backups").iterdir()).write_bytes(b"damaged")
+    told = await backup("restore-stream", "orders", code=2)
+    choices = re.findall(r"--until (\S+)  (\d+) records", told)
+    assert [count for _, count in choices] == ["1", "3", "5"]
+    assert "orders" not in [each.name for each in await client.streams()]
+    assert (await backup("restore-stream", "orders", "--until", choices[2][0]))["records"] == 5
+
+
+@pytest.mark.parametrize("config", [{}, {"retention.ms": "3d"}])
+async def test_name_conflict_explains_how_to_restore_the_old_stream(
+    client: AsyncClient, backup, config: dict[str, str]
+) -> None:
+    await client.create_stream("orders", config)
+    await client.create_index("orders", "by-key", "key")
+    await client.produce("orders", [*"abc"])
+    old = await backup("create")
+    await client.delete_stream("orders")
+    await client.create_stream("orders")
+    await client.produce("orders", "new")
+    await backup("create")
+    told = await backup("restore-stream", "orders", code=1)
+    assert f"--until {old['time']}" in told
+    assert "--as NAME" in told
+    assert not await client.indexes("orders")
+
+
+async def test_another_cluster_that_has_the_stream_is_named(
+    client: AsyncClient, backup, tmp_path: Path
+) -> None:
+    await backup("create")
+    async with (
+        leading(node_config(tmp_path / "other")) as other,
+        AsyncClient([other.config.http_url]) as its,
+    ):
+        await its.create_stream("orders")
+        await its.produce("orders", "a")
+        theirs = (await backup("create", "--server", other.config.http_url))["cluster_id"]
+    assert f"--cluster-id {theirs}" in await backup("restore-stream", "orders", code=1)
+    assert (await backup("restore-stream", "orders", "--cluster-id", theirs))["records"] == 1
+
+
+async def test_finished_restore_reports_groups_without_moving_them(
+    node: Node, client: AsyncClient, backup, tmp_path: Path
+) -> None:
+    """One consumer has resumed; another was rewound to rebuild its state."""
+    await client.create_stream("orders", partitions=2)
+    await client.produce("orders", [*"abcd"])
+    for group in ("billing", "table"):
+        await client.commit_offset(group, "orders", 2)
+    await client.commit_offset("billing", "orders@1", 0)
+    await backup("create")
+    await client.delete_stream("orders")
+    await backup("restore-stream", "orders")
+    assert await client.committed_offset("table", "orders") == 2
+    await client.commit_offset("table", "orders", (await client.stream("orders")).log_start_offset)
+    await client.commit_offset("billing", "orders", 3)
+    for name in ("orders", "orders@1"):
+        await client.lease("billing", name)
+
+    words = ("backup", "restore-stream", str(tmp_path / "backups"), "orders")
+    done = await cute_here(*words, CUTE_SERVER=node.config.http_url)
+    assert done.code == 0, done.stderr
+    for told in (b"nothing was changed", b"billing\torders\t3\t1\n", b"table\torders\t0\t4\n"):
+        assert told in done.stdout
+    async with client.consume("orders", group="table") as orders:
+        assert (await anext(orders)).value == b"a"
+
+
+async def test_interrupted_restore_resumes(
+    client: AsyncClient, backup, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The restore is interrupted among the records,
+    then again before it sets the group's offset."""
+    await client.create_stream("orders")
+    await client.produce("orders", [*"abcde"])
+    await client.commit_offset("billing", "orders", 4)
+    await backup("create")
+    await client.delete_stream("orders")
+    monkeypatch.setattr(restore_stream, "BATCH_RECORDS", 2)
+    sent = restore_stream._to_client_record
+
+    def sent_until_c(record: StoredRecord) -> Record:
+        if record.value == b"c":
+            raise OSError("broken off")
+        return sent(record)
+
+    for patch in (
+        mock.patch.object(restore_stream, "_to_client_record", sent_until_c),
+        mock.patch.object(
+            restore_stream.StreamRestorer, "_commit_progress", side_effect=OSError("broken off")
+        ),
+    ):
+        with patch, pytest.raises(AssertionError, match="broken off"):
+            await backup("restore-stream", "orders")
+    assert (await backup("restore-stream", "orders"))["groups"][0]["offset"] == 4
+    assert await client.committed_offset("billing", "orders") == 4
+    assert (await client.stream("orders")).high_watermark == 5
+
+
+REFUSING = {
+    "size": ({"max.message.bytes": "6MiB"}, {"max.message.bytes": 100}, b"x" * (5 << 20)),
+    "no key": ({}, {"cleanup.policy": "compact", "retention.records": 0}, b"x"),
+}
+
+
+@pytest.mark.parametrize("is_interrupted", [False, True])
+@pytest.mark.parametrize("case", REFUSING)
+async def test_records_that_the_later_settings_refuse_are_restored(
+    client: AsyncClient, backup, case: str, is_interrupted: bool
+) -> None:
+    first, later, value = REFUSING[case]
+    await client.create_stream("orders", first, partitions=2)
+    await client.produce("orders", "a", key="k")
+    await client.produce("orders@1", value)
+    config = (await client.alter_stream("orders", later)).config
+    await backup("create")
+    await client.delete_stream("orders")
+    if is_interrupted:  # after the last append
+        broken = mock.patch.object(
+            restore_stream, "RestoredPartition", side_effect=[None, OSError("broken")]
+        )
+        with broken, pytest.raises(AssertionError, match="broken"):
+            await backup("restore-stream", "orders")
+    assert (await backup("restore-stream", "orders"))["records"] == 2
+    assert [each.value for each in await client.read("orders@1")] == [value]
+    assert (await client.stream("orders")).config == config
+
+    altered = (await client.alter_stream("orders", {"cleanup.policy": "delete", **first})).config
+    await backup("restore-stream", "orders")
+    assert (await client.stream("orders")).config == altered
+
+
+async def test_groups_on_a_matching_pattern_are_named(
+    node: Node, client: AsyncClient, backup, tmp_path: Path
+) -> None:
+    receipt = await client.produce("orders-1", [*"abc"], create=True)
+    for group, position in (("billing", "@orders-*"), ("shipping", "@parcels-*")):
+        await client.commit_offset(group, position, receipt.index)
+    await backup("create")
+    await client.delete_stream("orders-1")
+    assert (await backup("restore-stream", "orders-1", "--as", "old"))["pattern_groups"] == []
+    words = ("backup", "restore-stream", str(tmp_path / "backups"), "orders-1", "--json")
+    done = await cute_here(*words, CUTE_SERVER=node.config.http_url)
+    assert "warning: group billing reads orders-*" in done.stderr
+    assert "shipping" not in done.stderr
+    named = json.loads(done.stdout)["pattern_groups"]
+    assert named == [{"group": "billing", "stream": "@orders-*"}]

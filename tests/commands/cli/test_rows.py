@@ -1,0 +1,237 @@
+"""CSV rows and JSON values are converted to JSON lines, either all or none."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import click
+import pytest
+
+from cute_logger.commands.cli.transfer.rows import open_rows
+
+ROWS = 30_000
+"""More rows than are read at a time."""
+
+
+def rows_in(folder: Path, saved: bytes, *, as_records: bool = False) -> list[str]:
+    (folder / "saved").write_bytes(saved)
+    with (
+        (folder / "saved").open("rb") as file,
+        open_rows(file.fileno(), as_records=as_records) as rows,
+    ):
+        return open(rows, closefd=False).read().split("\n")[:-1]
+
+
+@pytest.mark.parametrize(
+    ("saved", "rows"),
+    [
+        ("[12345678901234567891, 1.10, [1]]", ["12345678901234567891", "1.10", "[1]"]),
+        ('{\n  "a": 1,\n  "b": "[\u2028"\n}\n[]\n7', ['{"a": 1,"b": "[\u2028"}', "7"]),
+        ("a,,\r\n1,2,\r\n", ['{"a": "1", "column 2": "2", "column 3": ""}']),
+        ('"a, b";c\n"1\n""2""";\n\n', ['{"a, b": "1\\n\\"2\\"", "c": ""}']),
+        ("sep=;\r\na;b\r\n1;2,5\r\n", ['{"a": "1", "b": "2,5"}']),
+        ("a;b\r\n1;\r\n;\r\n;\r\n", ['{"a": "1", "b": ""}']),
+        ("", []),
+    ],
+)
+def test_rows_become_json_lines(tmp_path: Path, saved: str, rows: list[str]) -> None:
+    assert rows_in(tmp_path, saved.encode()) == rows
+
+
+def test_late_non_utf8_byte_loses_no_row(tmp_path: Path) -> None:
+    saved = b"id;name\n" + b"1;two apples\n" * ROWS + "2;Müller\n".encode("cp1252")
+    rows = rows_in(tmp_path, saved)
+    assert (len(rows), rows[-1]) == (ROWS + 1, '{"id": "2", "name": "Müller"}')
+
+
+def test_json_values_are_parsed_incrementally(tmp_path: Path) -> None:
+    values = [str(number) for number in range(10**17, 10**17 + ROWS)]
+    assert rows_in(tmp_path, f"[{', '.join(values)}]".encode()) == values
+
+
+@pytest.mark.parametrize(
+    ("saved", "reason"),
+    [
+        (b"Kunde;Name;Name\n1;a;b\n", "duplicate column name 'Name'"),
+        (b"a,b\n1,2,3\n", "line 2 has 3 fields"),
+        (b'a,b\n1,"2\n', "is not valid CSV"),
+        (b'[{"a": 1},', "unclosed array"),
+        (b'[{"a": 1}, {"a"', "value 2 is invalid JSON"),
+        (b"a,b\n1,\x81\n", "neither UTF-8 nor windows-1252"),
+    ],
+)
+def test_invalid_input_fails_before_the_first_row_is_output(
+    tmp_path: Path, saved: bytes, reason: str
+) -> None:
+    with pytest.raises(click.ClickException, match=reason):
+        rows_in(tmp_path, saved)
+
+
+# ---- titles, lines of spaces, and other lines that are not data
+
+TABLE = "id,name\n1,pear\n2,fig\n"
+WORDS = "name,city\nAnn,Rome\nBob,Oslo\n"
+
+
+@pytest.mark.parametrize("separator", ",;\t|")
+@pytest.mark.parametrize(
+    "title",
+    [
+        "Orders\n",
+        "Orders,\n",
+        "\nOrders 2026\r\n\r\n",
+        "Orders,\nExported on 2026-01-31,\n,\n",
+        "Orders\nExported on 2026-01-31\n  \n",
+        '"Orders,\nall shops",\n',
+        '"Q1" orders\n',
+        "sep=,\nOrders\n",
+    ],
+)
+def test_title_is_skipped_and_named(tmp_path: Path, capsys, title: str, separator: str) -> None:
+    rows = rows_in(tmp_path, (title + TABLE).replace(",", separator).encode())
+    assert rows == ['{"id": "1", "name": "pear"}', '{"id": "2", "name": "fig"}']
+    (note,) = capsys.readouterr().err.splitlines()
+    assert ("as a title" in note, "rders" in note) == (True, True)
+
+
+@pytest.mark.parametrize(
+    ("above", "table"),
+    [
+        ("Orders, March\n", TABLE.replace(",", ";")),
+        ("Orders,\n,\n", WORDS),
+        ("Orders\n\n", WORDS),
+        ("  \n", WORDS),
+        ("  \n", WORDS.replace(",", ";")),
+        (",\n", TABLE),
+        ("Account,7\nPeriod,March\n\n", "day,item,price\n2026-01-31,pear,1.5\n"),
+        ("Orders\n", "id;price\n1;2,5\n"),
+        ("Orders,,\n", ",item,count\n0,pear,\n1,fig,3\n"),
+    ],
+)
+def test_lines_above_the_header_change_no_row(tmp_path: Path, capsys, above, table) -> None:
+    assert rows_in(tmp_path, (above + table).encode()) == rows_in(tmp_path, table.encode())
+    assert "skipped" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("saved", "first", "count", "line"),
+    [
+        (f"People,\n{WORDS}", {"People": "name", "column 2": "city"}, 3, 2),
+        (f"People,\n{WORDS}".replace("\n", "\n\n"), {"People": "name", "column 2": "city"}, 3, 3),
+        ("tags\nred;blue\nold;new\n", {"tags": "red;blue"}, 2, 2),
+        ("tags\n\nred;blue\nold;new\n", {"tags": "red;blue"}, 2, 3),
+        ("note\none\ntwo\nx;y\n1;2\n", {"note": "one"}, 4, 4),
+        ("note\nx;y\n1;2\n3;4\nplain\n", {"note": "x;y"}, 4, 2),
+        ("city,\nRome,n/a\nOslo,7\n", {"city": "Rome", "column 2": "n/a"}, 2, 2),
+        ("Sales,\nregion,2026\nnorth,7\n", {"Sales": "region", "column 2": "2026"}, 2, 2),
+        (f"Account,7\n\n{TABLE}", {"Account": "id", "7": "name"}, 3, 3),
+    ],
+)
+def test_possible_title_stays_the_header(tmp_path: Path, capsys, saved, first, count, line) -> None:
+    rows = rows_in(tmp_path, saved.encode())
+    assert (json.loads(rows[0]), len(rows)) == (first, count)
+    assert f"If it is a title, remove it: tail -n +{line}" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    "saved",
+    [
+        "task,\nshop,\ncall Bob,urgent\npay rent,\nwalk,\nvote,2026-01-03\n",
+        "task,\nshop,\n,\ncall Bob,urgent\npay rent,\n",
+        "name,\nAnn,\nBob,\nCy,\nDi,absent\nEd,3\n",
+        "amount,,\n10,,\n20,,\n,,\nchecked,by,Ann\nlow,1,2\nmid,3,4\nhigh,5,6\n",
+        f"{WORDS}\nitem;price\npear;1\nfig;2\nplum;3\n",
+        "name\nAnn\nBob\n\nitem;price\npear;1\n",
+    ],
+)
+def test_rows_above_a_row_of_words_are_not_a_title(tmp_path: Path, saved: str) -> None:
+    header, *lines = [line for line in saved.splitlines() if line.strip(",")]
+    rows = map(json.loads, rows_in(tmp_path, saved.encode()))
+    assert [row[header.split(",")[0]] for row in rows] == [line.split(",")[0] for line in lines]
+
+
+def test_first_of_two_tables_is_not_a_title(tmp_path: Path, capsys) -> None:
+    saved = f"{WORDS}\nkey,value,count\npear,green,2\nfig,red,3\n".encode()
+    for as_records in (False, True):
+        with pytest.raises(click.ClickException, match="line 5 has 3 fields"):
+            rows_in(tmp_path, saved, as_records=as_records)
+        assert "If it is a title, remove it: tail -n +5" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("saved", "count"),
+    [
+        ("a,b,c\nshort\nx,y,z\n1,2,3\n", 3),
+        (",count\npear,many\nfig,1\n", 2),
+        ("id,tags\nx,a;b\ny,c;1\n", 2),
+        ("name,age\nAnn,unknown\nBob,2\nCy,3\n", 3),
+        ("a,b\n1\n2,x\n3\n", 3),
+        ('a,b\n" "\n" "," "\n', 2),
+        ('" a","b "\n1,2\n', 1),
+        ("a,\n1,2\n", 1),
+        (WORDS.replace("\n", "\n\n"), 2),
+    ],
+)
+def test_ordinary_file_causes_no_note(tmp_path: Path, capsys, saved: str, count: int) -> None:
+    assert (len(rows_in(tmp_path, saved.encode())), capsys.readouterr().err) == (count, "")
+
+
+@pytest.mark.parametrize(
+    ("saved", "reason"),
+    [
+        ("name\nSmith, John\nDoe, Jane\n", "line 2 has 2 fields, but the header has 1"),
+        ("name,city\nAnn,Rome,x\nBob,Oslo,5\n", "line 2 has 3 fields, but the header has 2"),
+        ("id\n1,pear\n", "line 2 has 2 fields"),
+        (f"Orders\n\n{TABLE}" + "3,plum\n" * 200 + "4,5,6\n", "line 206 has 3 fields"),
+        ("sep=;\na;b\n1;2;3\n", "line 3 has 3 fields"),
+        ("text\n" * 1000 + TABLE, "line 1001 has 2 fields"),
+    ],
+    ids=lambda text: text[:20],
+)
+def test_row_wider_than_its_header_is_refused(tmp_path: Path, saved: str, reason: str) -> None:
+    with pytest.raises(click.ClickException, match=reason):
+        rows_in(tmp_path, saved.encode())
+
+
+def test_refused_file_names_its_possible_title(tmp_path: Path, capsys) -> None:
+    with pytest.raises(click.ClickException, match="has 2 fields"):
+        rows_in(tmp_path, f"People\n{WORDS}".encode())
+    assert "'People'" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    "title", ["Orders\n", "Orders;\n", "Orders\nby day\n", "Orders, all\n", " \n"]
+)
+def test_import_finds_the_header_by_its_column_of_values(tmp_path: Path, title: str) -> None:
+    rows = rows_in(tmp_path, f"{title}key; value\nk; v\n".encode(), as_records=True)
+    assert rows == ['{"key": "k", "value": "v"}']
+    rows = rows_in(tmp_path, b" , \nvalue,key\n v,k\n", as_records=True)
+    assert rows == ['{"value": "v", "key": "k"}']
+    rows = rows_in(tmp_path, b"value\nkey;value\n1;2\n", as_records=True)
+    assert rows == ['{"value": "key;value"}', '{"value": "1;2"}']
+
+
+def test_line_of_spaces_in_a_table_is_skipped(tmp_path: Path, capsys) -> None:
+    rows = rows_in(tmp_path, b'a,b\r\n  \r\n1,"x\n \ny"\r\n\t\r\n ')
+    assert rows == ['{"a": "1", "b": "x\\n \\ny"}']
+    assert capsys.readouterr().err == "cute: skipped 3 empty rows\n"
+
+
+@pytest.mark.parametrize(
+    ("saved", "as_records", "row", "note"),
+    [
+        ("a\nx\n  \n", False, {"a": "  "}, "line 3 has only spaces"),
+        ("a,b\n , \n", False, {"a": " ", "b": " "}, "line 2 has only spaces"),
+        # Skipping it would change the idempotency keys of an import that is resumed.
+        ("value,key\n  \n", True, {"value": "  "}, "line 2 has only spaces"),
+        ("a, b\n1, 2\n", False, {"a": "1", " b": " 2"}, "keep their spaces: [' b']"),
+        ("a,b\n1,2\na,b\n", False, {"a": "a", "b": "b"}, "line 3 repeats the header"),
+        ("a,b\nx,2\nTotal,2\n", False, {"a": "Total", "b": "2"}, "line 3 looks like a total"),
+        ("a,b\nx,2\n(1 row)\n\n", False, {"a": "(1 row)"}, "line 3 is the only short row"),
+        ("a,b\n,kg\nx,1\ny,2\n", False, {"a": "y", "b": "2"}, "line 2 looks like a second header"),
+    ],
+)
+def test_doubtful_row_is_kept_with_a_note(tmp_path, capsys, saved, as_records, row, note) -> None:
+    assert json.loads(rows_in(tmp_path, saved.encode(), as_records=as_records)[-1]) == row
+    assert note in capsys.readouterr().err

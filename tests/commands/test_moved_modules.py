@@ -1,0 +1,69 @@
+"""Modules that were released inside `node` can still be imported from there."""
+
+from __future__ import annotations
+
+import pkgutil
+import subprocess
+import sys
+from importlib import import_module
+
+import pytest
+
+from cute_logger import commands
+
+BENCH = ("case", "histogram", "loads", "results", "runner", "target", "worker")
+MOVED = {
+    "certs.authority": "certs.authority",
+    "local_cluster": "local_cluster",
+    "transfer.format_detection": "formats.detection",
+    "transfer.kcat": "formats.kcat",
+} | {f"bench.{name}": f"bench.{name}" for name in BENCH}
+
+
+@pytest.mark.parametrize(("old", "new"), MOVED.items())
+def test_released_name_is_the_same_module(old: str, new: str) -> None:
+    assert import_module(f"cute_logger.node.cli.{old}") is import_module(f"cute_logger.node.{new}")
+
+
+SPLIT = {
+    "health.doctor_command": "RESPONSE_S VERDICTS build_report survey_cluster",
+    "health.findings": "ARCHIVE_BEHIND_MS ARCHIVE_GAP_MS BACKUP_OLD_MS BEHIND_MS CLOCK_OFF_MS"
+    " CERTIFICATE_SOON_MS DISK_SOON_MS FILES_MIN FILES_USED_MAX UNSAVED_MS VERIFIED_OLD_MS",
+    "health.node_check": "ATTENTION CLOCK_OFF_S CONNECT_S FAILED FSYNC_SLOW_S OK",
+    "transfer.rows": "columns_in first_value",
+}
+
+
+@pytest.mark.parametrize("module", SPLIT)
+def test_split_module_keeps_its_released_names(module: str) -> None:
+    assert {*SPLIT[module].split()} <= vars(import_module(f"cute_logger.node.cli.{module}")).keys()
+
+
+def test_every_module_of_the_commands_is_the_same_under_node() -> None:
+    names = [
+        each.name for each in pkgutil.walk_packages(commands.__path__, "cute_logger.commands.")
+    ]
+    assert len(names) > 100
+    for name in names:
+        assert import_module(name.replace(".commands.", ".node.", 1)) is import_module(name)
+
+
+def test_unknown_module_is_not_found_under_its_old_name() -> None:
+    with pytest.raises(ModuleNotFoundError, match=r"cute_logger\.node\.cli\.missing"):
+        import_module("cute_logger.node.cli.missing")
+
+
+@pytest.mark.parametrize(
+    "start",
+    [
+        ("-m", "cute_logger.node.cli.main"),
+        ("-m", "cute_logger.commands.cli.main"),
+        ("-c", "from cute_logger.node.cli import command; command()"),
+        ("-c", "from cute_logger.node import cli; cli.command()"),
+        ("-c", "import cute_logger.node.cli.main; cute_logger.node.cli.main.main()"),
+    ],
+)
+def test_command_starts_in_every_released_way(start: tuple[str, str]) -> None:
+    command = [sys.executable, "-W", "error", "-P", *start, "stream", "--help"]
+    done = subprocess.run(command, capture_output=True, text=True, check=True)
+    assert (done.stdout.split()[:3], done.stderr) == (["Usage:", "cute", "stream"], "")

@@ -1,3 +1,0 @@
-"""The tests of this folder use a real node in their own process instead of a scripted one."""
-
-from ...conftest import node  # noqa: F401
