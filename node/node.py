@@ -35,7 +35,7 @@ from .logs import LogFiles, LoopErrors
 from .reload import reload
 from .replica_settings import replica_config
 from .requests.admission.access import ANYBODY
-from .requests.admission.context import Context
+from .requests.context import Context
 from .server import Server
 from .service_manager import ServiceManager
 

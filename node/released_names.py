@@ -1,4 +1,4 @@
-"""The released names of the modules that have moved from `node/` to `commands/`.
+"""The released names of the modules that have moved out of `node/`, or within it.
 
 Every command may import this, so it must not import `importlib.abc`, which loads `pathlib`.
 """
@@ -11,22 +11,38 @@ from importlib.machinery import ModuleSpec, SourceFileLoader
 from types import CodeType, ModuleType
 from typing import Final
 
-_OLD: Final = "cute_logger.node."
-_NEW: Final = "cute_logger.commands."
-_MOVED: Final = frozenset(
-    ("backup", "bench", "certs", "cli", "formats", "health", "history", "local_cluster", "ship")
+_COMMANDS: Final = (
+    "backup",
+    "bench",
+    "certs",
+    "cli",
+    "formats",
+    "health",
+    "history",
+    "local_cluster",
+    "ship",
 )
+_MOVED: Final = {
+    **{f"cute_logger.node.{name}.": f"cute_logger.commands.{name}" for name in _COMMANDS},
+    **{
+        f"cute_logger.node.requests.admission.{name}.": f"cute_logger.node.requests.{name}"
+        for name in ("binary_connection", "context", "slot")
+    },
+}
+"""The new name of each module or package, by its old name with a final dot."""
 
 
 class MovedModules:
     """An importer for which a module's old name gives the same object as its new one."""
 
     def find_spec(self, name: str, path: object, target: object = None) -> ModuleSpec | None:
-        if not name.startswith(_OLD) or name.split(".")[2] not in _MOVED:
+        dotted = f"{name}."
+        old = next(filter(dotted.startswith, _MOVED), None)
+        if old is None:
             return None
         from importlib.util import find_spec
 
-        new_name = _NEW + name.removeprefix(_OLD)
+        new_name = _MOVED[old] + name[len(old) - 1 :]
         moved = find_spec(new_name)
         if moved is None or moved.origin is None:
             return None

@@ -17,7 +17,7 @@ from .logs import configure_logging
 from .replica_settings import replica_config
 from .requests.admission.access import root_tokens
 from .requests.admission.certificates import load_certificates
-from .requests.admission.context import Context
+from .requests.context import Context
 
 logger = logging.getLogger(__name__)
 

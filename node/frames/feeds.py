@@ -26,7 +26,7 @@ from ...common.units import KiB, MiB
 from ...replication.errors import ReplicationError
 from ...replication.model.types import StreamInfo
 from ..requests.admission.access import Caller
-from ..requests.admission.context import Context
+from ..requests.context import Context
 from ..requests.problems import Problem, to_problem
 from ..requests.queries import INTEGER_MAX, ReadQuery
 from ..requests.reads.freshness import stream_or_catch_up, wait_for_index, wait_started

@@ -7,7 +7,7 @@ from typing import Any
 
 from ...common import frames
 from ...replication.model.types import Receipt
-from ..requests.admission.context import Context
+from ..requests.context import Context
 from ..requests.problems import RETRY_AFTER_S, Problem, describe
 from ..requests.reads.pages import Page
 from . import codec

@@ -20,8 +20,8 @@ from aiohttp.http import StreamWriter
 from ...common.units import KiB
 from ...replication.errors import ReplicationError
 from ..requests.admission.access import Caller
-from ..requests.admission.context import Context
 from ..requests.admission.time_slices import PAGE_US, CpuShare, bytes_cost_us
+from ..requests.context import Context
 from ..requests.problems import Problem
 from ..requests.queries import INTEGER_MAX
 from .shared_pages import SharedPages

@@ -10,7 +10,7 @@ from typing import Final
 import msgspec
 
 from ...replication.model.metrics import Durations, Vitals
-from ..requests.admission.context import Context
+from ..requests.context import Context
 
 PERIOD_S: Final = 2.0
 _COUNT: Final = 900

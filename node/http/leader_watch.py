@@ -10,8 +10,8 @@ from typing import Final
 
 import aiohttp
 
-from ..requests.admission.context import Context
 from ..requests.admission.thresholds import GIVE_UP_S
+from ..requests.context import Context
 from .request import Request
 
 DEPOSED_S: Final = 0.2

@@ -13,7 +13,7 @@ from typing import Final, TypeAlias
 from aiohttp import web
 
 from ...common.units import KiB
-from ..requests.admission.context import Context
+from ..requests.context import Context
 
 SHARED_BYTES_MAX: Final = 64 * KiB
 """Largest shared body; a connection's write buffer may hold this much without a charge."""

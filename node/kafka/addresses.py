@@ -8,7 +8,7 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from ..requests.admission.certificates import tls_context_for
-from ..requests.admission.context import Context
+from ..requests.context import Context
 
 _PORTS: Final = {"http": 80, "https": 443}
 

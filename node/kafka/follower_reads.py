@@ -16,7 +16,7 @@ from collections.abc import Hashable
 from typing import Final, NamedTuple
 
 from ...replication.model.cluster_status import NodeStatus
-from ..requests.admission.context import Context
+from ..requests.context import Context
 
 LAG_S = 1.0
 """Lag beyond which a follower gets no consumers, and its read barrier fails."""

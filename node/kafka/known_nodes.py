@@ -12,7 +12,7 @@ import asyncio
 import math
 from typing import Final, NamedTuple
 
-from ..requests.admission.context import Context
+from ..requests.context import Context
 
 _CACHED_S: Final = 0.25
 

@@ -27,7 +27,7 @@ from enum import Enum
 from typing import Final, NamedTuple
 
 from ...replication.model.kafka_ids import is_later
-from ..requests.admission.context import Context
+from ..requests.context import Context
 from .protocol.errors import NOT_LEADER, Refusal
 from .transactions import PRODUCERS_MAX, Holder
 

@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 
 from ...replication.api.status import Status
 from ...replication.model.cluster_status import NodeStatus
-from ..requests.admission.context import Context
+from ..requests.context import Context
 from .addresses import connect
 
 Probed: TypeAlias = Literal["ready", "not_ready", "down", "silent"]

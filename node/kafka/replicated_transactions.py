@@ -34,7 +34,7 @@ from ...replication.state.commands import WriteId
 from ...replication.state.kafka.open_transactions import REFUSED_MAX
 from ...replication.state.kafka.transaction import follows_refused
 from ...replication.state.transaction_state import TransactionState
-from ..requests.admission.context import Context
+from ..requests.context import Context
 from ..requests.problems import Problem
 from .protocol.errors import OUT_OF_ORDER_SEQUENCE, REQUEST_TIMED_OUT, Refusal
 from .transactions import PRODUCERS_MAX, Holder

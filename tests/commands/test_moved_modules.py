@@ -67,3 +67,9 @@ def test_command_starts_in_every_released_way(start: tuple[str, str]) -> None:
     command = [sys.executable, "-W", "error", "-P", *start, "stream", "--help"]
     done = subprocess.run(command, capture_output=True, text=True, check=True)
     assert (done.stdout.split()[:3], done.stderr) == (["Usage:", "cute", "stream"], "")
+
+
+@pytest.mark.parametrize("name", ["binary_connection", "context", "slot"])
+def test_server_module_is_the_same_under_admission(name: str) -> None:
+    old = import_module(f"cute_logger.node.requests.admission.{name}")
+    assert old is import_module(f"cute_logger.node.requests.{name}")

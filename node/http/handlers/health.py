@@ -10,7 +10,7 @@ from aiohttp import web
 from cute_logger.replication.model.metrics import DamagedPlace
 
 from ...requests.admission import fitness
-from ...requests.admission.context import Context
+from ...requests.context import Context
 from ...requests.problems import Problem
 from ..request import Request
 from ..responses import respond

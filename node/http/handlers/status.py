@@ -9,8 +9,8 @@ from typing import TypeVar
 from cute_logger.common.health.status import ClusterInfo
 
 from ...requests.admission.access import EXPIRES_SOON_MS, Caller
-from ...requests.admission.context import Context
 from ...requests.admission.load_tally import slot_usage
+from ...requests.context import Context
 
 T = TypeVar("T")
 

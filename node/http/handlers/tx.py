@@ -13,7 +13,7 @@ from msgspec import UNSET, Meta, UnsetType
 from cute_logger.replication.model.types import Append, DoneJobs, OffsetCommit, Transaction
 
 from ...requests.admission.access import Caller
-from ...requests.admission.context import Context
+from ...requests.context import Context
 from ...requests.names import checked_name, checked_position
 from ...requests.problems import Problem, invalid
 from ...requests.queries import Count, WriteQuery

@@ -12,7 +12,7 @@ from typing import IO, Final, TypeAlias, overload
 from cute_logger.common.units import KiB, MiB
 from cute_logger.storage.batches.codec import CODEC_ZSTD, compress, decompress
 
-from ...requests.admission.context import Context
+from ...requests.context import Context
 from ...requests.problems import Problem
 
 MEMORY_BYTES: Final = 8 * MiB

@@ -16,12 +16,12 @@ from cute_logger.common.units import KiB
 from cute_logger.replication.errors import ReplicationError, UnknownStream
 
 from ...requests.admission.access import Caller
-from ...requests.admission.binary_connection import BinaryConnection
-from ...requests.admission.context import Context
-from ...requests.admission.slot import ConnectionSlot
 from ...requests.admission.time_slices import APPEND_US
+from ...requests.binary_connection import BinaryConnection
+from ...requests.context import Context
 from ...requests.names import checked_key, checked_name
 from ...requests.problems import Problem, to_problem
+from ...requests.slot import ConnectionSlot
 from ...requests.writes.appends import SentAppend
 from ...requests.writes.conditions import parse_conditions
 from ...requests.writes.packed_appends import PackedAppends

@@ -10,8 +10,8 @@ from typing import Final, cast
 import msgspec
 from aiohttp import web
 
-from ...requests.admission.context import Context
 from ...requests.admission.thresholds import GIVE_UP_S
+from ...requests.context import Context
 from ..bodies import JSON, MSGPACK
 from ..leader_watch import DEPOSED_S, MARGIN_S, WATCH_S, NotConnected, ResponseLost, is_deposed
 from ..own_writes import OwnWrites

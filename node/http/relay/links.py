@@ -15,8 +15,8 @@ from cute_logger.common.tls.protocol import connect
 from cute_logger.replication.transport.resolver import Resolver
 
 from ...requests.admission.certificates import tls_context_for
-from ...requests.admission.context import Context
 from ...requests.admission.thresholds import TINY_BYTES
+from ...requests.context import Context
 from ..flows import producer_of_batch
 from ..own_writes import OwnWrites
 from ..request import Request

@@ -16,7 +16,7 @@ from typing import Final
 from ....common.units import KiB, MiB
 from ....replication.api.group_metadata import TopicsVersion
 from ...requests.admission.access import Caller
-from ...requests.admission.context import Context
+from ...requests.context import Context
 from ..partitions import SYSTEMS
 from ..protocol.errors import INVALID_REGULAR_EXPRESSION, Refusal
 

@@ -17,7 +17,7 @@ from cute_logger.replication.model.types import StreamInfo
 from cute_logger.storage.batches.batch import Batch
 from cute_logger.storage.batches.record import StoredRecord
 
-from ..admission.context import Context
+from ..context import Context
 from .pages import PackedRecord, Page, TextRecord
 
 _READ_BYTES: Final = 16 * KiB

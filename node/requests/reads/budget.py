@@ -13,7 +13,7 @@ from cute_logger.replication.streams.search.parts import ON_LOOP_BYTES
 from cute_logger.storage.batches.batch import BATCH_BYTES_MAX
 
 from ..admission.access import Caller
-from ..admission.context import Context
+from ..context import Context
 
 T = TypeVar("T")
 

@@ -22,7 +22,7 @@ from cute_logger.storage.batches.batch import Batch
 from cute_logger.storage.filesystem import Buffer
 
 from ..admission.access import Caller
-from ..admission.context import Context
+from ..context import Context
 from ..queries import ReadQuery
 from .budget import PageBudget
 from .freshness import catch_up_before_refusing

@@ -21,7 +21,7 @@ from cute_logger.replication.model.types import StreamInfo
 from cute_logger.replication.state.stream import Stream, describe
 
 from ..admission.access import Caller
-from ..admission.context import Context
+from ..context import Context
 from ..problems import Problem
 from ..queries import LevelQuery
 

@@ -46,8 +46,8 @@ from cute_logger.storage.batches.record import StoredRecord
 from cute_logger.storage.filesystem import Buffer
 
 from ..admission.access import Caller
-from ..admission.context import Context
 from ..admission.time_slices import PAGE_US, SLICE_US, CpuShare
+from ..context import Context
 from ..problems import invalid
 from ..queries import INTEGER_MAX
 from . import pages

@@ -36,7 +36,7 @@ from cute_logger.replication.streams.search.parts import size_of
 from cute_logger.storage.batches.record import Record, StoredRecord, encode_records, record_size
 
 from ..admission.access import Caller
-from ..admission.context import Context
+from ..context import Context
 from ..names import checked_name
 from ..problems import Problem, invalid
 from .compression import compress_append

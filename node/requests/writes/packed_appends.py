@@ -13,9 +13,9 @@ from typing import Generic, TypeVar
 
 from cute_logger.replication.model.types import StreamConfig
 
-from ..admission.context import Context
 from ..admission.thresholds import TINY_BYTES
 from ..admission.time_slices import CpuShare, packed_cost_us
+from ..context import Context
 from .appends import SentAppend, checked_append, estimated_size, small_append_of
 from .vectors import Outcome, VectorBuilder
 from .write import Write

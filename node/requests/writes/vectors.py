@@ -8,7 +8,7 @@ from typing import Final, Generic, TypeAlias, TypeVar
 
 from cute_logger.replication.model.types import Append, Receipt
 
-from ..admission.context import Context
+from ..context import Context
 from ..problems import Problem
 
 TIMEOUT_SPREAD_S: Final = 0.02

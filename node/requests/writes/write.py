@@ -25,9 +25,9 @@ import msgspec
 from cute_logger.replication.errors import Throttled
 
 from ..admission.access import ANYBODY, Caller
-from ..admission.context import Context
 from ..admission.thresholds import TINY_BYTES
 from ..admission.turns import Flow, Kind, Turn
+from ..context import Context
 from ..problems import Problem
 
 __all__ = ["Kind", "Write", "is_budget_refusal"]

@@ -12,7 +12,7 @@ import pytest
 
 from cute_logger import Record
 from cute_logger.client.protocol.batches import pack_rows, to_row
-from cute_logger.node.requests.admission import binary_connection
+from cute_logger.node.requests import binary_connection
 from cute_logger.node.requests.writes.write import Write
 from support.door import (
     APPEND,
@@ -246,7 +246,7 @@ async def test_partial_preamble_match_is_handled_as_http(node) -> None:
 
 
 async def test_a_connection_without_a_frame_is_closed(node, monkeypatch) -> None:
-    monkeypatch.setattr("cute_logger.node.requests.admission.slot.FIRST_REQUEST_TIMEOUT_S", 0.05)
+    monkeypatch.setattr("cute_logger.node.requests.slot.FIRST_REQUEST_TIMEOUT_S", 0.05)
     async with door(node.config.http) as end:
         await end.until_closed()
     await node.until(lambda: node.context.connections == 0)

@@ -201,7 +201,7 @@ async def test_large_slow_bodies_leave_room_for_small_ones(start_node) -> None:
 
 
 async def test_silent_connection_is_closed(node, monkeypatch) -> None:
-    monkeypatch.setattr("cute_logger.node.requests.admission.slot.FIRST_REQUEST_TIMEOUT_S", 0.05)
+    monkeypatch.setattr("cute_logger.node.requests.slot.FIRST_REQUEST_TIMEOUT_S", 0.05)
     async with connection(node) as (reader, writer):
         writer.write(b"GET /livez HTTP/1.1\r\n")
         await until_closed(reader)

@@ -11,7 +11,7 @@ import pytest
 
 from cute_logger.node.kafka import broker
 from cute_logger.node.kafka.broker import broker_ids
-from cute_logger.node.requests.admission import binary_connection
+from cute_logger.node.requests import binary_connection
 from cute_logger.node.requests.reads import freshness
 from support.departing import DepartingClient
 from support.kafka import BY_NAME, KafkaEnd, batch, kafka, of, one, request

@@ -21,7 +21,8 @@ from yarl import URL
 from cute_logger.client import Client
 from cute_logger.node.kafka import broker, referrals
 from cute_logger.node.kafka.peer_probes import PeerProbes, may_have_leader
-from cute_logger.node.requests.admission import binary_connection, fitness
+from cute_logger.node.requests import binary_connection
+from cute_logger.node.requests.admission import fitness
 from cute_logger.node.requests.admission.fitness import GRACE_S
 from cute_logger.testing import CuteCluster
 from support.kafka import KafkaEnd, batch, kafka, of, one

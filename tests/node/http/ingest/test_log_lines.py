@@ -24,7 +24,8 @@ from cute_logger.node.http.ingest import batches, json_scanner, lines, spool
 from cute_logger.node.http.ingest.otlp_messages import protobuf_field
 from cute_logger.node.log_lines.fields import LineConverter
 from cute_logger.node.logs import RateLimit
-from cute_logger.node.requests.admission import context, log_tally
+from cute_logger.node.requests import context
+from cute_logger.node.requests.admission import log_tally
 from cute_logger.node.requests.admission.access import Caller
 from cute_logger.node.requests.problems import Problem
 from support.extent import extent

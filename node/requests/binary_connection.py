@@ -8,9 +8,9 @@ from typing import Final, cast
 
 from cute_logger.common.units import KiB
 
-from .access import ANYBODY, STRANGER
+from .admission.access import ANYBODY, STRANGER
+from .admission.fitness import GRACE_S
 from .context import Context
-from .fitness import GRACE_S
 from .slot import ConnectionSlot
 
 HEAD_BYTES_MAX: Final = 64 * KiB

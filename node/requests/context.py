@@ -22,20 +22,20 @@ from cute_logger.replication.runtime import clock
 from cute_logger.replication.runtime.descriptors import descriptor_shares
 from cute_logger.replication.state.settings import APPEND_BYTES
 
-from ...config import LOG_BYTES_MAX, Default, NodeConfig
-from ..problems import Problem
-from .access import Access, Caller, root_tokens
-from .audit import Audit
-from .certificates import load_certificates
-from .decode_runner import DecodeRunner
-from .fitness import Fitness
-from .held_leases import HeldLeases
-from .load_tally import LoadTally
-from .log_tally import LogLineCounts
-from .time_slices import TimeSlices
-from .traffic import RequestStats
-from .turns import Admission
-from .waiting_readers import PollKind, WaitingReaders
+from ..config import LOG_BYTES_MAX, Default, NodeConfig
+from .admission.access import Access, Caller, root_tokens
+from .admission.audit import Audit
+from .admission.certificates import load_certificates
+from .admission.decode_runner import DecodeRunner
+from .admission.fitness import Fitness
+from .admission.held_leases import HeldLeases
+from .admission.load_tally import LoadTally
+from .admission.log_tally import LogLineCounts
+from .admission.time_slices import TimeSlices
+from .admission.traffic import RequestStats
+from .admission.turns import Admission
+from .admission.waiting_readers import PollKind, WaitingReaders
+from .problems import Problem
 
 _REQUEST_ID = re.compile(r"[A-Za-z0-9._-]{1,64}", re.ASCII)
 VITALS_S: Final = 0.02

@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
-from ....replication.runtime import gc_tuning
+from ...replication.runtime import gc_tuning
+from .admission.time_slices import CpuShare
 from .context import Context
-from .time_slices import CpuShare
 
 FIRST_REQUEST_TIMEOUT_S: Final = 30.0
 """Time after which a connection without a first request is closed."""
