@@ -44,6 +44,8 @@ def repair_numbers(raw: bytes) -> bytes:
 
 def _repair(message: dict[str, Any]) -> dict[str, Any]:
     for name, value in [*message.items()]:
+        if not _is_flat(value):
+            continue  # as text, it would double its escapes at each level of nesting
         is_number = type(value) is Raw
         if name in _TEXTS and is_number:
             message[name] = _text(value)
@@ -57,6 +59,12 @@ def _repair(message: dict[str, Any]) -> dict[str, Any]:
         elif name in _IDS and is_number:
             _move_to_attributes(message, name)
     return message
+
+
+def _is_flat(value: object) -> bool:
+    """Return whether a value is a scalar, or has only numbers and flags, as a `Long` has."""
+    parts = value.values() if type(value) is dict else value if type(value) is list else ()
+    return all(type(each) in (Raw, bool) for each in parts)
 
 
 def _move_to_attributes(record: dict[str, Any], name: str) -> None:

@@ -87,6 +87,17 @@ async def test_an_odd_number_in_a_records_own_field_becomes_an_attribute(node) -
     ]
 
 
+@pytest.mark.parametrize("name", ["intValue", "timeUnixNano"])
+def test_a_repair_does_not_grow_with_the_depth_of_a_value(name) -> None:
+    nested = f'{{"{name}":'.encode() * 16 + b"-1e21" + b"}" * 16
+    assert len(otlp_numbers.repair_numbers(nested)) < 3 * len(nested)
+
+
+async def test_nested_objects_in_place_of_a_number_are_refused(node) -> None:
+    body = export(JSON, [{"body": {"intValue": {"intValue": {"intValue": "x"}}}}])
+    assert b"is not valid OTLP in a log record" in await post(node, JSON, body, 400)
+
+
 @both
 async def test_the_extremes_of_each_number_are_stored(node, kind) -> None:
     times = [1, 999_999, 2**63 - 1, 2**63, 2**64 - 1]
