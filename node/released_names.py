@@ -54,6 +54,10 @@ class MovedModules:
 class _Alias(SourceFileLoader):
     """A loader that imports the module by its new name, which is `self.name`."""
 
+    def create_module(self, spec: ModuleSpec) -> None:
+        """Import before the old name gets an empty module, which other threads would receive."""
+        import_module(self.name)
+
     def exec_module(self, module: ModuleType) -> None:
         sys.modules[module.__name__] = import_module(self.name)
 

@@ -10,6 +10,7 @@ from importlib import import_module
 import pytest
 
 from cute_logger import commands
+from cute_logger.commands import ship
 
 BENCH = ("case", "histogram", "loads", "results", "runner", "target", "worker")
 MOVED = {
@@ -46,6 +47,17 @@ def test_every_module_of_the_commands_is_the_same_under_node() -> None:
     assert len(names) > 100
     for name in names:
         assert import_module(name.replace(".commands.", ".node.", 1)) is import_module(name)
+
+
+def test_old_name_is_not_an_empty_module_during_the_import(tmp_path, monkeypatch) -> None:
+    """Another thread's import would get that module."""
+    old, new = "cute_logger.node.ship.slow", "cute_logger.commands.ship.slow"
+    (tmp_path / "slow.py").write_text(f"import sys\nseen = sys.modules.get({old!r})\n")
+    monkeypatch.setattr(ship, "__path__", [str(tmp_path)])
+    try:
+        assert import_module(old).seen is None
+    finally:
+        del sys.modules[old], sys.modules[new], ship.slow
 
 
 def test_unknown_module_is_not_found_under_its_old_name() -> None:
