@@ -84,7 +84,7 @@ class JournalSender(ResumingSender):
         listed = self._journal.boots() if self._folder else []
         try:
             if listed:
-                self._assign(listed)
+                self._assign(listed, checks_hosts=is_fresh or is_due)
                 self._send_boots(listed if is_fresh or is_due else self._active(listed), is_fresh)
             self._send_shared(set(listed))
         except JournalError:
@@ -119,14 +119,17 @@ class JournalSender(ResumingSender):
             )
         return is_lost
 
-    def _assign(self, listed: list[str]) -> None:
-        """Enter the boots in the positions. Those of a single host share one cursor."""
+    def _assign(self, listed: list[str], *, checks_hosts: bool) -> None:
+        """Enter the boots in the positions. Those of a single host share one cursor.
+
+        With `checks_hosts`, hosts are counted even without a new boot: a clone may be renamed.
+        """
         has_one_host, last_of = cache(self._journal.has_one_host), cache(self._journal.last_of)
         limit = BOOTS_MAX // len(self._units)
         for unit, position in self._current.items():
             known, cursor = position.boots or Boots(), self._start(position.cursor)
             boots = known.with_listed(dict.fromkeys(listed), limit)
-            is_unchanged = boots == known and boots.is_complete
+            is_unchanged = boots == known and boots.is_complete and not checks_hosts
             if not known.own and (is_unchanged or has_one_host()):
                 boots = boots.shared()
             else:
@@ -161,9 +164,9 @@ class JournalSender(ResumingSender):
             reader, group = JournalReader(self._batch, self._source), units[boot, cursor]
             with closing(self._journal.entries([*filter(None, group)], cursor, boot)) as entries:
                 for number, reached in enumerate(reader.convert(entries, may_wait=self._follows)):
+                    self._advance(group, reached, boot)  # first: a JournalError commits the batch
                     if is_fresh and cursor and not number:  # a finished boot may be vacuumed
                         self._warn_if_lost(cursor)
-                    self._advance(group, reached, boot)
 
     def _send_shared(self, listed: set[str]) -> None:
         """Send all other entries. Units with equal cursors are read together."""

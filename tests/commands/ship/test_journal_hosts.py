@@ -13,7 +13,7 @@ import pytest
 from cute_logger import Client
 from cute_logger.commands.ship import journal_sender
 from cute_logger.commands.ship.entries import Source
-from cute_logger.commands.ship.journal import Journal, preview_journal
+from cute_logger.commands.ship.journal import Journal, JournalError, preview_journal
 from cute_logger.commands.ship.journal_sender import JournalSender
 from cute_logger.testing.cluster import CUTE
 from support.builds import RELEASE_0_7, command_of
@@ -117,6 +117,38 @@ def test_a_host_that_appears_during_a_run_is_sent_whole(log, files, monkeypatch)
     ship(log, files)
     ship(log, files)
     assert sorted(messages(log)) == ["first", "second", "third"]
+
+
+def test_a_clone_gets_its_own_cursor_once_it_is_renamed(log, files) -> None:
+    image = {"_MACHINE_ID": "1" * 32, "_HOSTNAME": "web"}
+    files.write_as(1, "one", **image)
+    files.write_as(2, "two", **image)
+    ship(log, files)
+    files.write_as(2, "renamed", **image | {"_HOSTNAME": "web-2"})
+    ship(log, files)
+    files.write_as(1, "late", late_s=0.0015, **image)
+    assert (ship(log, files), messages(log)) == ([], ["one", "two", "renamed", "late"])
+
+
+def test_a_failure_of_journalctl_between_two_boots_doubles_nothing(log, files, monkeypatch) -> None:
+    for host in (1, 2, 3):
+        files.write_as(host, f"{host} old")
+    ship(log, files)
+    for host in (1, 2):
+        files.write_as(host, f"{host} new")
+    has = Journal.has
+
+    def fail_for_second_host(journal: Journal, cursor: str) -> bool:
+        if f";b={2:016x}" in cursor:
+            raise JournalError("a file was removed")
+        return has(journal, cursor)
+
+    monkeypatch.setattr(Journal, "has", fail_for_second_host)
+    with pytest.raises(JournalError):
+        ship(log, files)
+    monkeypatch.setattr(Journal, "has", has)
+    ship(log, files)
+    assert messages(log) == ["1 old", "2 old", "3 old", "1 new", "2 new"]
 
 
 def test_entries_that_name_no_boot_are_sent_beside_those_of_hosts(log, files) -> None:
