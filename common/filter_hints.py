@@ -37,6 +37,7 @@ _DEPTH_MAX: Final = 3
 _NAME_CHARS_MAX: Final = 250
 _ELEMENT: Final = re.compile(r"/(?:\*|[0-9]+)(?:/|$)")
 _TYPED: Final = re.compile(r"true|false|null|-?[0-9]+(?:\.[0-9]+)?(?:[eE][+-]?[0-9]+)?")
+_STATUS_CLASS: Final = re.compile(r"[1-5](?:xx|XX)")
 _NEXT_TERM: Final = re.compile(r"(?<![\s,;&])[\s,;&]++(?=[\w./:-]++(?:!?=|[<>]=?-?[0-9]))")
 _FIRST_COMPARISON: Final = re.compile(r"[\w./:-]++[<>]-?[0-9][0-9.]*+[\s,;&]")
 _QUOTED_COMPARISON: Final = re.compile(r'"[^"]*+"[<>]=?-?[0-9][0-9.]*+')
@@ -83,7 +84,7 @@ def filter_hints(
             hints.append(Hint(text, always=True))
             continue
         name, renamed = term.name, partial(_renamed, term, is_shell)
-        text = None if name in members else _name_hint(name, renamed, members, headers, known)
+        text = None if name in members else _name_hint(term, renamed, members, headers, known)
         if text:
             hints.append(Hint(text))
         if term.name in arrays:
@@ -167,12 +168,13 @@ def _values_at(pointer: str, fields: Sequence[tuple[str, Any]]) -> list[Any]:
 
 
 def _name_hint(
-    name: str, renamed: Renamed, members: set[str], headers: set[str], known: Collection[str]
+    term: WhereTerm, renamed: Renamed, members: set[str], headers: set[str], known: Collection[str]
 ) -> str | None:
+    name = term.name
     if name in headers:
         return f"{name} is a header of these records: write {renamed(f'header:{name}')}"
     if name.startswith(("/", "header:", "value:")):
-        return _spelling_hint(name, renamed, known)
+        return _spelling_hint(term, renamed, known)
     plain = name.removeprefix("$").lstrip(".").strip()
     if meant := min((each for each in members if each.lower() == plain.lower()), default=None):
         return f"these records have the field {meant}: write {renamed(meant)}"
@@ -182,19 +184,20 @@ def _name_hint(
         if (
             meant not in known
             and "[" not in name
-            and (text := _spelling_hint(name, renamed, known))
+            and (text := _spelling_hint(term, renamed, known))
         ):
             return text
         return f"dots and brackets are part of a name; for a path write {renamed(meant)}"
-    return _spelling_hint(name, renamed, known)
+    return _spelling_hint(term, renamed, known)
 
 
-def _spelling_hint(name: str, renamed: Renamed, known: Collection[str]) -> str | None:
+def _spelling_hint(term: WhereTerm, renamed: Renamed, known: Collection[str]) -> str | None:
     """Return a hint with the most similar name, if the records lack the term's own."""
-    name = name.removeprefix("value:")
+    name = term.name.removeprefix("value:")
     if (meant := _similar_name(name, known)) is None:
         return None
-    return f"the newest records have no {name}, but {meant}: write {renamed(meant)}"
+    unit = f", with the number in the unit of {meant}" if isinstance(term, Comparison) else ""
+    return f"the newest records have no {name}, but {meant}: write {renamed(meant)}{unit}"
 
 
 def similar_field(name: str, sample: Sequence[tuple[Any, Mapping[str, str]]]) -> str | None:
@@ -242,6 +245,11 @@ def _value_hints(term: FieldTerm, is_shell: bool, of_types: bool, of_levels: boo
         if of_types and _TYPED.fullmatch(text):
             cure = "use --text" if is_shell else f"write {quoted}"
             yield f"in JSON, {text} is not text; to match the text, {cure}"
+        elif _STATUS_CLASS.fullmatch(text) and not term.is_negated:
+            low = int(text[0]) * 100
+            ends = Comparison("", ">=", str(low)), Comparison("", "<", str(low + 100))
+            meant = " ".join(_renamed(end, is_shell, term.name) for end in ends)
+            yield f"values are literal: for a range of numbers, write {meant}"
         elif text.startswith("'") and text.endswith("'"):
             yield f"single quotes are part of a value: write {quoted}"
         elif text.startswith("~") or _PATTERN.search(text):

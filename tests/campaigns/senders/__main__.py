@@ -203,7 +203,7 @@ async def main(options: argparse.Namespace, folder: Path) -> bool:
             await log.create_stream("logs", {"compression.type": "zstd"})
             for name in filter(re.compile(options.only).search, SENDERS):
                 streams = ["logs", *["logs.positions"] * SENDERS[name].is_ship]
-                token = await log.create_token(name, "write", streams=streams)
+                token = await log.create_token(name, "write", streams=streams, groups=[])
                 (folder / name).mkdir()
                 setup = Setup(folder / name, [*map(cluster.url, names)], ca, token)
                 try:

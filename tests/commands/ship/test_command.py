@@ -162,7 +162,7 @@ async def test_bad_files_are_named_and_the_others_are_sent_with_the_least_token(
 
         async def run(streams: str, *more: str) -> Any:
             token = await log.create_token(
-                f"t{len(streams)}-{len(more)}", "write", streams=streams.split()
+                f"t{len(streams)}-{len(more)}", "write", streams=streams.split(), groups=[]
             )
             return await cute_here(*words, *more, CUTE_SERVER=cluster.urls[0], CUTE_TOKEN=token)
 

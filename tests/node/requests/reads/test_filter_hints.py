@@ -56,6 +56,8 @@ LINE = b'{"level": "ERROR", "service": "shop", "host.name": "a", "req": {"method
         ("level>=3", "use --level", False),
         ("req.size>5", "write '/req/size>5'", False),
         ("tags>5", "write '/tags/*>5'", False),
+        ("status=5xx", "write 'status>=500' 'status<600'", False),
+        ("duration>2", "write 'duration_ms>2', with the number in the unit of duration_ms", False),
         ("type>5", "write 'header:type>5'", False),
         *[(each, None, None) for each in ("ms>5", "a>b=c", "a=<b>", 'a=">1"')],
         *[
@@ -66,7 +68,7 @@ LINE = b'{"level": "ERROR", "service": "shop", "host.name": "a", "req": {"method
 )
 def test_hint_for_a_term(typed: str, cure: str | None, always: bool | None) -> None:
     sample = [(LINE, {"type": "Paid"}), (None, {}), (b'{"\xff": 1}', {}), (b"[" * 5000, {})]
-    sample.append((b'{"tags": ["vip"]}', {}))
+    sample.append((b'{"tags": ["vip"], "duration_ms": 7}', {}))
     hints = filter_hints(parse_words([typed]), sample=sample, is_shell=True)
     assert [(str(cure) in text, flag) for text, flag in hints] == [(True, always)] * bool(cure)
 
