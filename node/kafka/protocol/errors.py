@@ -10,7 +10,7 @@ from cute_logger.common.rate_limit import rate_limited
 from cute_logger.replication.errors import ReplicationError, StaleMember, StreamReplaced
 from cute_logger.storage.batches.kafka import CORRUPT_MESSAGE, MESSAGE_TOO_LARGE, BadKafkaBatch
 
-from ...requests.problems import Problem, to_problem
+from ...requests.problems import DETAIL_CHARS_MAX, Problem, to_problem
 
 logger = logging.getLogger(__name__)
 
@@ -128,7 +128,8 @@ class Refusal(Exception):
     def __init__(self, number: int, detail: str) -> None:
         super().__init__(detail)
         self.number = number
-        self.detail = detail
+        self.detail = detail[:DETAIL_CHARS_MAX]
+        """The message; it may quote a name that is as long as a string in a response can be."""
 
     @property
     def is_final(self) -> bool:

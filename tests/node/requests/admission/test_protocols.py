@@ -19,6 +19,7 @@ import pytest
 from cute_logger.node.http import own_writes
 from cute_logger.node.http.ingest import batches
 from cute_logger.node.http.relay import link
+from cute_logger.node.kafka import connection as kafka_connection
 from cute_logger.node.requests.admission import access, turns
 from cute_logger.node.requests.admission.turns import Flow
 from cute_logger.node.requests.writes.write import Write
@@ -30,6 +31,7 @@ ROOT = "root-token-" + "x" * 32
 RECORDS = "/v1/streams/orders/records"
 TINY, LARGER = "x" * 1000, "x" * 10_000
 TOPIC_AUTHORIZATION_FAILED = 29
+TRANSACTIONAL_ID_AUTHORIZATION_FAILED = 53
 FOLLOW, PAGE = 5, 6
 
 
@@ -458,3 +460,37 @@ async def test_subscribers_count_long_polls_but_not_the_reverse(
         assert (await node.call("GET", "/v1/cluster", status=200))["polls"]["used"] == waiting
         await node.append("orders", "a")
         await asyncio.gather(*polls)
+
+
+@pytest.mark.parametrize("way", ["kafka"], indirect=True)
+async def test_refusal_that_quotes_the_longest_possible_name_is_sent(way) -> None:
+    token = await way.token(streams=["orders"], groups=["other"])
+    records = [kafka.batch(b"a", producer=(1, 0, 0), is_transactional=True)]
+    topics, name = kafka.of("orders", records=records), "x" * (2**15 - 1)
+    async with kafka.kafka(way.leader.config.http) as end:
+        await end.ask("SaslHandshake", mechanism="PLAIN")
+        await end.ask("SaslAuthenticate", data=[b"\0\0" + token.encode()])
+        response = await end.ask(
+            "Produce", 8, transactional_id=name, acks=-1, timeout_ms=1000, topics=topics
+        )
+    assert kafka.one(response["topics"])["error"] == TRANSACTIONAL_ID_AUTHORIZATION_FAILED
+    assert not way.leader.held_for_requests()
+
+
+@pytest.mark.parametrize("way", ["kafka"], indirect=True)
+async def test_response_that_cannot_be_encoded_releases_its_write(way, monkeypatch, caplog) -> None:
+    def fail(*_: Any) -> None:
+        raise OverflowError
+
+    request = way.request(LARGER)
+    sender = await way.send(request._replace(data=b""))
+    with way.uncommitted() as appends:
+        await sender.send(request)
+        await until(lambda: appends)
+        monkeypatch.setattr(kafka_connection, "encode_response", fail)
+    await way.idle()
+    assert not way.leader.held_for_requests()
+    with pytest.raises(ConnectionResetError):
+        await sender.status(request)
+    assert "request failed" in caplog.messages
+    caplog.clear()
