@@ -65,14 +65,14 @@ class Budget:
         `size` is the total size of the allocation that the bytes belong to. Large allocations must
         leave room for small ones, so that slow large requests cannot starve the others.
         """
-        room = size and max(0, min(size, self.bytes_max - size) // 4)
-        excess = self.taken + count + room - self.bytes_max
-        if excess > 0 and excess > self._overdraft(stream, size, self.bytes_max):
-            raise Problem(
-                "throttled",
-                f"in-flight {self._what} already hold {self.taken} bytes",
-                limit_bytes=self.bytes_max,
-            )
+        if (free := self.bytes_max - self.taken - count) < size:
+            excess = max(0, min(size, self.bytes_max - size) // 4) - free
+            if excess > 0 and excess > self._overdraft(stream, size, self.bytes_max):
+                raise Problem(
+                    "throttled",
+                    f"in-flight {self._what} already hold {self.taken} bytes",
+                    limit_bytes=self.bytes_max,
+                )
         self.taken += count
 
     def check_room(self, size: int, stream: str | None) -> None:

@@ -233,28 +233,29 @@ class Write(msgspec.Struct, kw_only=True, eq=False):
         """
         if error is not None:
             self._count_if_overload(error)
-        for write in (self, *others):
-            if write.charging == "at_end":
-                write.caller.charge(write.quota_bytes)
-            write.release()
+        if self.charging == "at_end":
+            for write in (self, *others):
+                if write.caller is not ANYBODY:  # saves a call in every request
+                    write.caller.charge(write.quota_bytes)
+        self.release(others)
         traffic, count = self.context.traffic, 1 + len(others)
         traffic.count_response(route, status, count)
         if is_timed:
             traffic.time(route, perf_counter() - self.began, count)
 
-    def release(self) -> None:
-        """Give back all that the write holds, without counting it. Later calls do nothing."""
-        context = self.context
-        if self.held_bytes:
-            context.bodies.give_back(self.held_bytes)
-            self.held_bytes = 0
-        if self._turn is not None:
-            self._turn.finish()
-        if self._is_in_flight:
-            self._is_in_flight = False
-            context.in_flight -= 1
-            if context.stopping:
-                context.wake_if_idle()
+    def release(self, others: Sequence[Write] = ()) -> None:
+        """Give back all that the write and `others` hold, uncounted. Later calls do nothing."""
+        context, held_bytes = self.context, 0
+        for write in (self, *others):
+            held_bytes += write.held_bytes
+            context.in_flight -= write._is_in_flight
+            write.held_bytes, write._is_in_flight = 0, False
+            if write._turn is not None:
+                write._turn.finish()
+        if held_bytes:
+            context.bodies.give_back(held_bytes)
+        if context.stopping:
+            context.wake_if_idle()
 
     def _count_if_overload(self, error: Exception) -> None:
         """Count an error that is due to a full budget or queue, and not to a quota."""
