@@ -122,7 +122,7 @@ class Write(msgspec.Struct, kw_only=True, eq=False):
         try:
             self.hold(size)
         except Problem as problem:
-            self._count_if_overload(problem)
+            self.count_if_overload(problem)
             return False
         return True
 
@@ -232,7 +232,7 @@ class Write(msgspec.Struct, kw_only=True, eq=False):
         `others` are writes that began with this one, and end in the same way.
         """
         if error is not None:
-            self._count_if_overload(error)
+            self.count_if_overload(error)
         if self.charging == "at_end":
             for write in (self, *others):
                 if write.caller is not ANYBODY:  # saves a call in every request
@@ -257,7 +257,7 @@ class Write(msgspec.Struct, kw_only=True, eq=False):
         if context.stopping:
             context.wake_if_idle()
 
-    def _count_if_overload(self, error: Exception) -> None:
+    def count_if_overload(self, error: Exception) -> None:
         """Count an error that is due to a full budget or queue, and not to a quota."""
         if not self._was_refused and (isinstance(error, Throttled) or is_budget_refusal(error)):
             self._was_refused = True
