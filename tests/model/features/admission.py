@@ -28,11 +28,11 @@ async def produce_burst(run: Run) -> None:
     async def deliver(name: str) -> None:
         url = f"{run.cluster.url(run.node())}/v1/streams/{partition.name}/records"
         value, padding = (
-            json.dumps({"id": name}, separators=(",", ":")),
+            json.dumps({"sender": name}, separators=(",", ":")),
             " " * run.random.choice(PADDINGS),
         )
         if run.random.random() < 0.3:
-            url, body = f"{url}?key_field=id", f"[{value}{padding}]".encode()
+            url, body = f"{url}?key_field=sender", f"[{value}{padding}]".encode()
         else:
             body = (json.dumps({"records": [{"key": name, "value": value}]}) + padding).encode()
         headers = {"Content-Type": "application/json", "Idempotency-Key": name}
