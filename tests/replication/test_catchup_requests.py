@@ -192,3 +192,13 @@ def test_busy_fetch_keeps_the_snapshot_unless_its_disk_is_full(
     for _ in range(3):
         fetch.catchup.on_offer("n1", OFFER)
     assert [each.index for each in fetch.asked] == ([] if is_full else [OFFER.index])
+
+
+async def test_request_for_bytes_does_not_poll_all_background_work(make_cluster) -> None:
+    """Followers send hundreds a second, and the end of each read polls anyway."""
+    cluster = await make_cluster()
+    engine = (leader := await cluster.leader())._engine
+    peer = next(name for name in cluster.running if name != leader.id)
+    engine.background.poll_at = due = 1.0
+    engine.receive(peer, SnapshotRead(1, 1, None, 0, 0, 100))
+    assert engine.background.poll_at == due
