@@ -235,8 +235,7 @@ class Write(msgspec.Struct, kw_only=True, eq=False):
             self.count_if_overload(error)
         if self.charging == "at_end":
             for write in (self, *others):
-                if write.caller is not ANYBODY:  # saves a call in every request
-                    write.caller.charge(write.quota_bytes)
+                write.caller.charge(write.quota_bytes)
         self.release(others)
         traffic, count = self.context.traffic, 1 + len(others)
         traffic.count_response(route, status, count)
