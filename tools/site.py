@@ -20,6 +20,8 @@ ROOT: Final = Path(__file__).parents[1]
 PAGES: Final = ROOT / "build" / "pages"
 SITE: Final = ROOT / "build" / "site"
 PARTS: Final = ("*.md", "*.svg", "docs", "deploy", "tests/examples")
+LINKED_SOURCE: Final = re.compile(r"(?<=\]\()[\w/]+\.py(?=\))")
+"""A link from ARCHITECTURE.md to a source file, which the site then includes."""
 
 Menu: TypeAlias = list[dict[str, "str | Menu"]]
 
@@ -28,7 +30,8 @@ def main() -> None:
     """Build the site. Raises CalledProcessError if any page has a broken link."""
     shutil.rmtree(PAGES, ignore_errors=True)
     listed = ("git", "ls-files", "-z", "--cached", "--others", "--exclude-standard", "--", *PARTS)
-    for name in subprocess.check_output(listed, cwd=ROOT, text=True).split("\0"):
+    names = subprocess.check_output(listed, cwd=ROOT, text=True).split("\0")
+    for name in (*names, *LINKED_SOURCE.findall((ROOT / "ARCHITECTURE.md").read_text())):
         if name and (ROOT / name).exists():
             (PAGES / name).parent.mkdir(parents=True, exist_ok=True)
             shutil.copy(ROOT / name, PAGES / name)

@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator
 from contextlib import aclosing
 from threading import get_ident
 from typing import Any
-from urllib.parse import parse_qsl, quote_from_bytes
+from urllib.parse import quote_from_bytes
 
 import pytest
 
@@ -102,13 +102,13 @@ async def test_long_query_is_parsed_on_a_thread(
     node: Any, log: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Parsing a fully escaped megabyte takes longer than a node may be unresponsive."""
-    threads = []
+    threads, split = [], request._parse_query
 
-    def parse(*args: Any, **options: Any) -> Any:
+    def parse(raw: str) -> Any:
         threads.append(get_ident())
-        return parse_qsl(*args, **options)
+        return split(raw)
 
-    monkeypatch.setattr(request, "parse_qsl", parse)
+    monkeypatch.setattr(request, "_parse_query", parse)
     for length in (3, 90_000):
         await node.call("QUERY", RECORDS, status=200, data=f"key={'%ff' * length}")
     assert threads[0] == get_ident() != threads[1]
