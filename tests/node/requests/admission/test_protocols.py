@@ -320,6 +320,20 @@ async def test_small_write_that_arrives_in_pieces_does_not_count_as_large(way) -
         assert await sender.status(request) == 200
 
 
+@pytest.mark.parametrize("way", ["http", "frames"], indirect=True)
+async def test_large_write_without_room_is_refused_before_it_is_read(way) -> None:
+    request = way.request(20 * LARGER)
+    waiting = way.context.admission.enter(
+        Flow("orders", "records"), 1, len(request.data), was_unknown=True
+    )
+    with way.full():
+        way.context.bodies.give_back(100_000)
+        await way.send(request._replace(data=request.data[:1000]))
+        await until(lambda: way.context.load.totals["refused"])
+        way.context.bodies.take(100_000)
+    waiting.finish()
+
+
 @pytest.mark.parametrize("way", ["http"], indirect=True)
 async def test_start_of_a_large_log_request_leaves_room_for_smaller_ones(way) -> None:
     request = post("/v1/logs/lines", 1000 * LARGER.encode(), "text/plain").with_token(ROOT)
