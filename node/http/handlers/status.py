@@ -51,7 +51,7 @@ def _with_server_facts(status: ClusterInfo, context: Context) -> ClusterInfo:
             certificate_expires_at=current.chain[0].expires_at,
             certificates=current.chain,
         )
-    expiring = context.access.expiries(EXPIRES_SOON_MS)
+    expiring, replaced = context.access.split_expiries(EXPIRES_SOON_MS)
     load, config = context.load, context.config
     connections_max = min(config.connections_max, context.shares.connections)
     return replace(
@@ -59,7 +59,7 @@ def _with_server_facts(status: ClusterInfo, context: Context) -> ClusterInfo:
         log_problems=context.log_tally.problems(),
         expiring_tokens=expiring,
         short_lived_tokens=context.access.short_lived(expiring),
-        replaced_tokens=context.access.replaced_expiries(),
+        replaced_tokens=replaced,
         overload=load.overload(),
         polls=slot_usage(len(context.readers), config.polls_max, context.readers.streams),
         connections=slot_usage(context.connections, connections_max, load.connections.values()),
