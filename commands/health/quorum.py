@@ -20,7 +20,7 @@ from cute_logger.common.health.status import (
     voters_of,
 )
 
-from .survey import query_nodes
+from .survey import query_members
 
 CATCH_UP_S: Final = 3.0
 """Longest wait for nodes that are catching up."""
@@ -42,25 +42,27 @@ async def check_can_stop(client: ProbeCalls, node: str, urls: Sequence[str] = ()
 
     The others must store a new entry, because an idle node does not know that its disk hangs.
     That write can make the leader hand over, so the check waits for an election that it sees begin.
-    Voters that the leader does not hear are asked for their own status, starting from `urls`.
+    If the verdict depends on voters that the leader does not hear, they are asked through `urls`.
     """
     info, is_probed = await _probe(client)
-    views = await _query_views(info, urls) if urls and hidden_voters(info) else []
     now = monotonic()
     until, deadline = now + CATCH_UP_S, now + (_CHECK_S_MAX if info.leader else 0)
     baseline = info
+    views: list[ClusterInfo] | None = None
     while info.leader is not None or now < deadline:
         # A follower's commit index may be old, and so is that of an earlier term.
         is_outdated = baseline.node != baseline.leader or baseline.term < info.term
         if info.node == info.leader and is_outdated:
             baseline, until = info, min(now + CATCH_UP_S, deadline)
-        if info.leader is not None:
+        if info.leader is None:
+            until = min(now + CATCH_UP_S, deadline)
+        elif views is None and urls and needs_views(info, node):
+            views = await query_members(hidden_voters(info), info, urls)
+        else:
             needed_index = baseline.commit_index + (1 if is_probed else 0)
-            verdict = stop_verdict(info, node, needed_index, views)
+            verdict = stop_verdict(info, node, needed_index, views or ())
             if verdict.can_stop or now > until:
                 return verdict
-        else:
-            until = min(now + CATCH_UP_S, deadline)
         await asyncio.sleep(_POLL_S)
         info, is_probed = await _probe(client)
         now = monotonic()
@@ -75,10 +77,18 @@ async def _probe(client: ProbeCalls) -> tuple[ClusterInfo, bool]:
     return await client.cluster(), False
 
 
-async def _query_views(info: ClusterInfo, urls: Sequence[str]) -> list[ClusterInfo]:
-    """Return the status at each node of this cluster that responds."""
-    survey = await query_nodes([*urls])
-    return [view for view in survey.views.values() if view.cluster_id == info.cluster_id]
+def needs_views(info: ClusterInfo, node: str) -> bool:
+    """Return whether the statuses of hidden voters can change the verdict on `node`.
+
+    Without them the worst is assumed of those voters. That is not the worst outcome only if a
+    leader hands over, because it might then choose one of them.
+    """
+    voters = voters_of(info)
+    if not hidden_voters(info) or all(each.id != node for each in voters):
+        return False
+    remaining = [each for each in voters if each.connected and each.id != node]
+    may_hand_over = any(each.drained or each.disk_is_short for each in remaining)
+    return may_hand_over or Outlook(info).why_appends_stop([node]) is not None
 
 
 def stop_verdict(

@@ -6,8 +6,8 @@ import asyncio
 import os
 import socket
 import ssl
-from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Iterable, Mapping, Sequence, Set
+from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, field, replace
 from typing import Final, TypeVar
 from urllib.parse import urlsplit
@@ -74,7 +74,6 @@ async def query_nodes(urls: list[str]) -> Survey:
 
     Raises ValueError for an invalid URL or CA file.
     """
-    scheme = "https:" if all(url.startswith("https:") for url in urls) else "http"
     views: dict[str, ClusterInfo] = {}
     failures: dict[str, CuteError] = {}
     waiting = set(urls)
@@ -85,23 +84,64 @@ async def query_nodes(urls: list[str]) -> Survey:
                 views[url] = answer
             else:
                 failures[url] = answer
-        told = {node.http for view in views.values() for node in view.nodes if node.http}
-        named = {url for url in told if url.startswith(scheme)}
-        waiting = named - views.keys() - failures.keys()
+        waiting = _advertised(views.values(), urls) - views.keys() - failures.keys()
     shown = await asyncio.gather(*(asyncio.to_thread(_certificate_expiry, url) for url in views))
     by_url = zip(views, shown, strict=True)
     known = {url: each for url, each in by_url if isinstance(each, CertificateValidity)}
     return Survey(_with_masked_urls(views), _with_masked_urls(failures), _with_masked_urls(known))
 
 
+async def query_members(
+    names: Set[str], info: ClusterInfo, urls: Sequence[str]
+) -> list[ClusterInfo]:
+    """Return the own statuses of the members `names` of `info`, as far as they respond in time.
+
+    Their addresses are found as in `query_nodes`, but no other node is waited for.
+    """
+    views: dict[str, ClusterInfo] = {}
+    asked: set[str] = set()
+    pending: set[asyncio.Task[ClusterInfo]] = set()
+    with suppress(TimeoutError):
+        async with asyncio.timeout(RESPONSE_S), AsyncExitStack() as cancellations:
+            while not names <= views.keys():
+                for url in {*urls, *_advertised([info, *views.values()], urls)} - asked:
+                    asked.add(url)
+                    pending.add(task := asyncio.create_task(_status_at(url)))
+                    cancellations.push_async_callback(_cancel, task)
+                if not pending:
+                    break
+                done, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
+                for task in done:
+                    with suppress(CuteError, ValueError):
+                        if (view := task.result()).cluster_id == info.cluster_id:
+                            views[view.node] = view
+    return [view for name, view in views.items() if name in names]
+
+
+async def _cancel(task: asyncio.Task[ClusterInfo]) -> None:
+    task.cancel()
+    await asyncio.gather(task, return_exceptions=True)
+
+
+def _advertised(views: Iterable[ClusterInfo], given: Sequence[str]) -> set[str]:
+    """Return the nodes' URLs in `views`; only those with TLS if all `given` URLs use it."""
+    scheme = "https:" if all(url.startswith("https:") for url in given) else "http"
+    told = {node.http for view in views for node in view.nodes if node.http}
+    return {url for url in told if url.startswith(scheme)}
+
+
 def _with_masked_urls(by_url: dict[str, T]) -> dict[str, T]:
     return {without_password(url): each for url, each in by_url.items()}
 
 
+async def _status_at(url: str) -> ClusterInfo:
+    async with ClusterCalls(url, ca=os.environ.get("CUTE_CA")) as client:
+        return await client.cluster(timeout=RESPONSE_S)
+
+
 async def _query_node(url: str) -> ClusterInfo | CuteError:
     try:
-        async with ClusterCalls(url, ca=os.environ.get("CUTE_CA")) as client:
-            return await client.cluster(timeout=RESPONSE_S)
+        return await _status_at(url)
     except ClusterUnreachable as error:
         shown = await asyncio.to_thread(_certificate_expiry, url)
         return shown if isinstance(shown, TlsFailed) else error

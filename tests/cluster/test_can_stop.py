@@ -13,9 +13,8 @@ from typing import Any
 import pytest
 
 from cute_logger import AsyncClient, ClusterInfo, NodeInfo, NoLeader
-from cute_logger.commands.health import quorum
+from cute_logger.commands.health import quorum, survey
 from cute_logger.commands.health.quorum import check_can_stop, stop_verdict
-from cute_logger.commands.health.survey import Survey
 from cute_logger.common.health.verdict import assess
 from cute_logger.testing.cluster import CuteCluster
 from support.command import cute_here
@@ -208,20 +207,77 @@ async def test_check_starts_over_after_an_election(
     assert (await check_can_stop(client, "n1")).can_stop == can_stop
 
 
-@pytest.mark.parametrize(("disk", "can_stop"), [({}, True), (FULL, False), (None, False)])
-async def test_voter_that_only_followers_hear_is_asked_about_its_disk(
-    counted_time, monkeypatch: pytest.MonkeyPatch, disk: dict[str, Any] | None, can_stop: bool
-) -> None:
+class Nodes:
+    """The statuses that the nodes respond with, by URL. Other URLs never respond."""
+
+    def __init__(self) -> None:
+        self.views: dict[str, ClusterInfo] = {}
+        self.asked: list[str] = []
+
+    async def status_at(self, url: str) -> ClusterInfo:
+        self.asked.append(url)
+        return self.views.get(url) or await asyncio.Future()
+
+
+@pytest.fixture
+def nodes(monkeypatch: pytest.MonkeyPatch) -> Nodes:
+    nodes = Nodes()
+    monkeypatch.setattr(survey, "_status_at", nodes.status_at)
+    monkeypatch.setattr(survey, "RESPONSE_S", 3600)
+    return nodes
+
+
+def hiding_n5(fourth: dict[str, Any]) -> ClusterInfo:
+    """Return the status of a leader of five voters that does not hear n5, although n2 does."""
     hears_all = {"links_ms": dict.fromkeys(("n1", "n3", "n4", "n5"), 1)}
-    status = status_with({}, hears_all, {}, LOW, ABSENT | {"last_disk": "ok"})
-    own = replace(status_with(ABSENT, {}, {}, LOW, disk or {}), node="n5")
+    status = status_with({}, hears_all, {}, fourth, ABSENT | {"last_disk": "ok"})
+    return replace(status, commit_index=8)
 
-    async def query_nodes(urls: list[str]) -> Survey:
-        return Survey({} if disk is None else {"http://n5": own}, {})
 
-    monkeypatch.setattr(quorum, "query_nodes", query_nodes)
-    client = Scripted(replace(status, commit_index=8))
-    assert (await check_can_stop(client, "n1", ["http://n1"])).can_stop == can_stop
+def own_view(disk: dict[str, Any]) -> ClusterInfo:
+    return replace(status_with(ABSENT, {}, {}, LOW, disk), node="n5")
+
+
+@pytest.mark.parametrize(("disk", "can_stop"), [({}, True), (FULL, False)])
+async def test_voter_that_only_followers_hear_is_asked_about_its_disk(
+    counted_time, nodes: Nodes, disk: dict[str, Any], can_stop: bool
+) -> None:
+    """Only n2 knows its address, and n3 hangs."""
+    nodes.views["http://n2"] = replace(
+        status_with({}, {}, {}, {}, {"http": "http://n5"}), node="n2"
+    )
+    nodes.views["http://n5"] = own_view(disk)
+    check = check_can_stop(Scripted(hiding_n5(LOW)), "n1", ["http://n3", "http://n2"])
+    assert (await asyncio.wait_for(check, DEADLINE_S)).can_stop == can_stop
+
+
+async def test_hidden_voter_that_gives_no_status_may_have_a_full_disk(
+    counted_time, nodes: Nodes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(survey, "RESPONSE_S", 0.05)
+    nodes.views["http://other"] = replace(own_view({}), cluster_id="other")
+    verdict = await check_can_stop(Scripted(hiding_n5(LOW)), "n1", ["http://n5", "http://other"])
+    assert "n5 cannot be reached, so its disk may be full" in verdict.reason
+
+
+@pytest.mark.parametrize(
+    ("fourth", "node"),
+    [({}, "n1"), ({}, "n2"), ({}, "n5"), (DRAINED, "n4"), (LOW | {"role": "learner"}, "n4")],
+)
+async def test_yes_does_not_wait_for_a_hidden_voter_that_cannot_change_it(
+    counted_time, nodes: Nodes, fourth: dict[str, Any], node: str
+) -> None:
+    nodes.views["http://n5"] = own_view({})
+    assert (await check_can_stop(Scripted(hiding_n5(fourth)), node, ["http://n5"])).can_stop
+    assert not nodes.asked
+
+
+async def test_verdict_is_about_the_cluster_after_the_wait_for_a_hidden_voter(
+    counted_time, nodes: Nodes
+) -> None:
+    nodes.views["http://n5"] = own_view({})
+    client = Scripted(hiding_n5(LOW), status_with({}, {}, ABSENT, ABSENT, ABSENT))
+    assert not (await check_can_stop(client, "n1", ["http://n5"])).can_stop
 
 
 async def test_check_ends_if_no_leader_is_elected(counted_time) -> None:

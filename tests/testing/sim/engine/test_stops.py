@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from cute_logger.commands.health.quorum import stop_verdict
+from cute_logger.commands.health.quorum import needs_views, stop_verdict
 from support.extent import extent
 from support.stops import Case, all_cases, rehearsal
 
@@ -20,6 +20,8 @@ def is_wrongly_approved(case: Case, *, is_released: bool, is_crash: bool) -> boo
             return False
         status, index, views = probed
         verdict = stop_verdict(status, cluster.target.id, index, views)
+        if not needs_views(status, cluster.target.id):
+            assert stop_verdict(status, cluster.target.id, index).can_stop == verdict.can_stop
         heard = {peer for node in status.nodes for peer in node.links_ms or ()}
         # A node that no voter hears may stop even if appends fail already.
         if not verdict.can_stop or (cluster.target.id not in heard and not cluster.serves()):
