@@ -137,7 +137,7 @@ def test_every_lower_bound_can_be_installed(environment: Path) -> None:
 
 def test_package_of_the_image_has_every_file(environment: Path) -> None:
     (package,) = environment.glob("lib/*/site-packages/cute_logger")
-    patterns = ("__init__.py", "py.typed", "docs/runbooks.md", "docs/runbooks/*", "node/ui/**/*")
+    patterns = ("*.py", "py.typed", "docs/runbooks.md", "docs/runbooks/*", "node/ui/**/*")
     wanted = [path.relative_to(ROOT) for pattern in patterns for path in ROOT.glob(pattern)]
     assert [path for path in wanted if not (package / path).exists()] == []
 
