@@ -133,7 +133,7 @@ async def figures(
     CPU time of nodes and clients per record. `nodes` is our cluster's size in cases and failovers.
     `only` selects rows by substrings, separated by commas, or the parts `cases`, `failover` and
     `features`. With `--write 1`, a run of exactly the page's rows updates the page and the README;
-    that needs an idle machine.
+    that needs an idle machine, and every peer and client.
     """
     if nodes < 3:
         raise SystemExit(f"expected at least 3 nodes, got {nodes}")
@@ -142,6 +142,9 @@ async def figures(
         check_idle()
     fsync_ms = machine.fsync_ms(trial.folder)
     others, missing = installed(filter(None, peers.split(",")))
+    if is_published and missing:
+        reasons = "".join(f"\n- {name}, {why}" for name, why in missing.items())
+        raise SystemExit(f"the page needs every peer and client (`--write 0` does not):{reasons}")
     workers = {CuteSystem(nodes): [CuteSystem.worker], **others}
     cases = {
         case: rows
@@ -157,7 +160,6 @@ async def figures(
     trial.expect(bool(trial.rounds), f"no row matches {only!r}")
     for name, why in missing.items():
         trial.remark(f"Not measured: {name}, {why}.")
-    trial.expect(not (is_published and missing), "the page needs every peer and client")
     if is_published and not trial.has_failed:
         blocks = {name: table_of(table) for name, table in tables.items()}
         blocks["machine"] = f"{_measured_on()}; an fsync takes {shown([fsync_ms], 2)} ms.\n"

@@ -3,8 +3,13 @@
 from __future__ import annotations
 
 import re
+from pathlib import Path
 
+import pytest
+
+from benchmarks import figures as benchmark
 from benchmarks.figures import HEADLINES, ROOT, shown, with_blocks, with_headlines, with_rows
+from benchmarks.tools.trial import Trial
 
 
 def test_figure_is_a_rounded_median_and_left_out_when_noisy() -> None:
@@ -33,3 +38,14 @@ def test_readme_repeats_the_headline_figures_of_the_page() -> None:
     page, readme = (ROOT / "docs/figures.md").read_text(), (ROOT / "README.md").read_text()
     figures = {row: re.findall(rf"\| {re.escape(row)} \| (\S+) ", page)[0] for row in HEADLINES}
     assert with_headlines(readme, figures) == readme
+
+
+async def test_run_for_the_page_stops_before_it_measures_if_a_client_is_missing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    missing = {"nats by a Go client": "Go is not there"}
+    monkeypatch.setattr(benchmark, "installed", lambda names: ({}, missing))
+    monkeypatch.setattr(benchmark, "check_idle", lambda: None)
+    monkeypatch.setattr(benchmark, "started", lambda *_: pytest.fail("a cluster was started"))
+    with pytest.raises(SystemExit, match="nats by a Go client, Go is not there"):
+        await benchmark.figures(Trial(tmp_path))
