@@ -14,7 +14,7 @@ from __future__ import annotations
 import itertools
 import math
 from bisect import bisect_left, insort
-from collections.abc import Hashable
+from collections.abc import Callable, Hashable
 from heapq import heappop, heappush
 from operator import attrgetter
 from typing import Final, Generic, Protocol, TypeVar
@@ -121,13 +121,17 @@ class FairQueue(Generic[T]):
         if not self._take(waiter):
             self._heap = sorted(each for each in self._heap if each[-1] != waiter.flow)
 
-    def pop(self, now: float) -> T:
-        """Remove and return the request to serve next."""
+    def pop(self, now: float, has_room: Callable[[Hashable], bool] = lambda _: True) -> T:
+        """Remove and return the request to serve next.
+
+        It is one of `next_flow`, or of another flow that `has_room`.
+        """
         _, _, start, flow = self._heap[0]
         backlog, flows = self._backlogs[flow], len(self._backlogs)
         self._all.record_service(now)
-        if self._all.is_too_late(backlog.waiters[-1], now):
-            self.remove(waiter := self._all.choose(now))
+        is_too_late = self._all.is_too_late(backlog.waiters[-1], now)
+        if is_too_late and has_room((waiter := self._all.choose(now)).flow):
+            self.remove(waiter)
         else:
             heappop(self._heap)
             backlog.record_service(now)

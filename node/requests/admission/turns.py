@@ -137,7 +137,7 @@ class Lane:
 
     def _start_waiting(self) -> None:
         while self.queue and self._has_room(self.queue.next_flow):
-            turn = self.queue.pop(self._now())
+            turn = self.queue.pop(self._now(), self._has_room)
             self.start(turn)
             turn.wake()
 

@@ -99,6 +99,32 @@ async def test_streams_that_overtake_do_not_starve_the_queue(writes) -> None:
     assert served.count("orders") == 10
 
 
+async def test_bulk_does_not_take_the_room_of_a_light_stream_that_is_late(writes) -> None:
+    for _ in range(60):
+        writes.enter(60 * KiB)
+    others = [writes.enter(60 * KiB, str(number)) for number in range(100)]
+    bulk = [turn for turn in await writes.started() if turn not in others]
+    abandoned = next(iter(writes.waits))
+    for turn in others[30:]:
+        writes.waits.pop(turn).cancel()
+        turn.finish()
+    writes.now = 1.0
+    late = writes.enter(5 * KiB, "orders")
+    assert await writes.started() == []
+    writes.now = 5.0
+    abandoned.on_disconnect()
+    writes.enter(60 * KiB)
+    await writes.started()
+    for turn in others[:30]:
+        turn.finish()
+    started = await writes.started()
+    assert len(bulk) * 60 * KiB >= turns.WORK_MAX
+    assert late in started
+    assert "bulk" not in [turn.flow.stream for turn in started]
+    for wait in writes.waits.values():
+        wait.cancel()
+
+
 @pytest.mark.parametrize(("expanded", "count"), [(MiB, 30), (5 * MiB, 2)])
 async def test_stalled_lane_widens_within_its_memory(writes, expanded, count) -> None:
     for _ in range(30):
