@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
+from functools import lru_cache
 from typing import Final
 
 from ...replication.model.patterns import is_global_order
@@ -83,6 +84,7 @@ def checked_position(field: str, name: str, *, writes: bool) -> str:
     return name
 
 
+@lru_cache(256)  # only valid names are kept, and those are short
 def checked_name(field: str, name: str, *, writes: bool) -> str:
     """Validate and return a stream or group name. Raises Problem `invalid_request`, `forbidden`."""
     if not (GROUP_NAME if field == "group" else STREAM_NAME).fullmatch(name):
