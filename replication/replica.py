@@ -217,6 +217,7 @@ class Replica:
             if not self._engine.stopped:
                 with contextlib.suppress(ReplicationError):
                     await self.members.hand_off_leadership(None, timeout_s=TRANSFER_TIMEOUT_S)
+                    await self._peers.close()  # or the successor might hand leadership back
                 await self._checkpoint()
             self._engine.stop()
             await self._peers.close()

@@ -59,9 +59,10 @@ KEEP_TIME_S = 600.0
 _TICK_SOON_S = 0.2
 """Interval between `Tick` entries while a timed-out Kafka transaction is still open."""
 RELIEVE_S = 3.0
-"""Time that the leader waits before it transfers leadership because its disk space is low.
+"""Time that a leader waits before it hands over, if it is low on space or took over while drained.
 
-If the other nodes were low on space too, they would have reported it by then.
+By then the other nodes have reported whether they are low on space too, and a former leader that is
+stopping has closed its links.
 """
 
 
@@ -190,6 +191,8 @@ class Background:
             self._key_expiry.poll()
             self._propose_tick(now)
             self._step_down_if_drained(now)
+        elif core.members.is_drained:
+            self._leave_at = now + RELIEVE_S
         snapshots.poll()
         if (pinned := snapshots.pinned_index) is not None or self.holds.is_in_use:
             self._limit_retained_copies(now)

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from cute_logger.replication.engine.background import RELIEVE_S
 from cute_logger.replication.errors import MembershipConflict
+from cute_logger.replication.runtime import clock
 from support.replicas import FAST, MakeCluster
 from support.waiting import until
 
@@ -44,3 +46,43 @@ async def test_a_drained_node_leads_for_as_long_as_it_alone_has_everything(
     await cluster.start(behind)
     await until(lambda: cluster.running[behind].status.is_leader, f"{behind} to lead")
     assert await cluster.values(behind) == [b"only two have it"]
+
+
+async def test_drained_successor_does_not_hand_back_to_the_stopping_leader(
+    make_cluster: MakeCluster, monkeypatch
+) -> None:
+    cluster = await make_cluster(timing=FAST)
+    leader = await cluster.leader()
+    others = [node for node in cluster.running.values() if node is not leader]
+    for node in others:
+        await leader.members.drain(node.id, is_drained=True, timeout_s=30)
+    await until(lambda: all(node._engine.core.members.is_drained for node in others))
+    checkpoint = leader._checkpoint
+
+    async def slow_checkpoint() -> None:
+        await until(lambda: leader.status.is_leader or not is_heard(), "the end of its links")
+        assert not leader.status.is_leader
+        await checkpoint()
+
+    def is_heard() -> bool:
+        return any(node._engine.core.is_connected(leader.id) for node in others)
+
+    monkeypatch.setattr(leader, "_checkpoint", slow_checkpoint)
+    await cluster.stop(leader.id)
+    await cluster.append(b"after the stop")
+
+
+async def test_drained_node_that_takes_over_waits_before_it_hands_back(
+    make_cluster: MakeCluster,
+) -> None:
+    cluster = await make_cluster(timing=FAST)
+    leader = await cluster.leader()
+    drained = next(node for node in cluster.running.values() if node is not leader)
+    await leader.members.drain(drained.id, is_drained=True, timeout_s=30)
+    await until(lambda: drained._engine.core.members.is_drained)
+    await cluster.append(b"the drained node has polled since")
+    core, began = drained._engine.core, clock.now()
+    await leader.members.hand_off_leadership(drained.id, timeout_s=30)
+
+    await until(lambda: core.is_transferring or not core.is_leader, "the drained node to leave")
+    assert clock.now() - began > RELIEVE_S / 2
