@@ -213,7 +213,8 @@ class NodeConfig:
         32 * MiB,
         size(MiB, 1024 * MiB),
         "Memory for request bodies as they are sent; 429 when exceeded. While some writes fill it,"
-        " much smaller requests and other streams may use an eighth more.",
+        " much smaller requests and other streams may use an eighth more. It must be at least"
+        " `body_bytes_max`.",
     )
     answers_bytes_max: int = _setting(
         32 * MiB, size(16 * MiB, 1024 * MiB), "Memory for read responses; 429 when exceeded."
@@ -400,7 +401,8 @@ class NodeConfig:
         if is_wildcard(self.http[0]) and self.http_advertise is None:
             raise ConfigError("http_advertise: required when http is a wildcard address")
         if self.bodies_bytes_max < self.body_bytes_max:
-            raise ConfigError("bodies_bytes_max: must be at least body_bytes_max")
+            least = f"body_bytes_max, which is {self.body_bytes_max}"
+            raise ConfigError(f"bodies_bytes_max: must be at least {least}")
         self._check_timing()
         self._check_tls()
         self._check_exposure()

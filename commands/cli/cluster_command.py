@@ -273,7 +273,10 @@ async def can_stop(node: str, server: str | None, as_json: bool) -> int:
 @json_option
 @async_command
 async def drain(node: str, server: str | None, as_json: bool) -> None:
-    """Keep leadership away from NODE, even across restarts, until `undrain`."""
+    """Keep leadership away from NODE, even across restarts, until `undrain`.
+
+    Waits until another node leads, and exits with 1 if none can take over within 30 s.
+    """
     async with single_cluster_client(server) as client:
         leader = await client.drain(node)
     _print_drained(node, leader, as_json, is_drained=True)
