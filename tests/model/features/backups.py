@@ -28,7 +28,7 @@ def location_of(run: Run) -> str:
     return f"{run.cluster.folder}/backups"
 
 
-def _as_member(cluster: ProcessCluster, node: str) -> tuple[str, ...]:
+def as_member(cluster: ProcessCluster, node: str) -> tuple[str, ...]:
     members = ",".join(f"{each}=127.0.0.1:{port}" for each, port in cluster.raft.items())
     return "--id", node, "--cluster", members
 
@@ -50,7 +50,7 @@ async def restore(run: Run) -> None:
     await run.leave()
     cluster, node = run.new_cluster(), run.node()
     data = ("--data", cluster.data_of(node))
-    await run.cute("backup", "restore", location, *data, *_as_member(cluster, node))
+    await run.cute("backup", "restore", location, *data, *as_member(cluster, node))
     await run.enter(cluster)
     await compare_all(run)
     await _check_resumes(run, cursor)
@@ -131,7 +131,7 @@ async def restore_to_spare(
     """Restore into a new folder, as a cluster of one node that is not started yet."""
     await asyncio.to_thread(folder.mkdir)
     spare = ProcessCluster(folder, 1, SETTINGS)
-    target = ("--data", str(spare.data_of("n1")), *_as_member(spare, "n1"), *options, "--json")
+    target = ("--data", str(spare.data_of("n1")), *as_member(spare, "n1"), *options, "--json")
     return spare, await cute("backup", "restore", str(location), *target, **variables)
 
 
@@ -168,6 +168,6 @@ async def force_recovery(run: Run) -> None:
     await run.leave()
     cluster = run.new_cluster()
     data = shutil.move(old.data_of(node), cluster.data_of(node))
-    await run.cute("recover", "force", data, "--confirm", cluster_id, *_as_member(cluster, node))
+    await run.cute("recover", "force", data, "--confirm", cluster_id, *as_member(cluster, node))
     await run.enter(cluster)
     await _check_resumes(run, cursor)

@@ -5,13 +5,17 @@ from __future__ import annotations
 import hashlib
 
 import msgpack
+import msgspec
 
 from cute_logger.client import InvalidRequest
-from cute_logger.client.digests import check_digest, create_digest
+from cute_logger.client.digests import StreamDigest, check_digest, create_digest
+from support.command import cute_here
 
 from ..compare import View, reader
 from ..model import expect, require
 from ..run import Run, listed, operation
+from .kafka import extend_topic
+from .streams import delete
 
 
 @operation(weight=2, is_retried=True)
@@ -34,6 +38,53 @@ async def take_digest(run: Run) -> None:
                 expect(f"end of the digest of {each.name}", ranges[-1].end, each.end)
         if not any(each.was_compacted for each in topic):  # a last compaction may still finish
             first.digest = digest
+
+
+@operation(weight=0.5)
+async def check_partial_digest(run: Run) -> None:
+    """Check the warnings of `cute stream digest --check` as a digest covers less of its topic.
+
+    The topic is new and has no retention, so the model knows exactly what can be compared.
+    """
+    topic = f"audited-{len(run.steps)}"
+    await run.create(topic, {"segment.bytes": 16_384})
+    (first,) = run.model.topic(topic)
+    empty = await create_digest(run.log, topic)
+    while first.end < 3:  # so few records get a range each
+        await run.append(first, run.some(first))
+    whole, end = await create_digest(run.log, topic), first.end
+    await _expect_check(run, empty, 0, "nothing was compared: the digest covers no records")
+    await _expect_check(run, whole, 0)
+
+    cut = run.random.randrange(1, end)
+    late = msgspec.structs.replace(whole, partitions={topic: whole.partitions[topic][cut:]})
+    earlier = f"offsets 0 to {cut - 1} of {topic} were not compared: the digest begins after them"
+    await _expect_check(run, late, 0, earlier)
+
+    await run.log.trim(topic, cut)
+    first.trim(cut)
+    partly = f"only {end - cut} of the digest's {end} offsets were compared: {cut} removed"
+    await _expect_check(run, whole, 0, partly)
+
+    await extend_topic(run, first)
+    lacking = f"partitions that the digest lacks were not compared: {topic}@1"
+    await _expect_check(run, late, 0, lacking)
+
+    await run.log.trim(topic, end)
+    first.trim(end)
+    await _expect_check(run, whole, 1, f"nothing was compared: {end} removed", lacking)
+    await delete(run, topic)
+
+
+async def _expect_check(run: Run, digest: StreamDigest, code: int, *warnings: str) -> None:
+    path = run.folder / "audit.digest"
+    path.write_bytes(msgspec.json.encode(digest))
+    servers = ",".join(run.random.sample(run.cluster.urls, len(run.cluster.urls)))
+    words = ("stream", "digest", digest.stream, "--check", str(path), "--server", servers)
+    done = await cute_here(*words)
+    expect(f"exit code of the check: {done.stderr}", done.code, code)
+    lines = (line.partition("cute: warning: ")[2] for line in done.stderr.splitlines())
+    expect("warnings of the check", [*filter(None, lines)], [*warnings])
 
 
 @reader

@@ -145,7 +145,11 @@ async def kafka_large_transaction(run: Run) -> None:
 
 @operation(weight=0.5)
 async def add_partition(run: Run) -> None:
-    partition = await run.partition(lambda each: len(run.model.topic(each.topic)) < 3)
+    await extend_topic(run, await run.partition(lambda each: len(run.model.topic(each.topic)) < 3))
+
+
+async def extend_topic(run: Run, partition: Partition) -> None:
+    """Add one partition to the topic of `partition`."""
     count, after = len(run.model.topic(partition.topic)) + 1, await run.applied_index()
     topics = [{"name": partition.topic, "partition_count": count, "assignments": None}]
 

@@ -2,16 +2,27 @@
 
 from __future__ import annotations
 
+import csv
+import io
 import json
 
-from support.command import cute_here
+from support.command import cute, cute_here
 
 from ..compare import View, reader
 from ..contents import stamped
-from ..model import each_to, require
+from ..model import Content, each_to, expect, require
 from ..run import Run, operation
 from .appends import json_of
 from .reads import row_from
+
+TITLES = (
+    [["Orders"]],
+    [["Orders", "", "", ""], ["", "", "", ""]],
+    [["Orders"], ["Exported on 2026-01-31"], []],
+    [["Orders,\nall shops", "", "", ""]],
+)
+"""Rows that spreadsheets and reports put above a header."""
+CELLS = ("pear", "two, three; four", 'a "fig"', "two\nlines", "Zoë 🍐", "7")
 
 
 @operation()
@@ -45,6 +56,35 @@ async def import_kcat_dump(run: Run) -> None:
     dump = "".join(json.dumps(message, ensure_ascii=False) + "\n" for message in messages)
     await run.cute("import", partition.topic, stdin=dump.encode(errors="surrogateescape"))
     run.model.write(each_to(partition, contents))
+
+
+@operation()
+async def import_titled_csv(run: Run) -> None:
+    """Load a CSV file with a title: each row below the header is a record, and nothing else is."""
+    partition, random = await run.partition(), run.random
+    command, separator = random.choice(["import", "produce"]), random.choice(",;\t|")
+    title, header = random.choice(TITLES), ["key", "value", "timestamp", "shop"]
+    run.note(f"{command}, {title} with {separator!r}")
+    shop = f"shop {len(run.steps)}"  # an equal file would count as a resumed import
+    rows, contents = [], []
+    for number in range(random.choice([1, 3, 25])):
+        key, value = f"c{number % 4}", random.choice(CELLS)
+        content = stamped(random, Content(key.encode(), value.encode(), (("shop", shop),)))
+        rows.append([key, value, str(content.timestamp), shop])
+        if command == "produce":
+            whole = json.dumps(dict(zip(header, rows[-1], strict=True)), ensure_ascii=False)
+            content = content._replace(value=whole.encode(), pairs=())
+        contents.append(content)
+    text = io.StringIO()
+    csv.writer(text, delimiter=separator).writerows([*title, header, *rows])
+    fields = ("--key-field=key", "--time-field=timestamp") if command == "produce" else ()
+    words = (command, partition.name, "--rows", *fields, "--server", ",".join(run.cluster.urls))
+    done = await cute(*words, stdin=text.getvalue().encode())
+    require(done.code == 0, f"cute {words} exited with {done.code}: {done.stderr}")
+    run.model.write(each_to(partition, contents))
+    require("as a title" in done.stderr, f"no note of the title: {done.stderr}")
+    page = await run.log.read_page(partition.name, partition.end, consistency="linearizable")
+    expect(f"end of {partition.name}", page.high_watermark, partition.end)
 
 
 @reader
