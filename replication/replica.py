@@ -20,7 +20,6 @@ Everything here runs on the event loop.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections.abc import Callable
 from functools import partial
 
@@ -55,6 +54,12 @@ from .model.metrics import Counters
 from .runtime import clock, descriptors
 from .runtime.runtime import AsyncioRuntime
 from .transport.peers import Peers
+
+LINGER_S = 1.0
+"""Longest time for which a stopping leader follows its successor; shorter than `RELIEVE_S`.
+
+The successor may need this node's acknowledgement to commit the last entries of the former term.
+"""
 
 
 class Replica:
@@ -215,10 +220,12 @@ class Replica:
         self.writes.close()
         async with self._opening:
             if not self._engine.stopped:
-                with contextlib.suppress(ReplicationError):
+                try:
                     await self.members.hand_off_leadership(None, timeout_s=TRANSFER_TIMEOUT_S)
-                    await self._peers.close()  # or the successor might hand leadership back
-                await self._checkpoint()
+                except ReplicationError:
+                    await self._checkpoint()
+                else:
+                    await self._checkpoint_after_handover()
             self._engine.stop()
             await self._peers.close()
             self.reads.close()
@@ -230,6 +237,13 @@ class Replica:
         loop = asyncio.get_running_loop()
         await loop.run_in_executor(None, self._runtime.close)
         await loop.run_in_executor(None, self._engine.recovered.close)
+
+    async def _checkpoint_after_handover(self) -> None:
+        """Take a checkpoint, but close the links before the successor can hand leadership back."""
+        checkpoint = asyncio.create_task(self._checkpoint())
+        await asyncio.wait([checkpoint], timeout=LINGER_S)
+        await self._peers.close()
+        await checkpoint
 
     async def _checkpoint(self) -> None:
         ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()

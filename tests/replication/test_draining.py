@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import pytest
 
+from cute_logger.replication import replica
 from cute_logger.replication.engine.background import RELIEVE_S
 from cute_logger.replication.errors import MembershipConflict
 from cute_logger.replication.runtime import clock
-from support.replicas import FAST, MakeCluster
+from support.replicas import DEADLINE_S, FAST, MakeCluster
 from support.waiting import until
 
 
@@ -86,3 +87,24 @@ async def test_drained_node_that_takes_over_waits_before_it_hands_back(
 
     await until(lambda: core.is_transferring or not core.is_leader, "the drained node to leave")
     assert clock.now() - began > RELIEVE_S / 2
+
+
+async def test_stopping_leader_lets_its_successor_commit(
+    make_cluster: MakeCluster, monkeypatch
+) -> None:
+    cluster = await make_cluster(timing=FAST)
+    leader = await cluster.leader()
+    survivor, absent = (node for node in cluster.running.values() if node is not leader)
+    await cluster.crash(absent.id)
+    await cluster.append(b"the last one")
+    engine, checkpoint = survivor._engine, leader._checkpoint
+
+    async def slow_checkpoint() -> None:
+        assert not leader._peers._closed
+        await until(lambda: engine.machine.applied_term == engine.core.term(), "a commit")
+        await checkpoint()
+
+    monkeypatch.setattr(leader, "_checkpoint", slow_checkpoint)
+    monkeypatch.setattr(replica, "LINGER_S", DEADLINE_S)
+    await cluster.stop(leader.id)
+    assert survivor.reads.stream("s").high_watermark == 1
