@@ -7,6 +7,7 @@ import math
 import operator
 from collections import Counter
 from contextlib import suppress
+from decimal import Decimal
 from typing import Any
 
 from ..compare import View, reader
@@ -43,8 +44,15 @@ def _numbers(on: str, values: list[Value]) -> list[Any]:
     spelled = []
     for _, text in values:
         with suppress(ValueError, RecursionError):
-            spelled += [json.loads(text.decode())] if text == text.strip() else []
-    return [each for each in spelled if type(each) in (int, float) and abs(each) < math.inf]
+            if text == text.strip():
+                spelled.append(json.loads(text.decode(), parse_int=_integer))
+    numbers = [each for each in spelled if type(each) in (int, float, Decimal)]
+    return [each for each in numbers if abs(each) < math.inf]
+
+
+def _integer(digits: str) -> int | Decimal:
+    """Parse an integer of any size: `int` refuses more than 4,300 digits."""
+    return int(digits) if len(digits) < 1_000 else Decimal(digits)
 
 
 def _holds(on: str, found: list[Value], sign: str, values: list[Value]) -> bool:
@@ -60,7 +68,8 @@ def _some_groups(view: View, partition: Partition, sources: dict[str, str]) -> l
         name = random.choice(sorted(sources))
         values = [some_value(view.run, partition, sources[name]) for _ in range(2)]
         if random.random() < 0.3:
-            bounds = [each for each in _numbers(sources[name], values) if abs(each) < math.inf]
+            numbers = [each for each in _numbers(sources[name], values) if abs(each) < math.inf]
+            bounds = [each for each in numbers if type(each) is not Decimal]  # too long to write
             return name, random.choice([*COMPARISONS]), [value_of(bounds[0] if bounds else 1)]
         sign = "!=" if random.random() < 0.4 else "="
         return name, sign, [*filter(_is_text, values)] or [value_of("x")]
