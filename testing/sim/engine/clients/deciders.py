@@ -122,7 +122,7 @@ class Decider(Caller):
                     find_timestamp=partial(reads.find_timestamp, STREAM),
                 )
                 found += [(record.offset, record.value) for record in records]
-                if cursor is None:
+                if cursor is None or len({*found}) < len(found):  # repeated pages would never end
                     break
         except ReplicationError as error:
             self.world.trace.add(f"{node.id} gives up a query: {error.code}")
