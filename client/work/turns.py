@@ -131,6 +131,10 @@ class Turns:
         # Turns behind an ordinary one may have come already, so it cannot become a last attempt.
         if turn is None or (last_attempt is not None and turn.last_attempt is None):
             turn = self._own = Turn(last_attempt, monotonic())
+        elif last_attempt is None:
+            # A crash would still be blamed on a last attempt whose outcome is not reported.
+            self._end_last_attempt()
+            last_attempt = turn.last_attempt
         turn.is_waiting, turn.last_attempt, turn.asked_at = True, last_attempt, monotonic()
         _queue[turn] = self._self
         return turn

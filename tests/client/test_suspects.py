@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import Counter
 from collections.abc import Collection, Iterable
 from random import Random
+from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
@@ -194,3 +196,19 @@ async def test_jobs_after_a_crashing_job_keep_all_their_attempts(
                 first_attempts = process.attempts | first_attempts
                 cluster.feed.now += TTL_MS
         assert first_attempts == dict.fromkeys(range(JOBS), 1), f"seed {seed}"
+
+
+async def test_kept_turn_protects_a_last_attempt_until_it_is_reported() -> None:
+    """Its outcome is sent only with the request that begins the next suspect."""
+    last = cast("Any", SimpleNamespace(admitted_at=None, is_noted=False, ends_at=math.inf))
+    own, other = turns.Turns(lambda: [last]), turns.Turns(list)
+    with own.joined(), other.joined():
+        await own.wait_for(turn := own.ask(last))
+        own.begin(turn, [last])
+        turn.kept_until = turn.busy_at = math.inf
+
+        await own.wait_for(own.ask(None))
+        assert other.must_wait()
+        last.is_noted = True
+        await own.wait_for(own.ask(None))
+        assert not other.must_wait()
