@@ -101,6 +101,7 @@ class Background:
         """
         self._relieve_at = 0.0
         self._leave_at = 0.0
+        self._was_leading = False
         self._tick_at = clock.now() + KEEP_TIME_S
         self._retention_at = clock.now() + limits.retention_period_s
         self._trims = IdleScan(
@@ -191,8 +192,7 @@ class Background:
             self._key_expiry.poll()
             self._propose_tick(now)
             self._step_down_if_drained(now)
-        elif core.members.is_drained:
-            self._leave_at = now + RELIEVE_S
+        self._was_leading = is_leading
         snapshots.poll()
         if (pinned := snapshots.pinned_index) is not None or self.holds.is_in_use:
             self._limit_retained_copies(now)
@@ -273,6 +273,8 @@ class Background:
     def _step_down_if_drained(self, now: float) -> None:
         """Transfer leadership if this node is drained and another one can lead."""
         core = self._core
+        if not self._was_leading and core.members.is_drained:
+            self._leave_at = now + RELIEVE_S
         if now >= self._leave_at and core.members.is_drained and core.may_change_members():
             successor = core.successor()
             if successor is not None:
