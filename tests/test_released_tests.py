@@ -1,19 +1,19 @@
 """The client, HTTP, Kafka and command-line tests of the newest release pass on this build.
 
-`tests/builds/tests-0.7.0.tar.xz` has them, with their fixtures, made by
+`tests/builds/tests-0.8.0.tar.xz` has them, with their fixtures, made by
 
-    git archive 2afee71b tests/{conftest.py,client,common,data_folders,node,support} \
+    git archive aa297672 tests/{conftest.py,client,commands,common,data_folders,node,support} \
         tests/cluster/{conftest,test_archive,test_backups,test_crashes,test_restore_drill}.py \
         ':!tests/support/mutations' ':!tests/support/surface' | xz -9e
 
-`tests-0.7.0.toml` lists what they need to know about later changes. If one of them fails, a program
+`tests-0.8.0.toml` lists what they need to know about later changes. If one of them fails, a program
 written for the release may fail, too: restore the behaviour. Only if the test touches an internal,
 quotes a message or expects a wrong result, add a line there.
 
 `make test-slow` runs a fixed sample across the files, and `make test-all` all. The variable
 `RELEASED` selects files or folders, and runs all of their tests:
 
-    RELEASED="tests/node/backup tests/client" pytest -s tests/test_released_tests.py
+    RELEASED="tests/commands/backup tests/client" pytest -s tests/test_released_tests.py
 """
 
 from __future__ import annotations
@@ -36,8 +36,8 @@ from support.tar import extract
 
 ROOT = Path(__file__).parents[1]
 BUILDS = ROOT / "tests/builds"
-ARCHIVE = BUILDS / "tests-0.7.0.tar.xz"
-CHANGES = BUILDS / "tests-0.7.0.toml"
+ARCHIVE = BUILDS / "tests-0.8.0.tar.xz"
+CHANGES = BUILDS / "tests-0.8.0.toml"
 TABLES = tomllib.loads(CHANGES.read_text())
 SELECTED = os.environ.get("RELEASED", "").split()
 EVERY = 1 if SELECTED else extent(24, 1)
