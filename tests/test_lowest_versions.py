@@ -25,7 +25,17 @@ from support.ports import free_ports
 
 ROOT = Path(__file__).parents[1]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-DEVELOPMENT_EXTRAS = {"contract", "dev", "docs", "fuzz", "profile", "pyright", "spark"}
+DEVELOPMENT_EXTRAS = {
+    "contract",
+    "dev",
+    "docs",
+    "fuzz",
+    "profile",
+    "pyright",
+    "spark",
+    "test",
+    "test-core",
+}
 NO_WHEELS = {"pysyncobj", "lmdb", "lz4"} if sys.version_info >= (3, 15) else {"pysyncobj"}
 UV_OPTIONS = {
     "index-url": "--default-index",

@@ -100,7 +100,8 @@ def test_constraints_pin_every_dependency_on_every_supported_python() -> None:
     """Parsing fails for a line that names an index."""
     lines = (ROOT / "constraints.txt").read_text().splitlines()
     pins = [Requirement(line) for line in lines if not line.startswith("#")]
-    needed = PROJECT["dependencies"] + PROJECT["optional-dependencies"]["dev"]
+    extras = PROJECT["optional-dependencies"]
+    needed = PROJECT["dependencies"] + extras["test-core"] + extras["test"] + extras["dev"]
     versions = re.findall(r"Python :: (3\.\d+)", str(PROJECT["classifiers"]))
     assert PROJECT["requires-python"] == f">={versions[0]}"
     for version in versions:
