@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import os
-import sys
 import threading
 from collections.abc import Callable
 from typing import Any, Final, Generic, TypeVar, cast
 
 from .native import thread_rlock
+from .platforms import register_at_fork
 
 T = TypeVar("T")
 
@@ -18,10 +17,7 @@ def import_lock() -> threading.RLock:
     otherwise inherit the half-imported module and its lock, but not the thread that imports it.
     """
     lock = thread_rlock()
-    if sys.platform != "win32":
-        os.register_at_fork(
-            before=lock.acquire, after_in_parent=lock.release, after_in_child=lock.release
-        )
+    register_at_fork(before=lock.acquire, after_in_parent=lock.release, after_in_child=lock.release)
     return lock
 
 

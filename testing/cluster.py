@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
-import socket
 import ssl
 import sys
 import time
@@ -26,8 +25,10 @@ from typing import Final, Self
 
 from ..client import Client, LeaseLost
 from ..commands.local_cluster import HOST, MAIN, NodeLayout, query_readiness
+from ..common.platforms import require_unix
 from ..replication.model.partitions import base_stream_name
 from .local_node import CLEARING, DELAY_S_MAX, LocalNode
+from .platforms import reserve_port, resident_bytes
 
 NAMES: Final = ("n1", "n2", "n3")
 SETTLE_S: Final = 60.0
@@ -49,8 +50,9 @@ class CuteCluster:
 
     def __init__(self, folder: Path) -> None:
         """Start the nodes with their data and logs in `folder`, and wait until all serve."""
+        require_unix("a test cluster")
         self._folder = folder
-        self._ports = [_reserved_port() for _ in range(2 * len(NAMES))]
+        self._ports = [reserve_port(HOST) for _ in range(2 * len(NAMES))]
         numbers = (port.getsockname()[1] for port in self._ports)
         places = [
             NodeLayout(name, next(numbers), next(numbers), f"{folder}/{name}") for name in NAMES
@@ -313,8 +315,9 @@ class ProcessCluster:
         With `certificates`, a folder made by `cute certs init`, they use TLS. `ports`, two per
         node, are needed in other network namespaces, where this process cannot reserve any.
         """
+        require_unix("a test cluster")
         if not ports:
-            reserved = [_reserved_port() for _ in range(2 * count)]
+            reserved = [reserve_port(HOST) for _ in range(2 * count)]
             ports = [port.getsockname()[1] for port in reserved]
             for port in reserved:
                 weakref.finalize(self, port.close)
@@ -380,8 +383,7 @@ class ProcessCluster:
         return (self.folder / f"{name}.log").read_text(errors="replace")
 
     def rss_bytes(self, name: str) -> int:
-        statm = Path(f"/proc/{self.processes[name].pid}/statm").read_text()
-        return int(statm.split()[1]) * os.sysconf("SC_PAGE_SIZE")
+        return resident_bytes(self.processes[name].pid)
 
     def start(self, *names: str) -> None:
         """Start the named nodes (default: all) without waiting for them."""
@@ -500,11 +502,3 @@ def _delete_streams(log: Client) -> None:
     log.create_stream(CLEARING)
     for name in [*names, CLEARING]:
         log.delete_stream(name)
-
-
-def _reserved_port() -> socket.socket:
-    """Return a socket that reserves a port: only an explicit bind, like the node's, can take it."""
-    port = socket.socket()
-    port.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-    port.bind((HOST, 0))
-    return port

@@ -13,6 +13,7 @@ from subprocess import PIPE, Popen, TimeoutExpired
 from typing import Final
 
 from ..commands.local_cluster import NodeLayout, node_command, open_log
+from .platforms import wait_until_stopped
 
 STOP_S: Final = 30.0
 DELAY_S_MAX: Final = 3600
@@ -86,10 +87,8 @@ class LocalNode:
     def pause(self) -> None:
         if self._process is not None and self.is_running:
             self._process.send_signal(signal.SIGSTOP)
-            if hasattr(os, "waitid"):  # macOS has it from Python 3.13 on
-                # SIGSTOP is asynchronous. Only a fully stopped process ends with the tests'
-                # process.
-                os.waitid(os.P_PID, self._process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
+            # SIGSTOP is asynchronous. Only a fully stopped process ends with the tests' process.
+            wait_until_stopped(self._process.pid)
             self.is_paused = True
 
     def resume(self) -> None:

@@ -20,8 +20,13 @@ def _cute_clusters(
     tmp_path_factory: pytest.TempPathFactory,
 ) -> Iterator[Callable[[], CuteCluster]]:
     """Yield a function that returns the last cluster if it is still clean, else a new one."""
+    from ..common.platforms import UnsupportedPlatform, require_unix
+
     try:
+        require_unix("the fixture cute_cluster")
         from .cluster import CuteCluster
+    except UnsupportedPlatform as error:
+        raise pytest.fail.Exception(str(error), pytrace=False) from None
     except ModuleNotFoundError as error:
         from ..commands.cli import missing_dependency_message
 

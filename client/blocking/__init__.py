@@ -3,7 +3,8 @@
 The rule for all code that runs on a calling thread: a signal handler may raise, or call the client
 and wait for it, between any two steps. So that code
 
-- holds no lock that another thread needs, and waits only on a lock made for that one wait;
+- holds no lock that another thread needs, and waits only on a lock made for that one wait, with
+  `acquire_interruptibly`;
 - changes shared state in single steps, each of which leaves it valid;
 - records that something is done only after doing it, so that the next call repeats what an
   interrupt has cut short.

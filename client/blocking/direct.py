@@ -21,6 +21,7 @@ from weakref import WeakSet, finalize
 
 import msgspec
 
+from ..platforms import has_poll
 from ..protocol import frames
 from ..protocol.frames import Frame, MalformedFrame, ProblemResponse, ReceiptResponse
 from ..transport.connecting import CONNECT_TIMEOUT_S, connected_socket
@@ -230,7 +231,7 @@ class DirectPool:
     def open_soon(self, node: str) -> None:
         """Connect to `node` in the background; appends use the event loop meanwhile."""
         is_due = self._opening is None and monotonic() >= self._opens_at
-        if is_due and not (self._idle or self._is_closed) and hasattr(select, "poll"):
+        if is_due and not (self._idle or self._is_closed) and has_poll():
             self._opening = asyncio.create_task(self._connect(node))
 
     async def _connect(self, node: str) -> None:

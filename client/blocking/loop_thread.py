@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import atexit
 import logging
-import os
 import sys
 import threading
 import time
@@ -27,6 +26,7 @@ from ..native import (
     threads_are_greenlets,
     threads_share_id,
 )
+from ..platforms import acquire_interruptibly, register_at_fork
 from ..transport.lifetime import Lifetime
 from .client_loop import ClientLoop
 from .waiting import Latch, run_shielded
@@ -165,7 +165,7 @@ class _Call(Generic[T]):
         self._deliver(self._waiter.release)
 
     def wait(self) -> T:
-        self._waiter.acquire()
+        acquire_interruptibly(self._waiter)
         if isinstance(self._error, asyncio.CancelledError):
             raise OutcomeUnknown("the client was closed before a response arrived")
         if self._error is not None:
@@ -436,5 +436,4 @@ def _detach_after_fork() -> None:
         runner.detach_after_fork()
 
 
-if sys.platform != "win32":
-    os.register_at_fork(after_in_child=_detach_after_fork)
+register_at_fork(after_in_child=_detach_after_fork)

@@ -12,6 +12,7 @@ from typing import Any, Final, NamedTuple, Self, TypeVar
 
 from ..errors import CuteError
 from ..native import Deliver, deliver_to_this_thread, thread_id
+from ..platforms import acquire_interruptibly
 
 _log = logging.getLogger("cute_logger.client.producer.sent_future")  # the released name
 
@@ -102,7 +103,7 @@ class SentFuture(concurrent.futures.Future[T]):
             waiter.acquire()
             try:
                 self._add_listener(waiter, waiter.release)
-                waiter.acquire(timeout=-1 if timeout is None else max(0, timeout))
+                acquire_interruptibly(waiter, -1 if timeout is None else max(0, timeout))
             finally:
                 self._remove_listener(waiter)
             if self._outcome is _OPEN:

@@ -13,6 +13,7 @@ from collections.abc import Callable
 from time import monotonic
 
 from ..native import is_patched, threads_are_greenlets, unpatched_attribute
+from ..platforms import acquire_interruptibly
 
 
 class Latch:
@@ -39,7 +40,7 @@ class Latch:
         waiter.acquire()
         try:
             self._waiters.add(waiter)
-            return self.is_set or bool(waiter.acquire(timeout=max(0, deadline - monotonic())))
+            return self.is_set or acquire_interruptibly(waiter, max(0, deadline - monotonic()))
         finally:
             self._waiters.discard(waiter)
 

@@ -1,0 +1,39 @@
+"""What the client does differently on Linux, macOS and Windows."""
+
+from __future__ import annotations
+
+import os
+import select
+import sys
+import threading
+import time
+from collections.abc import Callable
+from math import inf
+from typing import Final
+
+_SIGNAL_CHECK_S: Final = 0.1
+
+
+def acquire_interruptibly(lock: threading.Lock, timeout_s: float = -1) -> bool:
+    """Acquire `lock`, and let Ctrl-C end the wait. Return False after `timeout_s`, unless it is -1.
+
+    Windows runs a signal handler only after a wait for a lock, so there the wait is sliced.
+    """
+    if sys.platform != "win32":
+        return lock.acquire(True, timeout_s)
+    deadline = inf if timeout_s < 0 else time.monotonic() + timeout_s
+    while (left_s := deadline - time.monotonic()) > _SIGNAL_CHECK_S:
+        if lock.acquire(True, _SIGNAL_CHECK_S):
+            return True
+    return lock.acquire(True, max(0, left_s))
+
+
+def has_poll() -> bool:
+    """Return whether `select.poll` exists. Windows lacks it, and eventlet removes it."""
+    return hasattr(select, "poll")
+
+
+def register_at_fork(**hooks: Callable[[], object]) -> None:
+    """Call `os.register_at_fork`, except on Windows, which cannot fork."""
+    if sys.platform != "win32":
+        os.register_at_fork(**hooks)
