@@ -208,6 +208,23 @@ async def test_silent_connection_times_out_and_is_closed() -> None:
             await ended.wait()
 
 
+async def test_timer_of_an_earlier_request_does_not_end_a_later_one() -> None:
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        while (await reader.readuntil(b"\r\n\r\n")).startswith(b"GET"):
+            writer.write(HEAD + b"content-length: 0\r\n\r\n")
+        await reader.read()
+
+    now = asyncio.get_running_loop().time
+    async with asking(serve) as ask:
+        await ask()
+        with suppress(NoResponse):  # on a busy machine
+            await ask(timeout_s=0.2)
+        began = now()
+        with pytest.raises(NoResponse, match=r"within 0\.6 s"):
+            await ask("POST", timeout_s=0.6)
+        assert now() - began > 0.5
+
+
 async def test_response_header_size_is_limited() -> None:
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(HEAD + b"x: " + bytes(200_000))
