@@ -3,9 +3,12 @@
 PYTHON ?= python3
 VENV   := .venv
 BIN    := $(VENV)/bin
-STAMP  := $(VENV)/.installed
+# Each of these files records that an extra is installed: dev, test and test-core.
+STAMP      := $(VENV)/.installed
+TEST_STAMP := $(STAMP:=-test)
+CORE_STAMP := $(STAMP:=-test-core)
 PYTEST  = $(BIN)/pytest -n $(WORKERS) --dist loadfile --no-loadscope-reorder $(if $(COSTS),--costs $(COSTS))
-MODULE  = PYTHONPATH=$(CURDIR)/tests $(BIN)/python -m
+MODULE  = PYTHONPATH="$$PWD/tests" $(BIN)/python -m
 # PIP_USE_PEP517: an old pip would otherwise record no list of pysyncobj's files, which tests need.
 INSTALL = PIP_USE_PEP517=1 PIP_CONSTRAINT=$(CONSTRAINTS) PIP_BUILD_CONSTRAINT=$(CONSTRAINTS) \
 	$(BIN)/pip install --quiet --quiet --disable-pip-version-check
@@ -28,7 +31,7 @@ ALIASES := memory catchup backup archive disaster compaction millions streams or
 	applications copies logs ship log-view filters scans many kafka-speed event-stores bench-small \
 	bench bench-peers growth profile
 
-.PHONY: help up test test-slow test-fast test-all lint docs site dist load $(ALIASES) figures \
+.PHONY: help up test test-core test-slow test-fast test-all lint docs site dist load $(ALIASES) figures \
 	peers-installed screenshots hours model chaos mutations \
 	contract fuzz kafka takeover properties saturation overload senders constraints clean
 
@@ -40,13 +43,18 @@ help:
 up: $(BIN)/cute  ## run a local cluster of three nodes; Ctrl-C stops it and keeps its data
 	$(BIN)/cute up
 
-test: $(STAMP)  ## test every package and protocol, with real nodes
+test: $(if $(filter quick%,$(SUITE)),$(TEST_STAMP),$(STAMP))  ## test every package and protocol, with real nodes
 	$(PYTEST) --suite $(SUITE)
+
+# In one process: each worker would import and collect everything again.
+test-core: WORKERS = 0
+test-core: $(CORE_STAMP)  ## test only storage, Raft, the state machine and a failover
+	$(PYTEST) --suite quick-core
 
 test-slow: $(STAMP)  ## run the other tests: faults, upgrades, the web UI, the manual, deployment
 	$(PYTEST) --suite slow
 
-test-fast: $(STAMP)  ## run only the tests whose nodes run in the test's own process
+test-fast: $(TEST_STAMP)  ## run only the tests whose nodes run in the test's own process
 	$(PYTEST) --suite quick $(addprefix tests/,common storage replication client node commands) \
 		--ignore=tests/commands/cli
 
@@ -142,15 +150,28 @@ fuzz: $(STAMP)
 	$(INSTALL) --editable '.[fuzz]'
 	$(BIN)/python tests/fuzz/run.py $(FUZZ_TARGETS)
 
-# Nodes need a small part of what tests do, which takes a minute longer to install.
-# A recent pip resolves the dependencies of the tests in half the time.
+# Each extra includes those above it, so its install also renews their stamps.
+$(BIN)/cute:   EXTRA = node
+$(CORE_STAMP): EXTRA = test-core
+$(TEST_STAMP): EXTRA = test
+$(TEST_STAMP): INCLUDED = $(CORE_STAMP)
+$(STAMP):      EXTRA = dev
+$(STAMP):      INCLUDED = $(CORE_STAMP) $(TEST_STAMP)
+
+# An environment keeps its Python, so none is created with one that is too old, as that of macOS is.
+CHECK_PYTHON = import sys; sys.version_info >= (3, 11) or sys.exit("expected Python 3.11 or newer, \
+	got %d.%d: name another, as in `make PYTHON=python3.13 $(MAKECMDGOALS)`" % sys.version_info[:2])
+
+# A recent pip resolves the many dependencies of dev in half the time.
 # The tests import a small part of the libraries, so Python compiles only that, at its first use.
 # The editable install links file by file: a module that was added or removed needs it again.
-$(BIN)/cute $(STAMP): pyproject.toml $(wildcard $(CONSTRAINTS)) $(shell find client commands common node replication storage testing -type d ! -name __pycache__)
-	$(BIN)/pip --version >/dev/null 2>&1 || $(PYTHON) -m venv $(VENV)
-	$(if $(filter $(STAMP),$@),$(INSTALL) 'pip>=25')
-	$(INSTALL) --no-compile --editable '.[$(if $(filter $(STAMP),$@),dev,node)]'
-	touch $@ $(BIN)/cute
+$(BIN)/cute $(CORE_STAMP) $(TEST_STAMP) $(STAMP): pyproject.toml $(wildcard $(CONSTRAINTS)) \
+		$(shell find client commands common node replication storage testing -type d ! -name __pycache__)
+	@$(BIN)/pip --version >/dev/null 2>&1 || { $(PYTHON) -c '$(CHECK_PYTHON)' && $(PYTHON) -m venv $(VENV); }
+	$(if $(filter dev,$(EXTRA)),$(INSTALL) 'pip>=25')
+	$(INSTALL) --no-compile --editable '.[$(EXTRA)]'
+	$(if $(wildcard tools),$(BIN)/python -m tools.editor_stubs)
+	touch $@ $(INCLUDED) $(BIN)/cute
 
 clean:  ## remove .venv and build/
 	rm -rf $(VENV) build *.egg-info

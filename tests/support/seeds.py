@@ -14,6 +14,7 @@ import pytest
 
 IS_SEED_GIVEN: Final = bool(os.environ.get("TEST_SEED"))
 SEED: Final = int(os.environ.get("TEST_SEED") or 0)
+SOURCE_PACKAGES: Final = ("cute_logger", "tools")
 
 
 def seeds(count: int) -> list[Any]:
@@ -25,9 +26,18 @@ def seeds(count: int) -> list[Any]:
 def import_all_source() -> None:
     """Make Hypothesis's examples independent of which other tests run in this process.
 
-    Hypothesis draws some values from the constants in the project's imported modules.
+    Hypothesis draws some values from the constants in the project's imported modules. Modules whose
+    extra is not installed are skipped, so the environment of `make test-core` has other examples.
     """
-    for name in ("cute_logger", "tools"):
+    for name in SOURCE_PACKAGES:
         for module in pkgutil.walk_packages(importlib.import_module(name).__path__, f"{name}."):
             if not module.name.endswith(".__main__"):
-                importlib.import_module(module.name)
+                _import_if_installed(module.name)
+
+
+def _import_if_installed(name: str) -> None:
+    try:
+        importlib.import_module(name)
+    except ModuleNotFoundError as error:
+        if str(error.name).partition(".")[0] in SOURCE_PACKAGES:
+            raise

@@ -1,7 +1,8 @@
-"""Which test files `make test` runs, and which it leaves to `make test-slow`; the parts of CI.
+"""Which tests `make test-core`, `make test` and `make test-slow` run; the parts of CI.
 
 The option `--suite` selects a suite. Without it, pytest runs all tests of the given paths.
-Paths here start at `tests/`, and one that ends in a slash is a folder.
+Paths here start at `tests/`, and one that ends in a slash is a folder. In `COSTLY` and
+`QUICK_CORE`, `file::function` names one test with all of its cases.
 """
 
 from __future__ import annotations
@@ -123,6 +124,16 @@ QUICK: Final = (
     "testing/sim/test_cases.py",
 )
 """Files in slow folders that `make test` runs, to cover every package, kills and a restore."""
+COSTLY: Final = ()
+"""Files and tests that `make test` leaves to `make test-slow`; cheaper ones cover their subject."""
+QUICK_CORE: Final = (
+    "cluster/test_any_node.py::test_write_to_each_node_read_from_each_node",
+    "cluster/test_crashes.py::test_killing_the_leader_under_load",
+    "replication/test_machine.py",
+    "storage/",
+    "testing/sim/engine/test_rules.py",
+)
+"""The part of the quick suite that `make test-core` runs, with only the extra `test-core`."""
 INTERPRETER: Final = (
     "client/live/test_calling_thread.py",
     "client/live/test_signal_handlers.py",
@@ -169,33 +180,48 @@ PARTS: Final = {
     "lowest": ("test_lowest_versions.py",),
 }
 """The parts into which CI divides the slow suite; the part `core` has its other files."""
-SUITES: Final = ("quick", "slow", "both", "interpreter", "core", *PARTS)
+QUICK_SUITES: Final = ("quick", "quick-core", "quick-rest")
+"""The quick suite and its two parts, which run without the extra `dev`."""
+SUITES: Final = (*QUICK_SUITES, "slow", "both", "interpreter", "core", *PARTS)
 
 
-def is_in_suite(file: Path, suite: str) -> bool:
+def has_tests_in_suite(file: Path, suite: str) -> bool:
+    """Return whether to collect a file, whose imports may need more than the suite installs."""
+    prefix = f"{_name(file)}::"
+    listed = [name.removeprefix(prefix) for name in COSTLY + QUICK_CORE if name.startswith(prefix)]
+    return any(is_in_suite(file, suite, function) for function in (None, *listed))
+
+
+def is_in_suite(file: Path, suite: str, function: str | None = None) -> bool:
+    """Return whether a suite has this test; without `function`, the file's unlisted tests."""
     if suite == "interpreter":
-        return _name(file).startswith(INTERPRETER)
-    return suite in ("both", suite_of(file), part_of(file))
+        return _is_listed(INTERPRETER, file)
+    return suite in ("both", suite_of(file, function), part_of(file, function))
 
 
-def suite_of(file: Path) -> str:
+def suite_of(file: Path, function: str | None = None) -> str:
     """Return `quick` or `slow`."""
-    name = _name(file)
-    return "slow" if name.startswith(SLOW) and name not in QUICK else "quick"
+    if _is_listed(COSTLY, file, function):
+        return "slow"
+    return "slow" if _is_listed(SLOW, file) and not _is_listed(QUICK, file) else "quick"
 
 
-def part_of(file: Path) -> str:
-    """Return `quick`, `core` or a key of `PARTS`."""
-    if suite_of(file) == "quick":
-        return "quick"
-    name = _name(file)
-    return next((part for part, paths in PARTS.items() if name.startswith(paths)), "core")
+def part_of(file: Path, function: str | None = None) -> str:
+    """Return `quick-core`, `quick-rest`, `core` or a key of `PARTS`."""
+    if suite_of(file, function) == "quick":
+        return "quick-core" if _is_listed(QUICK_CORE, file, function) else "quick-rest"
+    return next((part for part, paths in PARTS.items() if _is_listed(paths, file)), "core")
 
 
 def rank_of(file: Path) -> int:
     """Return the file's position in a run; files of equal rank run in the order of their paths."""
     name = _name(file)
     return next((rank for rank, path in enumerate(SLOW) if name.startswith(path)), len(SLOW))
+
+
+def _is_listed(entries: tuple[str, ...], file: Path, function: str | None = None) -> bool:
+    name = _name(file)
+    return name.startswith(entries) or f"{name}::{function}" in entries
 
 
 def _name(file: Path) -> str:

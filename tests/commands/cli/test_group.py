@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import json
+import resource
 
 from cute_logger.client import AsyncClient, GroupInfo, Record, partitions
 from cute_logger.client.api.groups import GroupCalls
+from cute_logger.common.health.resources import FILES_MIN
 from support.command import cute_here
 from support.dead_letters import fail_jobs
 
@@ -162,10 +164,13 @@ async def test_pattern_group_that_lost_records_is_reported(url: str) -> None:
         lost = "group g has lost records of @cv-*: they were removed before it read them"
         for words in (["ls"], ["info", "g"], ["show", "g"]):
             assert lost in (await cute_here("group", *words, "--server", url)).stderr
+        _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)  # the node inherits it
+        findings = ["few_files"] if 0 <= files_max < FILES_MIN else []
         checked = await cute_here("doctor", "--server", url)
-        assert (checked.code, lost in checked.stdout.decode()) == (0, True)  # as in 0.3.0
+        assert lost in checked.stdout.decode()
+        assert checked.code == (1 if findings else 0)  # as in 0.3.0, a gap is no finding
         report = json.loads((await cute_here("doctor", "--json", "--server", url)).stdout)
-        assert report["findings"] == []
+        assert [each["code"] for each in report["findings"]] == findings
         assert [each["code"] for each in report["notes"]] == ["group_gap"]
         await cute_here("group", "commit", "g", "@cv-*", "latest", "--server", url)
         assert (await log.group("g")).gaps == []
