@@ -132,6 +132,11 @@ def checked_count(name: str, value: object, *, least: int = 0) -> int:
     return number
 
 
+def checked_min_index(index: object, name: str = "after") -> int:
+    """Return the Raft index that a read must include, or 0 for None."""
+    return 0 if index is None else checked_count(name, index)
+
+
 def checked_compression(compression: object) -> str | None:
     if compression is None:
         return None

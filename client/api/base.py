@@ -20,7 +20,7 @@ from ..models.streams import stream_info_from
 from ..protocol import wire
 from ..transport.call import Call
 from ..transport.caller import ClusterCaller
-from ..transport.endpoints import Endpoints
+from ..transport.endpoints import Endpoints, ReadFrom
 from ..transport.retry import Attempts
 from ..transport.trust import load_ca_context
 from .partial_results import PartialResults
@@ -59,13 +59,15 @@ class Calls:
         ca: str | PathLike[str] | None = None,
         timeout: float = DEFAULT_TIMEOUT_S,
         strict: bool = False,
+        read_from: ReadFrom | None = None,
     ) -> None:
         """Take the arguments of `AsyncClient`."""
         self._timeout = checked_timeout(timeout)
         """Default time limit of a call, in seconds."""
         urls, trust = nodes_and_trust(urls, ca)
         scheme = "http" if trust is None else "https"
-        self._caller = ClusterCaller(Endpoints(urls, scheme), trust, checked_token(token))
+        endpoints = Endpoints(urls, scheme, read_from)
+        self._caller = ClusterCaller(endpoints, trust, checked_token(token))
         self._partial = PartialResults(self._caller, self._timeout, is_strict=strict)
 
     async def __aenter__(self) -> Self:

@@ -9,7 +9,13 @@ from typing import Any
 
 from ...common.patterns import Patterns
 from ...common.units import parse_span_ms
-from ..arguments import checked_choice, checked_count, checked_patterns, checked_stream
+from ..arguments import (
+    checked_choice,
+    checked_count,
+    checked_min_index,
+    checked_patterns,
+    checked_stream,
+)
 from ..errors import Refused
 from ..models.counts import Count, Counts, CountSums, count_page_from
 from ..models.streams import streams_from
@@ -39,9 +45,10 @@ class CountCalls(Calls):
         step: int | str | timedelta | None = None,
         by: str | None = None,
         consistency: str = "local",
+        after: int | None = None,
         timeout: float | None = None,
     ) -> Counts:
-        """Count the records that pass the filters, which are as in `read_page`.
+        """Count the records that pass the filters, which like `after` are as in `read_page`.
 
         `stream` is a name, which includes all its partitions, or a pattern as in `read_log`. `step`
         counts in buckets of time: ms, a timedelta, or a string such as "1m". Buckets begin at
@@ -59,7 +66,8 @@ class CountCalls(Calls):
         }
         query |= {"step": _step_ms(step), "by": checked_text("by", by)}
         sums = CountSums()
-        async with aclosing(self._partial_counts(stream, query, timeout, wanted)) as pages:
+        pages = self._partial_counts(stream, query, timeout, wanted, checked_min_index(after))
+        async with aclosing(pages):
             async for entries in pages:
                 sums.add(entries)
                 if len(sums) > ENTRIES_MAX:
@@ -85,11 +93,14 @@ class CountCalls(Calls):
         query: dict[str, Any],
         timeout: float | None,
         wanted: RecordFilter | None = None,
+        min_index: int = 0,
     ) -> AsyncGenerator[list[Count], None]:
         """Yield the entries of each page, of each stream that the name or pattern selects."""
         if isinstance(stream, str) and ("*" in stream or "," in stream):
             match = Patterns(checked_patterns(stream)).match
-            call = Call("GET", "/v1/streams", query={"consistency": query.get("consistency")})
+            freshness = self._caller.session_params(min_index)
+            freshness["consistency"] = query.get("consistency")
+            call = Call("GET", "/v1/streams", freshness, min_index=min_index)
             found = await self._caller.call(call, self._new_attempts(timeout), streams_from)
             names = [each.name for each in found if match(each.name)]
             topics = {each.name.partition("@")[0] for each in found if "@" in each.name}
@@ -100,7 +111,9 @@ class CountCalls(Calls):
             path, cursor = wire.build_path("v1", "streams", name, "counts"), None
             own = {"partition": 0} if name in topics else {}  # the pattern selects the others
             while True:
-                call = Call("GET", path, query=query | own | {"cursor": cursor})
+                call = Call(
+                    "GET", path, query=query | own | {"cursor": cursor}, min_index=min_index
+                )
                 try:
                     page = await self._caller.call(
                         call, self._new_attempts(timeout), count_page_from

@@ -7,7 +7,13 @@ from contextlib import aclosing
 from typing import Any, NamedTuple, get_args
 
 from ...common.dead_letters import DISMISSALS_MAX, LetterFilter, WantedState
-from ..arguments import checked_choice, checked_count, checked_group, checked_stream
+from ..arguments import (
+    checked_choice,
+    checked_count,
+    checked_group,
+    checked_min_index,
+    checked_stream,
+)
 from ..errors import (
     ClientUnusable,
     ConditionFailed,
@@ -70,6 +76,7 @@ class DeadLetterCalls(ReadCalls):
         offset: int = 0,
         until: int | None = None,
         limit: int | None = None,
+        after: int | None = None,
         timeout: float | None = None,
     ) -> list[DeadLetter]:
         """Return the open dead letters of `stream` in `[offset, until)`, at most `limit` of them.
@@ -81,7 +88,7 @@ class DeadLetterCalls(ReadCalls):
         count = PAGE_LETTERS if limit is None else checked_count("limit", limit, least=1)
         selection = Selection(stream, error, group, until, state, offset)
         found: list[DeadLetter] = []
-        async with aclosing(self._letter_pages(selection, timeout, count)) as pages:
+        async with aclosing(self._letter_pages(selection, timeout, count, after)) as pages:
             async for page in pages:
                 found += page.letters
                 if limit is not None and len(found) >= limit:
@@ -161,7 +168,11 @@ class DeadLetterCalls(ReadCalls):
         return dismissed
 
     async def _letter_pages(
-        self, selection: Selection, timeout: float | None = None, limit: int = PAGE_LETTERS
+        self,
+        selection: Selection,
+        timeout: float | None = None,
+        limit: int = PAGE_LETTERS,
+        after: int | None = None,
     ) -> AsyncGenerator[LetterPage, None]:
         """Yield the selected letters up to the stream's present end, so that jobs that are resent
         and fail again meanwhile are left out.
@@ -171,7 +182,8 @@ class DeadLetterCalls(ReadCalls):
         path = _path(query.pop("stream"), "dead-letters")
         query["limit"] = min(limit, PAGE_LETTERS)
         while query["offset"] is not None:
-            call, attempts = Call("GET", path, query=query), self._new_attempts(timeout)
+            call = Call("GET", path, query=query, min_index=checked_min_index(after))
+            attempts = self._new_attempts(timeout)
             try:
                 page = await self._caller.call(call, attempts, letter_page_from)
             except Refused as refusal:

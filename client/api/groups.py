@@ -14,6 +14,7 @@ from ..arguments import (
     checked_items,
     checked_key,
     checked_member,
+    checked_min_index,
     checked_position,
     checked_stream,
 )
@@ -117,18 +118,27 @@ class GroupCalls(TermCalls):
         stream: str,
         *,
         consistency: str = "linearizable",
+        after: int | None = None,
         timeout: float | None = None,
     ) -> int | None:
         """Return `group`'s committed offset, or None if it has none. Raises UnknownStream."""
         checked_choice("consistency", consistency, ("local", "linearizable"))
-        position = await self._fetch_position(group, stream, consistency, timeout)
+        position = await self._fetch_position(group, stream, consistency, timeout, after)
         return None if position is None else position.offset
 
     async def _fetch_position(
-        self, group: str, stream: str, consistency: str, timeout: float | None = None
+        self,
+        group: str,
+        stream: str,
+        consistency: str,
+        timeout: float | None = None,
+        after: int | None = None,
     ) -> GroupPosition | None:
         call = Call(
-            "GET", _group_path(group, stream, "offset"), query=self._consistency_params(consistency)
+            "GET",
+            _group_path(group, stream, "offset"),
+            query=self._consistency_params(consistency),
+            min_index=checked_min_index(after),
         )
         try:
             return await self._caller.call(call, self._new_attempts(timeout), position_from)
@@ -179,7 +189,12 @@ class GroupCalls(TermCalls):
     # --- groups
 
     async def groups(
-        self, *, uncommitted: bool = False, stream: str | None = None, timeout: float | None = None
+        self,
+        *,
+        uncommitted: bool = False,
+        stream: str | None = None,
+        after: int | None = None,
+        timeout: float | None = None,
     ) -> list[GroupInfo]:
         """Return all groups with their offsets, lags and leases.
 
@@ -192,13 +207,23 @@ class GroupCalls(TermCalls):
         query = self._consistency_params() | ({"uncommitted": 1} if uncommitted else {})
         if stream is not None:
             query["stream"] = checked_stream(stream)
-        call = Call("GET", wire.build_path("v1", "groups"), query=query, wait_s=LIST_S)
+        call = Call(
+            "GET",
+            wire.build_path("v1", "groups"),
+            query=query,
+            wait_s=LIST_S,
+            min_index=checked_min_index(after),
+        )
         return await self._caller.call(call, self._new_attempts(timeout), groups_from)
 
-    async def group(self, name: str, *, timeout: float | None = None) -> GroupInfo:
+    async def group(
+        self, name: str, *, after: int | None = None, timeout: float | None = None
+    ) -> GroupInfo:
         """Return a group with its offsets, lags and leases. Raises UnknownGroup."""
         path = wire.build_path("v1", "groups", checked_group(name))
-        call = Call("GET", path, query=self._consistency_params())
+        call = Call(
+            "GET", path, query=self._consistency_params(), min_index=checked_min_index(after)
+        )
         return await self._caller.call(call, self._new_attempts(timeout), group_from)
 
     async def delete_group(self, name: str, *, timeout: float | None = None) -> None:

@@ -6,7 +6,7 @@ import asyncio
 import sys
 from time import monotonic
 
-from ..arguments import checked_count, checked_group, checked_stream
+from ..arguments import checked_count, checked_group, checked_min_index, checked_stream
 from ..models.jobs import JobInfo, jobs_from
 from ..protocol import wire
 from ..transport.call import Call
@@ -27,6 +27,7 @@ class JobCalls(GroupCalls, DeadLetterCalls):
         *,
         offset: int = 0,
         limit: int | None = None,
+        after: int | None = None,
         timeout: float | None = None,
     ) -> list[JobInfo]:
         """Return the unfinished jobs of `group` from `offset` on, at most `limit` of them.
@@ -43,7 +44,8 @@ class JobCalls(GroupCalls, DeadLetterCalls):
         while left:
             count = min(left, PAGE_JOBS)
             query = {**self._consistency_params(), "offset": offset, "limit": count}
-            page = await self._caller.call(Call("GET", path, query=query), attempts, jobs_from)
+            call = Call("GET", path, query=query, min_index=checked_min_index(after))
+            page = await self._caller.call(call, attempts, jobs_from)
             found += page
             if len(page) < count:
                 break

@@ -190,7 +190,7 @@ class PartialResults:
     async def _get(
         self, deadline: float, decode: Callable[[Any], T], *path: str, **query: int | str
     ) -> T:
-        call = Call("GET", wire.build_path("v1", *path), query)
+        call = Call("GET", wire.build_path("v1", *path), self._caller.session_params() | query)
         return await self._caller.call(call, Attempts(deadline), decode)
 
 

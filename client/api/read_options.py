@@ -51,6 +51,8 @@ class ReadOptions:
     stream_id: str | None = None
     wanted: RecordFilter | None = None
     append_time: bool = False
+    min_index: int = 0
+    """Raft index that the node must have applied. Unlike `after`, it adds to the session token."""
 
     def __post_init__(self) -> None:
         if self.offset is not None:

@@ -5,7 +5,13 @@ from __future__ import annotations
 from collections.abc import Mapping
 from contextlib import suppress
 
-from ..arguments import checked_config, checked_count, checked_key, checked_stream
+from ..arguments import (
+    checked_config,
+    checked_count,
+    checked_key,
+    checked_min_index,
+    checked_stream,
+)
 from ..errors import StreamExists, UnknownStream
 from ..models.streams import StreamInfo, log_start_from, stream_info_from, streams_from
 from ..partitions import EXPECTED_MAX, partition_of
@@ -53,18 +59,31 @@ class StreamCalls(Calls):
         with suppress(StreamExists):  # with other settings
             await self._caller.call(call, Attempts(deadline), stream_info_from)
 
-    async def stream(self, name: str, *, timeout: float | None = None) -> StreamInfo:
+    async def stream(
+        self, name: str, *, after: int | None = None, timeout: float | None = None
+    ) -> StreamInfo:
         """Return a stream's settings, offsets and size. Raises UnknownStream."""
-        call = Call("GET", _stream_path(name))
+        call = self._metadata_call(_stream_path(name), after)
         return await self._caller.call(call, self._new_attempts(timeout), stream_info_from)
 
-    async def streams(self, *, timeout: float | None = None) -> list[StreamInfo]:
+    async def streams(
+        self, *, after: int | None = None, timeout: float | None = None
+    ) -> list[StreamInfo]:
         """Return all streams, each as `stream` returns it."""
-        call = Call("GET", wire.build_path("v1", "streams"))
+        call = self._metadata_call(wire.build_path("v1", "streams"), after)
         return await self._caller.call(call, self._new_attempts(timeout), streams_from)
 
+    def _metadata_call(self, path: str, after: int | None) -> Call:
+        min_index = checked_min_index(after)
+        return Call("GET", path, self._caller.session_params(min_index), min_index=min_index)
+
     async def partition(
-        self, stream: str, key: bytes | str, *, timeout: float | None = None
+        self,
+        stream: str,
+        key: bytes | str,
+        *,
+        after: int | None = None,
+        timeout: float | None = None,
     ) -> str:
         """Return the name of the partition of `stream` to which Kafka's clients send `key`.
 
@@ -75,7 +94,7 @@ class StreamCalls(Calls):
         """
         if not isinstance(key, bytes | str):
             raise TypeError(f"key: expected bytes or str, got {type(key).__name__}")
-        names = (await self.stream(stream, timeout=timeout)).partitions or [stream]
+        names = (await self.stream(stream, after=after, timeout=timeout)).partitions or [stream]
         if len(names) > 1 and len(self._caller.partitioned) < EXPECTED_MAX:
             self._caller.partitioned.add(stream)
         return names[partition_of(utf8("key", key) if isinstance(key, str) else key, len(names))]

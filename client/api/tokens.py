@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from ..arguments import checked_count, checked_items
+from ..arguments import checked_count, checked_items, checked_min_index
 from ..errors import Refused
 from ..models.tokens import TokenInfo, secret_from, tokens_from
 from ..protocol import wire
@@ -51,9 +51,16 @@ class TokenCalls(Calls):
         )
         return await self._caller.call(call, self._new_attempts(timeout), secret_from)
 
-    async def tokens(self, *, timeout: float | None = None) -> list[TokenInfo]:
+    async def tokens(
+        self, *, after: int | None = None, timeout: float | None = None
+    ) -> list[TokenInfo]:
         """Return all access tokens, without their secrets."""
-        call = Call("GET", wire.build_path("v1", "tokens"), query={"after": None})
+        call = Call(
+            "GET",
+            wire.build_path("v1", "tokens"),
+            query={"after": None},
+            min_index=checked_min_index(after),
+        )
         return await self._caller.call(call, self._new_attempts(timeout), tokens_from)
 
     async def revoke_token(self, name: str, *, timeout: float | None = None) -> None:

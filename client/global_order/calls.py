@@ -14,7 +14,13 @@ from ..api.groups import GroupCalls
 from ..api.read_options import to_epoch_ms
 from ..api.reads import PAGE_BYTES
 from ..api.record_filter import record_filter
-from ..arguments import checked_count, checked_group, checked_patterns, checked_position
+from ..arguments import (
+    checked_count,
+    checked_group,
+    checked_min_index,
+    checked_patterns,
+    checked_position,
+)
 from ..consumer.consumer import Consumer, Start, starts_at_end
 from ..errors import CuteError
 from ..iterators import ResumablePages, each_record
@@ -66,6 +72,7 @@ class LogCalls(GroupCalls):
         max_lag_ms: int | None = None,
         within: str | None = None,
         cluster: str | None = None,
+        session_token: int | None = None,
         timeout: float | None = None,
     ) -> LogPage:
         """Return one page of the global order, with its gaps; see `read_log_pages` for options.
@@ -89,6 +96,7 @@ class LogCalls(GroupCalls):
             within,
             cluster,
             wanted=record_filter(contains, ignore_case, where, level, excludes),
+            min_index=checked_min_index(session_token, "session_token"),
         ).at(after)
         return await self._log_page(options, timeout)
 
@@ -115,6 +123,7 @@ class LogCalls(GroupCalls):
         max_lag_ms: int | None = None,
         cluster: str | None = None,
         page_records: int = PAGE_RECORDS,
+        session_token: int | None = None,
         timeout: float | None = None,
     ) -> AsyncGenerator[LogPage, None]:
         """Yield pages with the records of many streams, in the order in which they were committed.
@@ -131,6 +140,9 @@ class LogCalls(GroupCalls):
         pass it as `after`. Unlike a bare index, a cursor also identifies the cluster, and the
         removals that predate the reader. `cluster`, from an earlier page, protects a bare index
         from being used on a restored cluster.
+
+        `session_token` is what reads of one stream call `after`: a Raft index, such as a receipt's,
+        that the node must have applied.
 
         Raises Gap if records in the range were removed; with `on_gap` "skip", pages report them in
         `gaps` instead. Raises SessionLost if the log never reached `after`, if the cluster is not
@@ -157,6 +169,7 @@ class LogCalls(GroupCalls):
             cluster=cluster,
             wanted=record_filter(contains, ignore_case, where, level, excludes),
             times=(since or None, before),
+            min_index=checked_min_index(session_token, "session_token"),
         ).at(after)
 
         trimmed: dict[str, int] = {}
@@ -214,6 +227,7 @@ class LogCalls(GroupCalls):
         level: str | None = None,
         on_gap: OnGap = "raise",
         cluster: str | None = None,
+        session_token: int | None = None,
     ) -> AsyncGenerator[LogPage, None]:
         """Yield the records of `tail_log` as pages, as they arrive.
 
@@ -223,7 +237,9 @@ class LogCalls(GroupCalls):
         """
         options = replace(_tail_options(streams, after, key, headers, cluster), timestamp=timestamp)
         options = replace(
-            options, wanted=record_filter(contains, ignore_case, where, level, excludes)
+            options,
+            wanted=record_filter(contains, ignore_case, where, level, excludes),
+            min_index=checked_min_index(session_token, "session_token"),
         )
         pages = LogPages(self._followed_pages, options, on_gap)
 
@@ -280,16 +296,18 @@ class LogCalls(GroupCalls):
         on_gap: OnGap = "raise",
         start: Start = "earliest",
         until_empty: bool = False,
+        after: int | None = None,
     ) -> Consumer:
         """Return a consumer of many streams in the order of their commits; see `Consumer`.
 
         The group has one position for them all, named `@` and the sorted patterns; with other
-        patterns it starts over. `member`, `start` and `until_empty` are as in `consume`, the rest
-        as in `read_log_pages`.
+        patterns it starts over. `member`, `start`, `until_empty` and `after` are as in `consume`,
+        the rest as in `read_log_pages`.
         """
         patterns = checked_patterns(streams)
         position = checked_position(f"@{patterns}")
         options = _tail_options(patterns, 0, key, headers, None)
+        options = replace(options, min_index=checked_min_index(after))
         LogPages(self._followed_pages, options, on_gap)  # checks the arguments
 
         def new_reader(lease: Lease, began: int, within: str | None, waits: bool) -> LogPages:

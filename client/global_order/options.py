@@ -55,6 +55,8 @@ class LogOptions:
     """`from_time` and `to_time` in ms, by which a node skips. The caller filters by them too."""
     is_endless: bool = False
     """True for a tail or a consumer, whose range grows with the log."""
+    min_index: int = 0
+    """Raft index that the node must have applied, besides the session token."""
 
     def __post_init__(self) -> None:
         checked_choice("consistency", self.consistency, CONSISTENCIES)

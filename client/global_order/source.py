@@ -96,18 +96,29 @@ class NodePages:
         attempts = self._new_attempts(timeout, wait_s)
         attempts.cluster = options.cluster
         decode = partial(log_page_from, is_down=options.order == "desc")
-        seen = session.index if session.index > options.after else None
+        token = session.index
+        min_index = max(token, options.min_index)
+        seen = min_index if min_index > options.after else None
         query, accept = (
             {**options.query(), "min_index": seen, **(origin or {})},
             {"Accept": wire.LOG},
         )
-        call = Call("GET", wire.build_path("v1", "log"), query, accept, wait_s=wait_s)
+        call = Call(
+            "GET",
+            wire.build_path("v1", "log"),
+            query,
+            accept,
+            wait_s=wait_s,
+            min_index=options.min_index,
+            is_after_position=True,
+        )
         try:
             page = await self._caller.call(call, attempts, decode)
         except SessionLost as lost:
-            if seen is None or "log_end" not in lost.facts:
+            log_end = lost.facts.get("log_end")
+            if seen is None or not isinstance(log_end, int) or token <= log_end:
                 raise
-            session.reset(lost.detail)  # retry, checking only `after`
+            session.reset(lost.detail)  # retry, checking only the caller's indexes
             return await self._request_log_page(options, timeout, origin)
         except Refused as refusal:
             field = refusal.facts.get("field")

@@ -49,15 +49,17 @@ class PushedPages:
         *,
         poll: Callable[[ReadPosition], Awaitable[Page]],
         polls_only: bool,
+        min_index: int = 0,
     ) -> None:
         """Create the page source. `poll` fetches the page at a position with a long poll, and is
-        used when the node does not push pages.
+        used when the node does not push pages. The node must have applied `min_index`.
         """
         self._caller = caller
         self.stream = stream
         self._stream_id = stream_id
         self._seen: int | None = None
         """Raft index of the newest page."""
+        self._min_index = min_index
         self._poll = poll
         self._polls_only = polls_only
         self._subscription: Subscription | None = None
@@ -84,16 +86,17 @@ class PushedPages:
         subscription can be opened at the preferred node.
         """
         session = self._caller.session
+        after = 0
         try:
             if self._subscription is None or offset is None or offset != self._next_offset:
                 self.close()
-                after = self._required_index() or session.index or None
+                after = self._required_index() or max(session.index, self._min_index)
                 self._subscription = await self._caller.follow(
-                    self.stream, offset, after, self._stream_id
+                    self.stream, offset, after or None, self._stream_id
                 )
                 if self._subscription is None:
                     return None
-            head, batches = self._rest or await self._caller.next_page(self._subscription)
+            head, batches = self._rest or await self._caller.next_page(self._subscription, after)
             warn_of_partitions(self.stream, head.partitions, self._caller.partitioned)
             page = _decode_page(self.stream, head, batches)
             self._rest = None
@@ -112,7 +115,9 @@ class PushedPages:
             raise
         self._next_offset = page.next_offset
         session.advance(page.index)
-        if self._subscription is not None and self._caller.has_nearer_node(self._subscription):
+        if self._subscription is not None and self._caller.has_better_node(
+            self._subscription, self.stream
+        ):
             self.close()
         return page
 

@@ -48,6 +48,23 @@ class Call:
     """The request as an append frame, if it can be one; `body` is then its batch."""
     affinity: Affinity | None = None
     """The series that the request belongs to, if one node should serve all of it."""
+    min_index: int = 0
+    """Raft index that the response must include, besides the session token."""
+    is_after_position: bool = False
+    """True if `after` selects records, so that the session token must not replace it."""
+
+    @property
+    def is_read(self) -> bool:
+        """True if the request is a read that any node can serve, and `read_from` applies."""
+        if self.writes or self.leader_first or self.affinity:
+            return False
+        return self.method == "GET" or "after" in self.query
+
+    @property
+    def given_index(self) -> int:
+        """The Raft index for which the node must wait, apart from the session token; else 0."""
+        after = self.query.get("after")
+        return max(after, self.min_index) if isinstance(after, int) else self.min_index
 
     @property
     def needs_session_token(self) -> bool:

@@ -11,6 +11,8 @@
 - Probes also measure distance. A request that any node can serve goes to a far node only if no near
   one is usable. A node is far once several probes were slow: a single slow response may be due to
   load. A node that is catching up comes last however near it is: its reads are stale, or wait.
+- With `read_from`, reads go first to the leader, or in rotation to the nearest fit followers. A
+  node that has delayed a read is suspended: it gets no more until a probe shows that it keeps up.
 """
 
 from __future__ import annotations
@@ -19,9 +21,12 @@ import re
 from collections.abc import Iterable, KeysView, Sequence
 from copy import deepcopy
 from dataclasses import dataclass
+from typing import Literal, TypeAlias, get_args
 from urllib.parse import urlsplit
 
-from ..arguments import checked_items
+from ..arguments import checked_choice, checked_items
+
+ReadFrom: TypeAlias = Literal["followers", "leader"]
 
 AVOID_S_FIRST = 1.0
 AVOID_S_MAX = 30.0
@@ -37,6 +42,10 @@ BEHIND_MS = 2_000
 """Replication lag (age of the oldest missing entry) at which a node counts as catching up."""
 PROBES_NEEDED = 3
 """Number of probes required before a node can count as far, and number of probe durations kept."""
+RECHECK_S = 5.0
+"""With `read_from`, the interval of probes of a follower, and the longest for a failed node."""
+RECHECK_UNFIT_S = 1.0
+"""With `read_from`, the interval of probes of a node that responds, but is not fit for reads."""
 _PASSWORD = re.compile(r"://[^/:,@]*:(?!\d+,)[^/@]*@")
 """The credentials in a URL; digits before a comma are a port."""
 
@@ -60,6 +69,26 @@ class _Endpoint:
     """True once a first probe has been sent."""
     probes_s: tuple[float, ...] = ()
     """Durations of the latest successful probes."""
+    probed_at: float = float("-inf")
+    node_id: str | None = None
+    """Id of the node that responded to the last probe."""
+    applied_index: int = 0
+    """A Raft index that the node is known to have applied."""
+    is_suspended: bool = False
+    """True if the node has failed or lagged, and no probe has shown since that it keeps up."""
+    suspended_until: float = float("-inf")
+    suspension_s: float = 0.0
+    """Least duration of the latest suspension."""
+
+    @property
+    def latency_s(self) -> float:
+        """Duration of the fastest recent probe."""
+        return min(self.probes_s, default=float("inf"))
+
+    @property
+    def is_fit(self) -> bool:
+        """True if nothing is known that would delay a read there, or make it stale."""
+        return not (self.is_aside or self.is_suspended or self.is_behind or self.staleness)
 
     @property
     def staleness(self) -> int:
@@ -76,11 +105,16 @@ class Endpoints:
     never replaced by one from a lower Raft index, until `forget_cluster`.
     """
 
-    def __init__(self, urls: Sequence[str] | str, scheme: str = "http") -> None:
+    def __init__(
+        self, urls: Sequence[str] | str, scheme: str = "http", read_from: ReadFrom | None = None
+    ) -> None:
         """Take base URLs, or comma-separated lists like CUTE_SERVER; HOST:PORT gets `scheme`.
 
         Raises TypeError or ValueError for anything else, and if there is no URL.
         """
+        if read_from is not None:
+            checked_choice("read_from", read_from, get_args(ReadFrom))
+        self.read_from = read_from
         texts = checked_items("urls", urls, str)
         given = [base_url(url, scheme) for text in texts for url in split_urls(text)]
         if not given:
@@ -115,25 +149,94 @@ class Endpoints:
         """The newest Raft term with a known leader; 0 before the first."""
         return self._term
 
-    def candidates(self, *, leader_first: bool) -> list[str]:
+    def candidates(self, *, leader_first: bool, turn: int | None = None) -> list[str]:
         """Return the URLs to ask or probe, best first: all that are not set aside, or else all.
 
         The order is: the leader if requested and known, fit nodes with a leader, nodes that keep
         up, near nodes, the node that responded last, members before unlisted nodes, then the order
         given. Among nodes that are set aside, the one whose probe is due soonest comes first.
+
+        `turn` is given for a read under `read_from`. The node that the option selects then comes
+        first; consecutive turns select each of the nearest fit followers.
         """
-        leader = self._leader_url if leader_first else None
+        first = self._leader_url if leader_first else None
+        if turn is not None and (targets := self._read_targets()):
+            first = targets[turn % len(targets)]
         members = self._url_of.values()
 
         def rank(endpoint: _Endpoint) -> tuple[float | bool, ...]:
             url = endpoint.url
             due = endpoint.ask_at if endpoint.is_aside else 0.0
             is_next_best = url in self._far, url != self._preferred, url not in members
-            return (due, url != leader, endpoint.staleness, endpoint.is_behind, *is_next_best)
+            is_behind = endpoint.is_behind or endpoint.is_suspended
+            return (due, url != first, endpoint.staleness, is_behind, *is_next_best)
 
         known = [*self._endpoints.values()]  # copied in one step: any thread may call this
         usable = [endpoint for endpoint in known if not endpoint.is_aside]
         return [endpoint.url for endpoint in sorted(usable or known, key=rank)]
+
+    def _read_targets(self) -> list[str]:
+        """Return the URLs that `read_from` selects, one for each node; none if no node suits."""
+        by_id: dict[str, _Endpoint] = {}
+        for endpoint in [*self._endpoints.values()]:
+            node = endpoint.node_id
+            if node is None or endpoint.is_aside:
+                continue
+            # A node's own address replaces a given one, which may be a load balancer's.
+            if node not in by_id or endpoint.url == self._url_of.get(node):
+                by_id[node] = endpoint
+        leader = by_id.pop(self._leader or "", None)
+        if self.read_from == "followers":
+            fit = [each for each in by_id.values() if each.is_fit]
+            far = _far_urls(fit) if self._far else ()
+            if fit:
+                return [each.url for each in fit if each.url not in far]
+        return [] if leader is None or leader.staleness else [leader.url]
+
+    def is_misplaced(self, url: str, turn: int) -> bool:
+        """Return whether `read_from` selects another node than the one at `url` for `turn`."""
+        targets = self._read_targets()
+        return bool(targets) and targets[turn % len(targets)] != url
+
+    def has_other_fit_node(self, url: str) -> bool:
+        return any(each.is_fit and each.url != url for each in self._endpoints.values())
+
+    def has_applied(self, url: str, index: int) -> bool:
+        """Return whether the node at `url` is known to have applied this Raft index."""
+        endpoint = self._endpoints.get(url)
+        return endpoint is not None and endpoint.applied_index >= index
+
+    def record_applied(self, url: str, index: int) -> None:
+        if endpoint := self._endpoints.get(url):
+            endpoint.applied_index = index
+
+    def record_identity(self, url: str, node: str) -> None:
+        if endpoint := self._endpoints.get(url):
+            endpoint.node_id = node
+
+    def is_suspended(self, url: str) -> bool:
+        endpoint = self._endpoints.get(url)
+        return endpoint is not None and endpoint.is_suspended
+
+    def suspend(self, url: str, now: float) -> None:
+        """With `read_from`, keep reads from the node at `url` until `resume`, and for at least 1 s.
+
+        That time doubles, up to 30 s, whenever the node is suspended again within 30 s.
+        """
+        endpoint = self._endpoints.get(url)
+        if self.read_from is None or endpoint is None or endpoint.is_suspended:
+            return
+        is_repeated = now < endpoint.suspended_until + AVOID_S_MAX
+        doubled_s = min(AVOID_S_MAX, 2 * endpoint.suspension_s)
+        endpoint.suspension_s = doubled_s if is_repeated else AVOID_S_FIRST
+        endpoint.suspended_until = now + endpoint.suspension_s
+        endpoint.is_suspended = True
+
+    def resume(self, url: str, now: float) -> None:
+        """Note that the node at `url` keeps up, which ends a suspension whose time is over."""
+        endpoint = self._endpoints.get(url)
+        if endpoint is not None and now >= endpoint.suspended_until:
+            endpoint.is_suspended = False
 
     def is_unconfirmed(self, url: str) -> bool:
         """Return whether `url` was learnt from the cluster, and has never responded."""
@@ -165,6 +268,8 @@ class Endpoints:
         """Forget members, leader and term, because the cluster was replaced or restored."""
         self._url_of, self._members_index, self._leader, self._term = {}, 0, None, 0
         self._learnt_at = float("-inf")
+        for endpoint in [*self._endpoints.values()]:
+            endpoint.applied_index = 0
 
     def url_of(self, node: str | None) -> str | None:
         """Return the URL that the member with this id advertises, if it is known."""
@@ -248,15 +353,8 @@ class Endpoints:
             endpoint.probes_s = (*endpoint.probes_s, taken_s)[-PROBES_NEEDED:]
             self._find_distant_nodes()
 
-    def _slow_nodes(self) -> list[_Endpoint]:
-        """Return the nodes whose probes were all much slower than the nearest node's."""
-        known = [each for each in self._endpoints.values() if each.probes_s]
-        near_s = [min(each.probes_s) for each in known if not (each.is_aside or each.is_lonely)]
-        limit_s = 2 * min(near_s, default=float("inf")) + FAR_S
-        return [each for each in known if min(each.probes_s) > limit_s]
-
     def _find_distant_nodes(self) -> None:
-        self._far = {each.url for each in self._slow_nodes() if len(each.probes_s) == PROBES_NEEDED}
+        self._far = _far_urls(self._endpoints.values())
 
     def has_nearer_node(self, url: str) -> bool:
         """Return whether the node at `url` is far, and a read would now go to a near one."""
@@ -297,9 +395,12 @@ class Endpoints:
         if self._preferred == url:
             self._preferred = None
         self._is_in_trouble = True
+        self.suspend(url, now)
         endpoint = self._endpoints.get(url)
         if endpoint is not None and not (endpoint.is_aside and now < endpoint.ask_at):
             pause = min(AVOID_S_MAX, AVOID_S_FIRST * 2 ** min(endpoint.failures, 16))
+            if self.read_from is not None and endpoint.has_responded:
+                pause = min(pause, RECHECK_S)
             endpoint.failures += 1
             endpoint.is_aside = True
             endpoint.ask_at = now + pause
@@ -321,12 +422,25 @@ class Endpoints:
             due += usable[self._turn % len(usable) :][:1] if usable else []
             self._turn += 1
         if len(known) > 1:
-            unsure = [each for each in self._slow_nodes() if len(each.probes_s) < PROBES_NEEDED]
+            unsure = [each for each in _slow_nodes(known) if len(each.probes_s) < PROBES_NEEDED]
             new = [each for each in known if not each.is_probed]
             due += [each.url for each in (*new, *unsure) if not each.is_aside]
+            if self.read_from is not None:
+                due += [each.url for each in known if self._needs_recheck(each, now)]
         for url in due:
+            self._endpoints[url].probed_at = now
             self._endpoints[url].is_probed = True
         return list(dict.fromkeys(due))
+
+    def _needs_recheck(self, endpoint: _Endpoint, now: float) -> bool:
+        """Return whether a probe is due that may change where `read_from` sends reads."""
+        if endpoint.is_aside or now < endpoint.suspended_until:
+            return False
+        age_s = now - endpoint.probed_at
+        if not endpoint.is_fit or endpoint.node_id is None:
+            return age_s >= RECHECK_UNFIT_S
+        is_follower = endpoint.node_id != self._leader
+        return self.read_from == "followers" and is_follower and age_s >= RECHECK_S
 
     def learn(
         self,
@@ -361,6 +475,19 @@ class Endpoints:
         }
         for url in sorted(listed):
             self._add_endpoint(url)
+
+
+def _slow_nodes(endpoints: Iterable[_Endpoint]) -> list[_Endpoint]:
+    """Return the nodes whose probes were all much slower than the nearest node's."""
+    known = [each for each in endpoints if each.probes_s]
+    near_s = [each.latency_s for each in known if not (each.is_aside or each.is_lonely)]
+    limit_s = 2 * min(near_s, default=float("inf")) + FAR_S
+    return [each for each in known if each.latency_s > limit_s]
+
+
+def _far_urls(endpoints: Iterable[_Endpoint]) -> set[str]:
+    """Return the URLs of the slow nodes that have been probed often enough to count as far."""
+    return {each.url for each in _slow_nodes(endpoints) if len(each.probes_s) == PROBES_NEEDED}
 
 
 def split_urls(text: str) -> list[str]:

@@ -11,7 +11,9 @@ attempt is abandoned, and retried elsewhere, when
   node asked is no longer the leader, or forwarded the attempt to a former leader;
 - the node asked is silent for a while, and another node responds. A write waits longer for a node
   that is still the leader: any other node would forward it there;
-- a page or a long poll is overdue, and the leader has lost contact with that node too.
+- a page or a long poll is overdue, and the leader has lost contact with that node too;
+- with `read_from`, a read waits for a Raft index that was committed `LAG_S` ago, and that the node
+  has not applied.
 
 The client keeps waiting for a leader that responds to other requests: a retry would only add to its
 load. A subscriber waits for its next page in the same way.
@@ -55,6 +57,12 @@ NO_CONTACT_MS = 500
 """Time without contact between the leader and a node after which readers waiting at that node treat
 it as down.
 """
+LAG_S = 0.1
+"""Time after a commit within which a node must apply it, to keep the reads of `read_from`."""
+DISCOVERY_S = 0.25
+"""Longest wait of a client's first read for the probes that find the nodes for `read_from`."""
+DISCOVERY_MARGIN_S = 0.02
+"""Wait for the other nodes' first probes, besides twice the time that the first response took."""
 ASKED_MAX = 8
 """Maximum number of nodes that are probed at once."""
 RESPONSE_S = 5.0
@@ -74,9 +82,14 @@ class Waiting:
     give_up: Callable[[str], None]
     """A function that ends the attempt, given the reason."""
     is_held: bool = False
-    """True if the attempt is a read that waits for new records (a long poll or a subscription), so
-    that abandoning it wastes no work.
+    """True if the attempt is a read that should leave a node without contact to the leader: a long
+    poll, a subscription, or any read under `read_from`.
     """
+    index: int = 0
+    """Raft index that a read under `read_from` needs, and that the node may lack; else 0."""
+    committed_at: float | None = None
+    """A time at which `index` was known to be committed; never set for a forged index."""
+    lag_timer: asyncio.TimerHandle | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,7 +135,11 @@ class LeaderWatch:
         ask: Callable[[str, float], Awaitable[ClusterInfo | None]],
         learn: Callable[[ClusterInfo], None],
         lifetime: Lifetime,
+        session_token: Callable[[], int],
     ) -> None:
+        self._session_token = session_token
+        self.needs_discovery = endpoints.read_from is not None
+        """True while a read should call `discover` first."""
         self._lifetime = lifetime
         self._endpoints = endpoints
         self._ask = ask
@@ -135,6 +152,8 @@ class LeaderWatch:
         self._looks_at = 0.0
         """Time at which `_timer` fires."""
         self._looked_around_at = float("-inf")
+        self._doubted: set[str] = set()
+        """Nodes that are set aside if their running probe fails."""
         self._asking: dict[str, asyncio.Task[None]] = {}
 
     def begin(self, waiting: Waiting) -> None:
@@ -142,9 +161,55 @@ class LeaderWatch:
         self._waiting[waiting] = None
         if self._timer is None or waiting.since + WAITED_S < self._looks_at:
             self._schedule_probe(waiting.since + WAITED_S)
+        if waiting.index:
+            self._schedule_lag_check(waiting)
 
     def end(self, waiting: Waiting) -> None:
         self._waiting.pop(waiting, None)
+        if waiting.lag_timer is not None:
+            waiting.lag_timer.cancel()
+
+    async def discover(self, timeout_s: float) -> None:
+        """Wait briefly for the first probes, which find the members and the leader."""
+        began = monotonic()
+        deadline = began + min(timeout_s, DISCOVERY_S)
+        self._probe_due_nodes(began)
+        while self.needs_discovery and self._asking and (now := monotonic()) < deadline:
+            if self._heard_at:  # a much slower node is far or unreachable
+                deadline = min(deadline, now + 2 * (now - began) + DISCOVERY_MARGIN_S)
+            probes = self._asking.values()
+            await asyncio.wait(probes, timeout=deadline - now, return_when=asyncio.FIRST_COMPLETED)
+        self.needs_discovery = False
+
+    def _schedule_lag_check(self, waiting: Waiting) -> None:
+        if waiting.lag_timer is not None:
+            waiting.lag_timer.cancel()
+        age_s = 0.0 if waiting.committed_at is None else monotonic() - waiting.committed_at
+        loop = asyncio.get_running_loop()
+        waiting.lag_timer = loop.call_later(LAG_S - age_s, self._probe_for_lag, waiting)
+
+    def _probe_for_lag(self, waiting: Waiting) -> None:
+        """Ask the leader whether the read's index is committed, or else whether the node has it."""
+        waiting.lag_timer = None
+        endpoints = self._endpoints
+        if endpoints.has_applied(waiting.node, waiting.index):
+            return
+        if endpoints.has_other_fit_node(waiting.node):
+            leader = endpoints.reachable_leader if waiting.committed_at is None else None
+            self._start_probe(leader or waiting.node, SILENT_S)
+
+    def _abandon_lagging(self, node: str, applied_index: int, now: float) -> None:
+        """Abandon the reads at `node` that wait for a Raft index that it should have by now."""
+        for waiting in [each for each in self._waiting if each.index]:
+            if waiting.committed_at is None:
+                if applied_index >= waiting.index:
+                    waiting.committed_at = now
+                    self._schedule_lag_check(waiting)
+            elif waiting.node == node and applied_index < waiting.index:
+                is_overdue = waiting.lag_timer is None
+                if is_overdue and self._endpoints.has_other_fit_node(node):
+                    del self._waiting[waiting]
+                    waiting.give_up(f"it has not applied index {waiting.index}")
 
     def record_response(self, node: str) -> None:
         """Note that `node` has responded. A calling thread may do so too."""
@@ -157,6 +222,11 @@ class LeaderWatch:
             self._looked_around_at = now
             with suppress(RuntimeError):  # the loop is closed
                 self._lifetime.loop.call_soon_threadsafe(self._probe_due_nodes, now)
+
+    def check_node(self, node: str) -> None:
+        """Probe `node`, and set it aside if it does not respond either."""
+        self._doubted.add(node)
+        self._start_probe(node, SILENT_S)
 
     def probe_unconfirmed(self) -> None:
         """If all nodes are set aside, probe the learnt ones that have never responded."""
@@ -204,16 +274,24 @@ class LeaderWatch:
             self._asking[node] = asyncio.create_task(self._probe_node(node, timeout_s))
 
     async def _probe_node(self, node: str, timeout_s: float) -> None:
-        began = monotonic()
         self._steady_at.pop(node, None)
+        committed_index = self._session_token()
+        is_suspended = self._endpoints.is_suspended(node)
         try:
+            if is_suspended:
+                await asyncio.sleep(LAG_S / 2)  # its time to apply `committed_index`
+            began = monotonic()
             info = await self._ask(node, timeout_s)
         except ConnectionError as error:
             _log.debug("node is not responding", extra={"node": node, "error": str(error)})
-            self._endpoints.is_still_avoided(node, monotonic())
+            if node in self._doubted:
+                self._endpoints.record_failure(node, monotonic())
+            else:
+                self._endpoints.is_still_avoided(node, monotonic())
             return
         finally:
             del self._asking[node]
+            self._doubted.discard(node)
         now = self._heard_at[node] = monotonic()
         is_lonely = info is not None and info.leader is None
         self._endpoints.is_reachable(node, now, is_lonely=is_lonely)
@@ -221,6 +299,11 @@ class LeaderWatch:
         self._endpoints.record_latency(node, now - began, max(own, default=0))
         if info is not None:
             self._learn(info)
+            self._endpoints.record_identity(node, info.node)
+            self._endpoints.record_applied(node, info.applied_index)
+            if is_suspended and info.applied_index >= committed_index and _has_contact(info):
+                self._endpoints.resume(node, now)
+            self._abandon_lagging(node, info.applied_index, now)
             if _is_steady(info):
                 self._steady_at[node] = began
             gone = [each.id for each in info.nodes if (each.last_seen_ms or 0) >= NO_CONTACT_MS]
@@ -250,6 +333,13 @@ def _is_steady(info: ClusterInfo) -> bool:
     return info.node == info.leader or any(
         each.id == info.leader and max(each.last_seen_ms or 0, each.wal_wait_ms or 0) < DOUBT_MS
         for each in info.nodes
+    )
+
+
+def _has_contact(info: ClusterInfo) -> bool:
+    """Return whether the node leads, or has heard from its leader within `NO_CONTACT_MS`."""
+    return info.node == info.leader or any(
+        each.id == info.leader and (each.last_seen_ms or 0) < NO_CONTACT_MS for each in info.nodes
     )
 
 
