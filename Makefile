@@ -7,7 +7,10 @@ BIN    := $(VENV)/bin
 STAMP      := $(VENV)/.installed
 TEST_STAMP := $(STAMP:=-test)
 CORE_STAMP := $(STAMP:=-test-core)
-PYTEST  = $(BIN)/pytest -n $(WORKERS) --dist loadfile --no-loadscope-reorder $(if $(COSTS),--costs $(COSTS))
+# With plugins that it finds itself, pytest rewrites the assertions of their whole packages, slowly.
+PLUGINS := _hypothesis_pytestplugin cute_logger.testing.plugin pytest_asyncio.plugin pytest_timeout xdist.plugin
+PYTEST  = $(BIN)/pytest --disable-plugin-autoload $(addprefix -p ,$(PLUGINS)) \
+	-n $(WORKERS) --dist loadfile --no-loadscope-reorder $(if $(COSTS),--costs $(COSTS))
 MODULE  = PYTHONPATH="$$PWD/tests" $(BIN)/python -m
 # PIP_USE_PEP517: an old pip would otherwise record no list of pysyncobj's files, which tests need.
 INSTALL = PIP_USE_PEP517=1 PIP_CONSTRAINT=$(CONSTRAINTS) PIP_BUILD_CONSTRAINT=$(CONSTRAINTS) \

@@ -185,11 +185,15 @@ QUICK_SUITES: Final = ("quick", "quick-core", "quick-rest")
 SUITES: Final = (*QUICK_SUITES, "slow", "both", "interpreter", "core", *PARTS)
 
 
-def has_tests_in_suite(file: Path, suite: str) -> bool:
-    """Return whether to collect a file, whose imports may need more than the suite installs."""
-    prefix = f"{_name(file)}::"
+def has_tests_in_suite(path: Path, suite: str) -> bool:
+    """Return whether to collect a file or folder. Others may import what is not installed."""
+    if suite == "both":
+        return True
+    if path.is_dir():
+        return any(has_tests_in_suite(file, suite) for file in path.rglob("test_*.py"))
+    prefix = f"{_name(path)}::"
     listed = [name.removeprefix(prefix) for name in COSTLY + QUICK_CORE if name.startswith(prefix)]
-    return any(is_in_suite(file, suite, function) for function in (None, *listed))
+    return any(is_in_suite(path, suite, function) for function in (None, *listed))
 
 
 def is_in_suite(file: Path, suite: str, function: str | None = None) -> bool:
