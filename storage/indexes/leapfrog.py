@@ -17,13 +17,15 @@ from contextlib import ExitStack
 from heapq import heapreplace
 from itertools import islice
 from operator import itemgetter
-from typing import TYPE_CHECKING, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 
-from .tree_entries import OFFSET_SIZE, entry, keys_between
+from .tree_entries import OFFSET_SIZE, entry, keys_between, split
 from .value_tree import BadIndex, ValueIndex
 
 if TYPE_CHECKING:
     import lmdb
+
+_UNUSABLE: Final = "index is closed or in use, or covers fewer offsets than before"
 
 
 class Run(NamedTuple):
@@ -85,6 +87,32 @@ def find_matches(
     if is_reverse:
         return MatchResult([-rank for rank in ranks], range(offsets.start, 1 - reach))
     return MatchResult(ranks, range(reach, offsets.stop))
+
+
+def last_in_runs(view: TreeView, value: bytes, end: int) -> int | None:
+    """Return the last offset below `end` that has `value` and is not in the tree yet, if any."""
+    for run in reversed(view.runs):
+        if count := bisect_left(run.entries, entry(value, end)):
+            hit = split(run.entries[count - 1])
+            if hit.value == value and hit.offset >= view.through:
+                return hit.offset
+    return None
+
+
+def last_in_tree(view: TreeView, value: bytes, end: int, *, waits: bool = True) -> int:
+    """Return the tree's last offset below `end` that has `value`; -1 if there is none.
+
+    Blocks and raises as `find_matches` does.
+    """
+    high = entry(value, min(end, view.through))
+    with view.tree.read_cursor(waits=waits) as (cursor, through):
+        if cursor is None or through < view.through:
+            raise BadIndex(_UNUSABLE)
+        is_there = cursor.prev() if cursor.set_range(high) else cursor.last()
+        key = bytes(cursor.key()) if is_there else b""
+    if key >= high:
+        raise BadIndex("index entries are out of order")
+    return int.from_bytes(key[-OFFSET_SIZE:]) if key[:-OFFSET_SIZE] == value else -1
 
 
 class _Search:
@@ -151,7 +179,7 @@ class _Search:
         if cursor is None:
             cursor, through = self._stack.enter_context(view.tree.read_cursor(waits=self._waits))
             if cursor is None or through < view.through:
-                raise BadIndex("index is closed or in use, or covers fewer offsets than before")
+                raise BadIndex(_UNUSABLE)
             self._cursors[view.tree] = cursor
         return cursor
 

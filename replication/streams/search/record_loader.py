@@ -70,6 +70,10 @@ class RecordCache:
             found |= aged
         return found
 
+    def may_have(self, stream_id: int, offset: int) -> bool:
+        """Return whether `get` will probably find the record. Any thread may call this."""
+        return (stream_id, offset) in self._young or (stream_id, offset) in self._old
+
     def store(self, stream_id: int, records: Mapping[int, Sized | None], swaps: int) -> None:
         """Cache `records`, unless a compaction has cleared the cache since they were read."""
         for offset, each in records.items() if swaps == self._swaps else ():

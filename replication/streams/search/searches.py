@@ -29,6 +29,7 @@ from ..indexes.tree_content import TreeContent, value_extractor
 from .by_value import ValueSearch
 from .cursors import Cursor, decode_cursor, encode_cursor
 from .filter import Filter
+from .key_lookup import Inconclusive, seek_last
 from .parts import ON_LOOP_BYTES, Budget, FilterCounts, Page, Reader
 from .query import Query, Term
 from .record_loader import KnownMatches, RecordCache
@@ -136,10 +137,14 @@ class Searches:
                 log_start_offset=stream.log_start_offset,
                 high_watermark=stream.next_offset,
             )
+        end = stream.next_offset if as_of is None else min(stream.next_offset, as_of + 1)
+        if (tree := self._key_tree(stream)) is not None:
+            try:
+                return await seek_last(stream, tree, key, end, self._context())
+            except Inconclusive:
+                pass
         deadline = clock.now() + NEWEST_S
-        top: int | None = stream.next_offset
-        if as_of is not None:
-            top = min(stream.next_offset, as_of + 1)
+        top: int | None = end
         while top is not None:
             term = self._key_term(stream, [text_value(key)])
             if term.tree is None:
