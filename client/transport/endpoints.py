@@ -72,6 +72,7 @@ class _Endpoint:
     probed_at: float = float("-inf")
     node_id: str | None = None
     """Id of the node that responded to the last probe."""
+    is_drained: bool = False
     applied_index: int = 0
     """A Raft index that the node is known to have applied."""
     is_suspended: bool = False
@@ -187,7 +188,7 @@ class Endpoints:
                 by_id[node] = endpoint
         leader = by_id.pop(self._leader or "", None)
         if self.read_from == "followers":
-            fit = [each for each in by_id.values() if each.is_fit]
+            fit = [each for each in by_id.values() if each.is_fit and not each.is_drained]
             far = _far_urls(fit) if self._far else ()
             if fit:
                 return [each.url for each in fit if each.url not in far]
@@ -210,9 +211,11 @@ class Endpoints:
         if endpoint := self._endpoints.get(url):
             endpoint.applied_index = index
 
-    def record_identity(self, url: str, node: str) -> None:
+    def record_identity(self, url: str, node: str, *, is_drained: bool = False) -> None:
+        """Note which node responded to a probe of `url`."""
         if endpoint := self._endpoints.get(url):
             endpoint.node_id = node
+            endpoint.is_drained = is_drained
 
     def is_suspended(self, url: str) -> bool:
         endpoint = self._endpoints.get(url)

@@ -59,9 +59,11 @@ it as down.
 """
 LAG_S = 0.1
 """Time after a commit within which a node must apply it, to keep the reads of `read_from`."""
+TIMER_SLACK_S = 0.02
+"""Time by which an event loop's timer may fire early."""
 DISCOVERY_S = 0.25
 """Longest wait of a client's first read for the probes that find the nodes for `read_from`."""
-DISCOVERY_MARGIN_S = 0.02
+DISCOVERY_MARGIN_S = 0.05
 """Wait for the other nodes' first probes, besides twice the time that the first response took."""
 ASKED_MAX = 8
 """Maximum number of nodes that are probed at once."""
@@ -89,6 +91,8 @@ class Waiting:
     """Raft index that a read under `read_from` needs, and that the node may lack; else 0."""
     committed_at: float | None = None
     """A time at which `index` was known to be committed; never set for a forged index."""
+    needs_leader_index: bool = False
+    """True for a linearizable read under `read_from`, until a probe of the leader sets `index`."""
     lag_timer: asyncio.TimerHandle | None = None
 
 
@@ -173,12 +177,17 @@ class LeaderWatch:
         """Wait briefly for the first probes, which find the members and the leader."""
         began = monotonic()
         deadline = began + min(timeout_s, DISCOVERY_S)
-        self._probe_due_nodes(began)
-        while self.needs_discovery and self._asking and (now := monotonic()) < deadline:
-            if self._heard_at:  # a much slower node is far or unreachable
-                deadline = min(deadline, now + 2 * (now - began) + DISCOVERY_MARGIN_S)
-            probes = self._asking.values()
-            await asyncio.wait(probes, timeout=deadline - now, return_when=asyncio.FIRST_COMPLETED)
+        # One URL at a time: as for any call, the first that responds determines the cluster.
+        for node in self._endpoints.candidates(leader_first=False):
+            if self._heard_at or self._lifetime.is_over or monotonic() >= deadline:
+                break
+            self._start_probe(node, RESPONSE_S)
+            await asyncio.wait([self._asking[node]], timeout=deadline - monotonic())
+        now = monotonic()
+        # A node that takes much longer than the first is far or unreachable.
+        deadline = min(deadline, now + 2 * (now - began) + DISCOVERY_MARGIN_S)
+        while self._asking and monotonic() < deadline:
+            await asyncio.wait(self._asking.values(), timeout=deadline - monotonic())
         self.needs_discovery = False
 
     def _schedule_lag_check(self, waiting: Waiting) -> None:
@@ -190,7 +199,6 @@ class LeaderWatch:
 
     def _probe_for_lag(self, waiting: Waiting) -> None:
         """Ask the leader whether the read's index is committed, or else whether the node has it."""
-        waiting.lag_timer = None
         endpoints = self._endpoints
         if endpoints.has_applied(waiting.node, waiting.index):
             return
@@ -198,15 +206,21 @@ class LeaderWatch:
             leader = endpoints.reachable_leader if waiting.committed_at is None else None
             self._start_probe(leader or waiting.node, SILENT_S)
 
-    def _abandon_lagging(self, node: str, applied_index: int, now: float) -> None:
-        """Abandon the reads at `node` that wait for a Raft index that it should have by now."""
-        for waiting in [each for each in self._waiting if each.index]:
+    def _abandon_lagging(self, node: str, info: ClusterInfo, asked_at: float) -> None:
+        """Abandon the reads at `node` that wait for a Raft index that it should have had when it
+        was probed, at `asked_at`.
+        """
+        for waiting in list(self._waiting):
+            if waiting.needs_leader_index and info.node == info.leader:
+                waiting.needs_leader_index = False
+                waiting.index = info.applied_index
+                waiting.committed_at = None
             if waiting.committed_at is None:
-                if applied_index >= waiting.index:
-                    waiting.committed_at = now
+                if 0 < waiting.index <= info.applied_index:
+                    waiting.committed_at = monotonic()
                     self._schedule_lag_check(waiting)
-            elif waiting.node == node and applied_index < waiting.index:
-                is_overdue = waiting.lag_timer is None
+            elif waiting.node == node and info.applied_index < waiting.index:
+                is_overdue = asked_at >= waiting.committed_at + LAG_S - TIMER_SLACK_S
                 if is_overdue and self._endpoints.has_other_fit_node(node):
                     del self._waiting[waiting]
                     waiting.give_up(f"it has not applied index {waiting.index}")
@@ -299,11 +313,12 @@ class LeaderWatch:
         self._endpoints.record_latency(node, now - began, max(own, default=0))
         if info is not None:
             self._learn(info)
-            self._endpoints.record_identity(node, info.node)
+            is_drained = any(each.drained for each in info.nodes if each.id == info.node)
+            self._endpoints.record_identity(node, info.node, is_drained=is_drained)
             self._endpoints.record_applied(node, info.applied_index)
             if is_suspended and info.applied_index >= committed_index and _has_contact(info):
                 self._endpoints.resume(node, now)
-            self._abandon_lagging(node, info.applied_index, now)
+            self._abandon_lagging(node, info, began)
             if _is_steady(info):
                 self._steady_at[node] = began
             gone = [each.id for each in info.nodes if (each.last_seen_ms or 0) >= NO_CONTACT_MS]
