@@ -12,13 +12,15 @@ import msgpack  # type: ignore[import-untyped]  # it ships no types
 import msgspec
 
 from ...common.removed_jobs import RemovedJobs
-from ..errors import ClientUnusable
+from ..errors import ClientUnusable, CuteError
 from ..models.decoding import convert_response
+from ..models.groups import tx_receipt_from
 from ..protocol import wire
 from ..record import Record
 from ..transport.call import Call
 from ..transport.caller import ClusterCaller
 from ..transport.retry import Attempts
+from . import reruns
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,6 +135,18 @@ class Exchange:
         return WorkResponse(
             response.lease or 0, jobs, response.lost, response.suspects or [], response.removed
         )
+
+    async def claim_first_rerun(self, group: str, stream: str, record: Record) -> bool:
+        """Record a job's rerun after a lost lease; return whether it is known to be the first."""
+        if not reruns.is_remembered(record):
+            return False
+        call = reruns.build_claim(group, stream, record)
+        attempts = Attempts(monotonic() + self._timeout_s)
+        try:
+            receipt = await self._caller.call(call, attempts, tx_receipt_from)
+        except CuteError:
+            return False  # the worker's next request reports a lasting failure
+        return not receipt.duplicate
 
     async def pause(self, seconds: float) -> None:
         """Wait. Raises ClientUnusable as soon as the client is closed."""

@@ -50,6 +50,7 @@ class Job:
         "_exit_guard",
         "_has_dead_letters",
         "_has_ended",
+        "_is_first_rerun",
         "_pid",
         "_stream",
         "_taker",
@@ -91,6 +92,8 @@ class Job:
         """
         self.is_suspect = False
         """True if a worker became unresponsive while it held this job."""
+        self._is_first_rerun: bool | None = None
+        """True if that has happened only once (`reruns.py`); None until the cluster was asked."""
         self.is_begun = False
         self.is_noted = False
         """True once the cluster knows the job's outcome."""

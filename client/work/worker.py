@@ -103,6 +103,7 @@ class Worker:
             lambda: self._held.keys(),
             self._ended,
             self._report_started,
+            lambda record: exchange.claim_first_rerun(group, stream, record),
             self._deliver_jobs,
             self._turns,
         )
@@ -346,10 +347,6 @@ class Worker:
             await asyncio.gather(*tasks, return_exceptions=True)
             self._loop.call_soon(self._arrived.set)  # deferred: `fetch` must see the task done
 
-    def _shares_process(self) -> bool:
-        """Return whether another worker's crash may make a job of this one a dead letter."""
-        return self._attempts is not None and self._turns.has_other_workers()
-
     def _free_slots(self) -> int:
         """Return the number of jobs to ask for."""
         if self.is_stopped or self._suspects.are_there:
@@ -370,7 +367,8 @@ class Worker:
                 self._wanted.clear()
                 await self._wanted.wait()
                 continue
-            ends_at, was_shared = uptime_s() + self._ttl_s, self._shares_process()
+            ends_at = uptime_s() + self._ttl_s
+            was_shared = self._suspects.shares_process()
             try:
                 taken = await self._send(take=count)
                 failures = 0
@@ -396,8 +394,8 @@ class Worker:
                 job.is_suspect = job.record.offset in taken.suspects
             self._held.update(dict.fromkeys(jobs))
             self._may_be_more = len(jobs) == count
-            if taken.suspects and not was_shared and self._shares_process():
-                # They may count as begun while they wait for a turn: fetch them again.
+            if jobs and not was_shared and self._suspects.shares_process():
+                # They may count as begun, and be blamed for the new worker: fetch them again.
                 self._return_jobs(jobs)
                 self._has_reports.set()
             elif taken.suspects:
@@ -528,7 +526,7 @@ class Worker:
         # A job for a waiting loop counts as begun at once, unless it has only one attempt or other
         # jobs may run: one of those might crash this process, and this job would be blamed.
         is_ahead = self._attempts == 1 or take > 1 or not self._fetching or bool(self._held)
-        is_ahead = is_ahead or self._shares_process()
+        is_ahead = is_ahead or self._suspects.shares_process()
         ends_at = uptime_s() + self._ttl_s
         wait_s = min(POLL_S, self._ttl_s / 3) if take else 0.0
         try:

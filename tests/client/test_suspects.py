@@ -33,6 +33,7 @@ class Cluster:
         self.rng = rng
         self.attempts = attempts
         self.dead: set[int] = set()
+        self.reruns = Counter[int]()
         self.feed = GroupFeed()
         self.feed.append(*[b"x"] * JOBS)
         number = self.feed.machine.streams["s"].id
@@ -102,6 +103,12 @@ class Process:
         ]
         return WorkResponse(taken.lease or 0, jobs, taken.lost, taken.suspects or [], [])
 
+    async def claim_first_rerun(self, group: str, stream: str, record: Record) -> bool:
+        await self.some_time()
+        self.cluster.reruns[record.offset] += 1
+        await self.some_time()
+        return self.cluster.reruns[record.offset] == 1
+
     async def some_time(self) -> None:
         for _ in range(self.cluster.rng.randrange(4)):
             await asyncio.sleep(0)
@@ -159,7 +166,7 @@ async def test_only_the_job_that_crashes_its_worker_becomes_a_dead_letter(
         assert max(crashes.values()) <= attempts + 1, f"seed {seed}"
 
 
-@pytest.mark.parametrize("attempts", [1, 3])
+@pytest.mark.parametrize("attempts", [1, 2, 3, 4])
 async def test_job_that_crashes_the_process_makes_no_dead_letter_in_another_queue(
     attempts: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -168,6 +175,7 @@ async def test_job_that_crashes_the_process_makes_no_dead_letter_in_another_queu
     for seed in range(extent(5, 100)):
         rng = Random(seed)
         queues = {Cluster(rng, attempts): set(rng.sample(range(JOBS), n)) for n in (2, 1, 0)}
+        crashes = Counter[tuple[Cluster, int]]()
         async with asyncio.timeout(60):
             while not all(cluster.is_over() for cluster in queues):
                 crashed, workers = asyncio.Event(), []
@@ -175,9 +183,12 @@ async def test_job_that_crashes_the_process_makes_no_dead_letter_in_another_queu
                     workers.append(Process(cluster, rng.choice((1, 3)), guilty - cluster.dead))
                     workers[-1].crashed = crashed
                 await asyncio.gather(*(each.run(queues) for each in workers))
+                for each in workers:
+                    crashes.update((each.cluster, offset) for offset in each.begun & each.guilty)
                 for cluster in queues:
                     cluster.feed.now += TTL_MS
         assert [cluster.dead for cluster in queues] == [*queues.values()], f"seed {seed}"
+        assert max(crashes.values()) <= max(attempts, 3), f"seed {seed}"
 
 
 @pytest.mark.parametrize("attempts", [3, 5])
@@ -198,17 +209,15 @@ async def test_jobs_after_a_crashing_job_keep_all_their_attempts(
         assert first_attempts == dict.fromkeys(range(JOBS), 1), f"seed {seed}"
 
 
-async def test_kept_turn_protects_a_last_attempt_until_it_is_reported() -> None:
-    """Its outcome is sent only with the request that begins the next suspect."""
+async def test_last_attempt_keeps_its_turn_until_it_is_reported() -> None:
+    """Its outcome may be sent only with the request that begins the next suspect."""
     last = cast("Any", SimpleNamespace(admitted_at=None, is_noted=False, ends_at=math.inf))
     own, other = turns.Turns(lambda: [last]), turns.Turns(list)
     with own.joined(), other.joined():
         await own.wait_for(turn := own.ask(last))
         own.begin(turn, [last])
-        turn.kept_until = turn.busy_at = math.inf
 
         await own.wait_for(own.ask(None))
         assert other.must_wait()
         last.is_noted = True
-        await own.wait_for(own.ask(None))
         assert not other.must_wait()

@@ -1,0 +1,55 @@
+"""The cluster's memory of the jobs that have been run again after a lost lease.
+
+A job's own state does not tell its first lost lease from its second, unless the second counts as an
+attempt, which may make a dead letter. So a rerun is recorded as the idempotency key of a
+transaction that changes nothing. That is replicated, needs only a worker's rights, and leaves the
+job as workers and nodes of every release expect it.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import time
+from contextlib import suppress
+
+from ...common.moments import due_header, due_ms
+from ..protocol import wire
+from ..record import Record
+from ..transport.call import Call
+
+REMEMBERED_S = 24 * 3600
+"""Time for which the cluster keeps a transaction's idempotency key."""
+
+
+def is_remembered(record: Record) -> bool:
+    """Return whether the job is recent enough for the cluster to know of an earlier rerun.
+
+    Otherwise, in a program that runs once a day, every crash of a job would pass for its first.
+    """
+    return _due_for_s(record) < REMEMBERED_S
+
+
+def build_claim(group: str, stream: str, record: Record) -> Call:
+    """Return the transaction that records a job's rerun; after the first it is a duplicate."""
+    # The timestamp tells the job from one at the same offset of a recreated stream.
+    identity = f"{group}\n{stream}\n{record.offset}\n{record.timestamp}"
+    key = f"rerun-{hashlib.sha256(identity.encode()).hexdigest()[:32]}"
+    no_jobs = {"group": group, "stream": stream, "lease": 0, "offsets": []}
+    return Call(
+        "POST",
+        wire.build_path("v1", "tx"),
+        headers={wire.IDEMPOTENCY_KEY_HEADER: key},
+        body=wire.pack_transaction([], [], [no_jobs]),
+        content_type=wire.MSGPACK,
+        writes=True,
+        tells_timeout=True,
+    )
+
+
+def _due_for_s(record: Record) -> float:
+    """Return the time since a worker could first have taken the record."""
+    due_at_ms = record.timestamp or 0
+    if (name := due_header(record.headers)) is not None:
+        with suppress(ValueError):
+            due_at_ms = max(due_at_ms, due_ms(record.headers[name]))
+    return time.time() - due_at_ms / 1000
