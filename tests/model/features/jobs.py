@@ -96,6 +96,32 @@ async def append_for_waiting_worker(run: Run) -> None:
         await work_until(queue.end)
 
 
+@operation()
+async def rerun_beside_another_queue(run: Run) -> None:
+    """Lose the response with a job; its only attempt then awaits a worker of the same process."""
+    queue = await ending_in_a_marker(run)
+    groups = [f"{name}-{len(run.steps)}" for name in ("rerun", "beside")]
+    letters = await run.partition(lambda each: each.topic != queue.topic)
+    letters.marks = letters.marks or {}
+    for group in groups:
+        await run.log.commit_offset(group, queue.name, queue.end - 1)
+    exchange = run.log.work(queue.name, group=groups[0], ttl=0.001)._exchange
+    while not (await exchange.send_reports([], take=1, is_ahead=True, wait_s=1)).jobs:
+        pass
+    async with (
+        run.log.work(queue.name, group=groups[0], attempts=1, dead_letters=letters.name) as first,
+        run.log.work(queue.name, group=groups[1]) as second,
+        await anext(first) as rerun,
+        await anext(second) as beside,
+    ):
+        pass
+    expect("a rerun", rows_of([rerun.record, beside.record]), [queue.entries[-1].row] * 2)
+    expect("attempt of a rerun", (rerun.is_suspect, rerun.attempt), (True, 1))
+    for group in groups:
+        expect(f"offset of {group}", await run.log.committed_offset(group, queue.name), queue.end)
+        await run.log.delete_group(group)
+
+
 def _check_job(queue: Partition, row: Row, last_of_key: dict) -> None:
     what = f"job {row.offset} of {queue.name}"
     expect(what, row, queue.entries[row.offset].row)
