@@ -178,6 +178,10 @@ class GroupCalls(TermCalls):
         self._caller.session.advance(lease.index)
         return replace(lease, cluster=self._caller.session.cluster)
 
+    def _is_renewal_waiting(self, group: str, stream: str) -> bool:
+        """Return whether a call of `lease` is in flight, on a connection that is still open."""
+        return self._caller.is_waiting(_group_path(group, stream, "lease"))
+
     async def release_lease(self, lease: Lease, *, timeout: float | None = None) -> None:
         """Release a lease; a no-op if it expired. Raises LeaseLost if another member holds it."""
         if not isinstance(lease, Lease):

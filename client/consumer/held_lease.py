@@ -72,6 +72,8 @@ class HeldLease:
         """The earliest time of a close that is noticed now; infinite if it is noticed at once."""
         self._iterations_left = 0
         """Iterations that a cancelled `notice_close` leaves to the next one."""
+        self._loop_has_run = asyncio.Event()
+        """Set by the event loop's first iteration after `notice_close`."""
 
     @property
     def remaining_s(self) -> float:
@@ -82,7 +84,19 @@ class HeldLease:
         return self._ends_at - uptime_s()
 
     async def notice_close(self, since: float) -> None:
-        """Let the event loop notice a closed connection; it may have been blocked since `since`."""
+        """Let the event loop notice a closed connection; it may have been blocked since `since`.
+
+        An iteration of a busy loop is costly. None is needed while the renewal's connection is
+        open, unless the program never awaits: renewals and commits then depend on these.
+        """
+        has_awaited = self._loop_has_run.is_set()
+        if not (has_awaited and self._log._is_renewal_waiting(self._group, self._stream)):
+            await self._let_loop_run(since)
+        self._iterations_left = 0
+        self._loop_has_run.clear()
+        asyncio.get_running_loop().call_soon(self._loop_has_run.set)
+
+    async def _let_loop_run(self, since: float) -> None:
         self._unnoticed_since = since
         try:
             self._iterations_left = self._iterations_left or _NOTICE_ITERATIONS

@@ -144,8 +144,9 @@ async def test_holder_that_never_awaits_notices_a_closed_connection(
         await proxy.start()
 
 
+@pytest.mark.parametrize("iterations", [0, 1, 2])
 async def test_holder_that_blocks_the_loop_counts_from_before_it_did(
-    node: Node, proxy: RestartingProxy, log: AsyncClient
+    node: Node, proxy: RestartingProxy, log: AsyncClient, iterations: int
 ) -> None:
     """The connection closes while the handler runs, so a standby may have the lease already."""
     async with log.consume("orders", group="mails") as orders:
@@ -154,10 +155,31 @@ async def test_holder_that_blocks_the_loop_counts_from_before_it_did(
         proxy._server.close()
         for writer in proxy._open:
             writer.get_extra_info("socket").shutdown(socket.SHUT_RDWR)
+        for _ in range(iterations):  # the close is on its way to the renewal's task
+            await asyncio.sleep(0)
         time.sleep(2 * AWAY_S)  # noqa: ASYNC251
         assert await orders.batch(2, timeout=0.05) == []
         await proxy.stop()
         await proxy.start()
+
+
+@pytest.mark.parametrize("method", ["consume", "consume_log"])
+@pytest.mark.parametrize("take", [anext, lambda orders: orders.batch(1)], ids=["next", "batch"])
+async def test_fetched_record_costs_no_iteration_of_the_loop_if_the_handler_awaits(
+    node: Node, log: AsyncClient, method: str, take: Any
+) -> None:
+    async with getattr(log, method)("orders", group="mails") as orders:
+        await anext(orders)
+        await until(lambda: node.context.polls)
+        has_yielded = []
+        for _ in range(10):
+            await asyncio.sleep(0)
+            orders._yield_at = 0.0  # as after a slow iteration
+            iterated = asyncio.Event()
+            asyncio.get_running_loop().call_soon(iterated.set)
+            await take(orders)
+            has_yielded.append(iterated.is_set())
+    assert sum(has_yielded) <= 2  # a renewal's response may arrive meanwhile
 
 
 async def test_calls_that_are_cancelled_on_a_busy_loop_still_get_a_record(log: AsyncClient) -> None:
