@@ -24,7 +24,9 @@ class PageCollector:
         self.records: list[Record] = []
         self.is_whole = False
         """True if the read has reached the end of the requested range."""
-        self.next: ReadOptions | None = replace(asked, limit=min(asked.limit, PAGE_RECORDS))
+        self.next: ReadOptions | None = asked
+        if asked.limit > PAGE_RECORDS:
+            self.next = replace(asked, limit=PAGE_RECORDS)
         self._asked = asked
         self._is_limited = is_limited
         self._size = 0

@@ -25,7 +25,7 @@ _told: set[str] = set()
 """Warnings already logged about a time that was passed as an offset."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)  # not frozen, which would make it five times as costly to create
 class ReadOptions:
     """The arguments of `read_page`. Raises TypeError or ValueError that names the option."""
 

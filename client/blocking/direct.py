@@ -1,8 +1,8 @@
-"""The direct connection: a framed connection on which a calling thread sends its own append.
+"""Direct connections, on which a calling thread sends its own append or read.
 
-It belongs to one append at a time, and the event loop does not watch it otherwise. The thread waits
+Each serves one request at a time, and the event loop does not watch it otherwise. The thread waits
 for a prompt response itself. For a late one the loop takes over the wait, so that the leader watch,
-cancellation and `close` apply as to any other request, and the append is not sent again.
+cancellation and `close` apply as to any other request, and it is not sent again.
 """
 
 from __future__ import annotations
@@ -12,10 +12,11 @@ import logging
 import select
 import socket
 import ssl
+from abc import ABC, abstractmethod
 from collections.abc import Callable
 from contextlib import suppress
 from time import monotonic
-from typing import Final, TypeVar
+from typing import Any, Final, Generic, TypeVar
 from urllib.parse import urlsplit
 from weakref import WeakSet, finalize
 
@@ -39,9 +40,11 @@ _RECEIVED_BYTES_MAX: Final = 16 * 1024
 """Size of a read: a whole TLS record, so that no decrypted bytes are hidden from `poll`."""
 
 T = TypeVar("T")
+R = TypeVar("R")
+D = TypeVar("D", bound="DirectSocket[Any]")
 
 
-class DirectConnection:
+class DirectSocket(ABC, Generic[R]):
     """A non-blocking socket, with or without TLS, for one request at a time."""
 
     def __init__(self, node: str, connected: socket.socket) -> None:
@@ -51,12 +54,9 @@ class DirectConnection:
         self._poll = select.poll()
         self._poll.register(connected, select.POLLIN)
         self._unsent = b""
-        self._received = b""
-        self._last_id = 0
         self._is_idle = False
         """True once a request has its response; an interrupt or a failure leaves it False."""
         self._used_at = monotonic()
-        self._frame_bytes_max = 0
         self._waiter: asyncio.Future[None] | None = None
         # An interrupt may keep its user from closing it. In a reference cycle, `__del__` could run
         # after the socket's own finalizer, which warns.
@@ -70,48 +70,38 @@ class DirectConnection:
     def is_idle(self) -> bool:
         return self._is_idle
 
+    @abstractmethod
     def is_usable(self, now: float) -> bool:
-        """Return whether an append may be sent. Anything to read means that the node has closed."""
-        return now - self._used_at < IDLE_S and not self._poll.poll(0)
-
-    def fits(self, head: bytes, batch: bytes) -> bool:
-        return frames.append_size(head, batch) <= self._frame_bytes_max
+        """Return whether a request may be sent."""
 
     # ---- on the calling thread
 
-    def append(
-        self, head: bytes, batch: bytes, wait_s: float
-    ) -> ReceiptResponse | ProblemResponse | None:
-        """Send an append and return its response; None if that takes longer than `wait_s`, or the
-        socket is full. Raises NoResponse.
-        """
+    def _start_request(self, request: bytes) -> bool:
+        """Send a request; return False if the socket is full. Raises NoResponse."""
         self._is_idle = False
         self._used_at = monotonic()
-        self._last_id = self._last_id % 0xFFFF_FFFF + 1
-        self._unsent = frames.append_frame(self._last_id, head, batch)
-        is_waiting = False
+        self._unsent = request
+        self._try_step(self._send)
+        return not self._unsent
+
+    def _try_step(self, step: Callable[[], T]) -> T | None:
+        """Return the result of `step`; None if the socket is not ready. Raises NoResponse."""
         try:
-            self._send()
-            is_waiting = True
-            is_ready = self._poll.poll(wait_s * 1000)
-            is_waiting = False
-            if is_ready:
-                return self._parse_response(self._receive())
+            return step()
         except (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError):
-            pass
+            return None
         except (OSError, MalformedFrame, msgspec.MsgspecError) as error:
-            if is_waiting or (isinstance(error, OSError) and error.errno is None):
+            if isinstance(error, OSError) and error.errno is None:
                 raise  # not from the socket: a signal handler's TimeoutError, for example
             raise NoResponse(str(error)) from error
-        return None
 
     # ---- on the event loop
 
-    async def response(self, timeout_s: float) -> ReceiptResponse | ProblemResponse:
-        """Finish an append for which `append` returned None. Raises NoResponse."""
+    async def response(self, timeout_s: float) -> R:
+        """Finish a request for which the calling thread got no response. Raises NoResponse."""
         try:
             async with asyncio.timeout(self._used_at + timeout_s - monotonic()):
-                return self._parse_response(await self._send_and_receive())
+                return await self._send_and_receive(self._receive_response)
         except TimeoutError as error:
             raise NoResponse(str(error) or f"no response within {timeout_s:.1f} s") from error
         except (OSError, MalformedFrame, msgspec.MsgspecError) as error:
@@ -121,29 +111,15 @@ class DirectConnection:
         """Complete the handshakes. Raises NoResponse, OSError, MalformedFrame, MsgspecError."""
         if isinstance(self._socket, ssl.SSLSocket):
             await self._retry_until_ready(self._socket.do_handshake)
-        hello = await self._exchange_hello(frames.PREAMBLE)
-        if hello.needs_token and token is not None:
-            hello = await self._exchange_hello(frames.token_frame(token))
-        if hello.needs_token:
-            raise PermissionError("the node needs a token")
-        self.cluster, self._frame_bytes_max = hello.cluster or None, hello.frame_bytes_max
-        self._is_idle = not self._received
 
     def interrupt(self) -> None:
         """End the event loop's wait on this connection, if there is one."""
         if self._waiter is not None and not self._waiter.done():
             self._waiter.set_exception(NoResponse("the connection was closed"))
 
-    async def _exchange_hello(self, request: bytes) -> frames.Hello:
-        self._unsent = request
-        frame = await self._send_and_receive()
-        if frame.kind != frames.HELLO:
-            raise MalformedFrame(f"expected a HELLO frame, got kind {frame.kind}")
-        return frames.hello_in(frame.payload)
-
-    async def _send_and_receive(self) -> Frame:
+    async def _send_and_receive(self, receive: Callable[[], T]) -> T:
         await self._retry_until_ready(self._send)
-        return await self._retry_until_ready(self._receive)
+        return await self._retry_until_ready(receive)
 
     async def _retry_until_ready(self, step: Callable[[], T]) -> T:
         """Call `step` until it no longer has to wait for the socket."""
@@ -173,7 +149,56 @@ class DirectConnection:
         while self._unsent:
             self._unsent = self._unsent[self._socket.send(self._unsent) :]
 
-    def _receive(self) -> Frame:
+    @abstractmethod
+    def _receive_response(self) -> R: ...
+
+
+class DirectConnection(DirectSocket[ReceiptResponse | ProblemResponse]):
+    """The direct connection for appends, in the framed protocol."""
+
+    def __init__(self, node: str, connected: socket.socket) -> None:
+        super().__init__(node, connected)
+        self._received = b""
+        self._last_id = 0
+        self._frame_bytes_max = 0
+
+    def is_usable(self, now: float) -> bool:
+        """Return whether an append may be sent. Anything to read means that the node has closed."""
+        return now - self._used_at < IDLE_S and not self._poll.poll(0)
+
+    def fits(self, head: bytes, batch: bytes) -> bool:
+        return frames.append_size(head, batch) <= self._frame_bytes_max
+
+    def append(
+        self, head: bytes, batch: bytes, wait_s: float
+    ) -> ReceiptResponse | ProblemResponse | None:
+        """Send an append and return its response; None if that takes longer than `wait_s`, or the
+        socket is full. Raises NoResponse.
+        """
+        self._last_id = self._last_id % 0xFFFF_FFFF + 1
+        is_sent = self._start_request(frames.append_frame(self._last_id, head, batch))
+        if is_sent and self._poll.poll(wait_s * 1000):
+            return self._try_step(self._receive_response)
+        return None
+
+    async def handshake(self, token: str | None) -> None:
+        await super().handshake(token)
+        hello = await self._exchange_hello(frames.PREAMBLE)
+        if hello.needs_token and token is not None:
+            hello = await self._exchange_hello(frames.token_frame(token))
+        if hello.needs_token:
+            raise PermissionError("the node needs a token")
+        self.cluster, self._frame_bytes_max = hello.cluster or None, hello.frame_bytes_max
+        self._is_idle = not self._received
+
+    async def _exchange_hello(self, request: bytes) -> frames.Hello:
+        self._unsent = request
+        frame = await self._send_and_receive(self._receive_frame)
+        if frame.kind != frames.HELLO:
+            raise MalformedFrame(f"expected a HELLO frame, got kind {frame.kind}")
+        return frames.hello_in(frame.payload)
+
+    def _receive_frame(self) -> Frame:
         while True:
             more = self._socket.recv(_RECEIVED_BYTES_MAX)
             if not more:
@@ -185,7 +210,8 @@ class DirectConnection:
                     self._received = data  # the node is closing: never idle again
                 return whole[0]
 
-    def _parse_response(self, frame: Frame) -> ReceiptResponse | ProblemResponse:
+    def _receive_response(self) -> ReceiptResponse | ProblemResponse:
+        frame = self._receive_frame()
         if frame.request_id != self._last_id:
             raise NoResponse("the node is closing the connection")
         response = frames.parse_response(frame)
@@ -193,23 +219,24 @@ class DirectConnection:
         return response
 
 
-class DirectPool:
-    """The owner of a client's direct connection. Any thread may `take_idle` it and `release`; the
+class DirectPool(Generic[D]):
+    """The owner of one direct connection. Any thread may `take_idle` it and `release`; the
     other methods run on the event loop.
     """
 
-    def __init__(self, trust: ssl.SSLContext | None, token: str | None) -> None:
+    def __init__(self, trust: ssl.SSLContext | None, token: str | None, kind: type[D]) -> None:
+        self._kind = kind
         self._trust = trust
         self._token = token
-        self._idle: list[DirectConnection] = []
+        self._idle: list[D] = []
         """The connection, unless it is in use. Popping it is atomic, so no lock is needed."""
-        self._open: WeakSet[DirectConnection] = WeakSet()
+        self._open: WeakSet[D] = WeakSet()
         self._opening: asyncio.Task[None] | None = None
         self._opens_at = float("-inf")
         """Earliest time of the next opening."""
         self._is_closed = False
 
-    def take_idle(self, node: str, cluster: str | None, now: float) -> DirectConnection | None:
+    def take_idle(self, node: str, cluster: str | None, now: float) -> D | None:
         """Return the idle connection if it leads to `node` of `cluster`; otherwise close it."""
         try:
             connection = self._idle.pop()
@@ -220,7 +247,7 @@ class DirectPool:
         connection.close()
         return None
 
-    def release(self, connection: DirectConnection) -> None:
+    def release(self, connection: D) -> None:
         if not connection.is_idle or self._idle:
             connection.close()
             return
@@ -229,7 +256,7 @@ class DirectPool:
             self._close_idle()
 
     def open_soon(self, node: str) -> None:
-        """Connect to `node` in the background; appends use the event loop meanwhile."""
+        """Connect to `node` in the background; requests use the event loop meanwhile."""
         is_due = self._opening is None and monotonic() >= self._opens_at
         if is_due and not (self._idle or self._is_closed) and has_poll():
             self._opening = asyncio.create_task(self._connect(node))
@@ -240,7 +267,7 @@ class DirectPool:
         trust = current_tls_context(self._trust) if url.scheme == "https" else None
         port = url.port or (80 if trust is None else 443)
         try:
-            connection = DirectConnection(node, await connected_socket(url.hostname, port, trust))
+            connection = self._kind(node, await connected_socket(url.hostname, port, trust))
             self._open.add(connection)
             try:
                 async with asyncio.timeout(CONNECT_TIMEOUT_S):

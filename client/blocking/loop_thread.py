@@ -94,11 +94,14 @@ class LoopThread:
             if call.is_refused:
                 work.close()
 
-    def run_inline(self, work: Coroutine[Any, Any, T], lifetime: Lifetime) -> T:
+    def run_inline(
+        self, work: Coroutine[Any, Any, T], lifetime: Lifetime, *, writes: bool = True
+    ) -> T:
         """Like `run`, but run `work` on this thread until it awaits `lifetime.switch_to_loop`.
 
         That saves two thread switches if it never does. One call at a time gets to do this; the
-        others start on the loop, which sends their requests together.
+        others start on the loop, which sends their requests together. A write keeps its turn until
+        it ends. A read gives it up at the switch, since it may be a long poll.
         """
         if not self.is_running or self.is_current or is_patched():
             return self.run(work)
@@ -108,24 +111,26 @@ class LoopThread:
             # handler can come between them. The same holds for `finally`.
             if lifetime.calling_thread is None:
                 lifetime.calling_thread, is_chosen = this_thread, True
-            return self._start_inline(work) if is_chosen else self.run(work)
+                work.send(None)
+                if writes:
+                    return self._continue_write(work)
+        except StopIteration as end:
+            return cast("T", end.value)
         finally:
             if is_chosen:
                 lifetime.calling_thread = None
+        return self.run(work)
 
-    def _start_inline(self, work: Coroutine[Any, Any, T]) -> T:
-        try:
-            work.send(None)
-            while True:
-                call = _Call(work, deliver_to_this_thread)
-                try:
-                    return self._runner.run(call)
-                except ClientUnusable as refusal:
-                    if not call.is_refused:
-                        raise
-                    work.throw(refusal)  # only `work` knows whether it has sent anything
-        except StopIteration as end:
-            return cast("T", end.value)
+    def _continue_write(self, work: Coroutine[Any, Any, T]) -> T:
+        """Run the rest of `work` on the loop. Raises StopIteration if it ends on this thread."""
+        while True:
+            call = _Call(work, deliver_to_this_thread)
+            try:
+                return self._runner.run(call)
+            except ClientUnusable as refusal:
+                if not call.is_refused:
+                    raise
+                work.throw(refusal)  # only `work` knows whether it has sent anything
 
     def submit(self, work: Coroutine[Any, Any, object]) -> Latch:
         """Schedule `work`, unless the loop is stopped; return a latch that is set when it ends."""

@@ -16,6 +16,7 @@ import asyncio
 import struct
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache
 from itertools import repeat
@@ -320,6 +321,19 @@ def import_codecs(compression: str | None) -> None:
     _crc32c()
     if compression is not None:
         (_zstd if CODECS[compression] == 1 else _lz4)()
+
+
+@cache
+def import_decoders() -> None:
+    """Import the libraries that any stored batch may need."""
+    for compression in CODECS:
+        with suppress(ImportError):  # an error only once a batch needs it
+            import_codecs(compression)
+
+
+def has_decoders() -> bool:
+    """Return whether `import_decoders` has run."""
+    return import_decoders.cache_info().currsize > 0
 
 
 @cache

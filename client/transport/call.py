@@ -46,6 +46,8 @@ class Call:
     """True if the route takes a `timeout_ms` parameter."""
     framed: FramedAppend | None = None
     """The request as an append frame, if it can be one; `body` is then its batch."""
+    is_inline: bool = False
+    """True for a read whose callers can continue on a calling thread after the response."""
     affinity: Affinity | None = None
     """The series that the request belongs to, if one node should serve all of it."""
     min_index: int = 0
