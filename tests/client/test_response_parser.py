@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import random
 import weakref
 from contextlib import suppress
 
@@ -10,6 +11,7 @@ import h11
 import pytest
 
 from cute_logger.client.transport.response_parser import InvalidResponse, ResponseParser
+from support.extent import extent
 
 OK = b"HTTP/1.1 200 OK\r\nCute-Node: n1\r\n"
 SIZED = b"Content-Length: 5\r\n\r\nhello"
@@ -128,6 +130,18 @@ def test_refuses_what_h11_refuses(case: str) -> None:
 def test_everything_but_the_body_is_limited(start: bytes, filler: bytes) -> None:
     with pytest.raises(InvalidResponse, match=f"exceeds {HEAD_BYTES_MAX} bytes"):
         parse(start + filler * 2 * HEAD_BYTES_MAX, 100)
+
+
+def test_damaged_response_is_refused_or_parsed_as_by_h11() -> None:
+    rng = random.Random(1)
+    for _ in range(extent(2_000, 40_000)):
+        data = bytearray(rng.choice([*ACCEPTED.values()]))
+        position = rng.randrange(len(OK), len(data))
+        data[position : position + rng.randrange(2)] = [rng.choice(b"\r\n\0\t :,;5\xff")]
+        with suppress(InvalidResponse, h11.RemoteProtocolError):
+            parser = parse(bytes(data), rng.choice([7, 1000]))
+            status, _, body = parse_with_h11(bytes(data))
+            assert (parser.status, parser.body.getvalue()) == (status, body), data
 
 
 @pytest.mark.parametrize("excess", [b"junk", b"HT", OK + SIZED])
