@@ -117,7 +117,8 @@ class TimeSlices:
     def spend(self, cost_us: int) -> None:
         """Charge `cost_us` to the current time slice without waiting."""
         self._left_us = max(self._left_us - cost_us, -DEBT_US_MAX)
-        if not self._is_running:
+        # Starting a slice takes an iteration of the event loop, too much for each lone request.
+        if not self._is_running and self._left_us <= SLICE_US // 2:
             self._is_running = True
             asyncio.get_running_loop().call_soon(self._start_next_slice)
 
