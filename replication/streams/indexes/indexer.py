@@ -46,6 +46,8 @@ from .tree_content import TreeContent, value_extractor
 logger = logging.getLogger("cute_logger.replication.indexes.indexer")  # the released name
 
 PIECE_BYTES: Final = 256 << 10
+IDLE_CHECK_S: Final = 0.08
+"""Time between checks while no indexed stream grows; below the period of heartbeats."""
 CHECK_S: Final = 0.01
 """Polling interval of the indexer while it has no work."""
 LOOKS_MAX: Final = 64
@@ -105,6 +107,9 @@ class Indexer:
         self._seen = -1
         self._is_busy = False
         self._check_at = 0.0
+        self._idle_until = 0.0
+        self._idle_ends: list[int] = []
+        """The ends of the indexed streams when no index had a step."""
         self._flushed_bytes = 0
         self._logged: set[IndexRef] = set()
         self._now = 0.0
@@ -144,7 +149,7 @@ class Indexer:
 
     def poll_soon(self) -> None:
         """Check for work at once, because a search is waiting."""
-        self._check_at = 0.0
+        self._check_at = self._idle_until = 0.0
 
     def describe(self, stream_name: str, name: str, definition: IndexDefinition) -> IndexInfo:
         """Describe an index's state on this node; for a dropped one, only its definition."""
@@ -179,18 +184,26 @@ class Indexer:
             return
         self._now = now
         if self._seen != self._machine.index_changes:
+            self._idle_until = 0.0
             self._reconcile()
             if self._is_busy:
                 return
-        if not self._order:
+        if not self._order or (now < self._idle_until and self._stream_ends() == self._idle_ends):
             return
+        self._idle_until = 0.0
         if self._is_short():
             self._postpone_rebuilds()
         else:
             for _ in range(min(len(self._order), LOOKS_MAX)):
                 if self._start_step(self._next_index(), now):
                     return
+            if len(self._order) <= LOOKS_MAX:
+                self._idle_until = now + IDLE_CHECK_S
+                self._idle_ends = self._stream_ends()
         self._check_at = now + CHECK_S
+
+    def _stream_ends(self) -> list[int]:
+        return [content.stream.next_offset for content in self._order]
 
     def _reconcile(self) -> None:
         """Start building new secondary indexes, and remove dropped ones."""
