@@ -29,6 +29,7 @@ from .errors import ClientUnusable
 from .json_values import to_json
 from .lazy import LazyAttribute
 from .native import thread_id, unpatched_attribute
+from .platforms import register_at_fork
 from .producer.producer import BatchingProducer, ProducerConfig
 from .record import Record
 from .sync_client import Client
@@ -526,5 +527,4 @@ _process_end = ProcessEnd(
     flush=partial(_call_on_handlers, LogHandler._flush_in_hook),
     finish=partial(_call_on_handlers, LogHandler._finish),
 )
-if sys.platform != "win32":
-    os.register_at_fork(after_in_child=_reset_in_child)
+register_at_fork(after_in_child=_reset_in_child)

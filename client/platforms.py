@@ -12,6 +12,8 @@ from math import inf
 from typing import Final
 
 _SIGNAL_CHECK_S: Final = 0.1
+_CLOCK_BOOTTIME: Final = 7
+"""Linux's id of the clock; `time` lacks it if Python was built against an old C library."""
 
 
 def acquire_interruptibly(lock: threading.Lock, timeout_s: float = -1) -> bool:
@@ -37,3 +39,22 @@ def register_at_fork(**hooks: Callable[[], object]) -> None:
     """Call `os.register_at_fork`, except on Windows, which cannot fork."""
     if sys.platform != "win32":
         os.register_at_fork(**hooks)
+
+
+def has_hung_up(descriptor: int) -> bool:
+    """Return whether a socket's peer has closed its side; False where the system cannot tell."""
+    hang_up = getattr(select, "POLLRDHUP", None)
+    if hang_up is None:
+        return False
+    poll = select.poll()
+    poll.register(descriptor, hang_up)
+    return bool(poll.poll(0))
+
+
+def uptime_s() -> float:
+    """Return the seconds of a clock that keeps running during suspend, if the system has one."""
+    if sys.platform == "linux":
+        return time.clock_gettime(_CLOCK_BOOTTIME)
+    if sys.platform == "darwin" and hasattr(time, "CLOCK_MONOTONIC_RAW"):
+        return time.clock_gettime(time.CLOCK_MONOTONIC_RAW)  # `monotonic` stops while a Mac sleeps
+    return time.monotonic()

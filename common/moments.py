@@ -18,6 +18,7 @@ from functools import cache
 from math import ceil
 from typing import Final
 
+from .platforms import to_local_time
 from .units import normalize_text, parse_span_ms, quote_short
 
 END_MS: Final = 2**63 - 1
@@ -217,7 +218,7 @@ def moment_text(ms: int, *, exact: bool = False) -> str:
     With `exact`, milliseconds are included unless they are 0.
     """
     try:
-        moment = (_EPOCH + timedelta(milliseconds=ms)).astimezone()
+        moment = to_local_time(_EPOCH + timedelta(milliseconds=ms))
     except OverflowError:
         return f"{ms} ms"  # after the year 9999
     return moment.isoformat(" ", "milliseconds" if exact and ms % 1000 else "seconds")
@@ -298,7 +299,7 @@ def _parse_iso(
 
 def _in_local_zone(text: str, moment: datetime, *, is_day: bool) -> datetime:
     """Return `moment` in this process's zone; refuse an hour that clocks repeat or skip."""
-    first, second = (moment.replace(fold=fold).astimezone() for fold in (0, 1))
+    first, second = (to_local_time(moment.replace(fold=fold)) for fold in (0, 1))
     if first != second and not is_day:
         either = f"{first.isoformat()} or {second.isoformat()}"
         raise ValueError(

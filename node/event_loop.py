@@ -14,9 +14,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-import select
 import selectors
-import sys
 from collections import deque
 from contextlib import suppress
 from dataclasses import dataclass
@@ -24,10 +22,10 @@ from functools import partial
 from time import monotonic, thread_time
 from typing import Any, Final
 
+from .platforms import new_selector
+
 logger = logging.getLogger(__name__)
 
-READY_MAX: Final = 32
-"""Maximum number of ready sockets handled in one iteration of the event loop."""
 STALL_S: Final = 0.2
 """CPU time above which an event loop iteration counts as a stall."""
 QUIET_S: Final = 10.0
@@ -45,7 +43,7 @@ class StallStats:
 
 
 def new_event_loop() -> asyncio.AbstractEventLoop:
-    return _MonitoredLoop(_LimitedSelector() if sys.platform == "linux" else None)
+    return _MonitoredLoop(new_selector())
 
 
 def stall_stats() -> StallStats:
@@ -141,21 +139,3 @@ def _name_of(callback: object) -> str:
         with suppress(AttributeError, NotImplementedError):  # a closed one may have no protocol
             return f"{name} of {type(owner.get_protocol()).__qualname__}"
     return name
-
-
-if sys.platform == "linux":
-
-    class _Epoll:
-        """A wrapper of `select.epoll` whose `poll` returns at most READY_MAX events."""
-
-        def __init__(self) -> None:
-            self._epoll = select.epoll()
-
-        def __getattr__(self, name: str) -> Any:
-            return getattr(self._epoll, name)
-
-        def poll(self, timeout: float, maxevents: int) -> list[tuple[int, int]]:
-            return self._epoll.poll(timeout, min(maxevents, READY_MAX))
-
-    class _LimitedSelector(selectors.EpollSelector):
-        _selector_cls = _Epoll

@@ -18,6 +18,7 @@ from typing import Any, Final
 
 import msgspec
 
+from ..common.platforms import descriptor_path
 from ..common.rate_limit import RATE_LIMITED
 
 logger = logging.getLogger(__name__)
@@ -46,9 +47,9 @@ class LogFiles:
     def __init__(self) -> None:
         self._paths: dict[int, str] = {}
         for number in (1, 2):
-            with contextlib.suppress(OSError):  # not every system has /proc
+            with contextlib.suppress(OSError):
                 if stat.S_ISREG(os.fstat(number).st_mode):
-                    self._paths[number] = os.readlink(f"/proc/self/fd/{number}")
+                    self._paths[number] = descriptor_path(number)
 
     def follow(self) -> None:
         """Reopen each file that log rotation has moved away."""

@@ -12,10 +12,8 @@ import asyncio
 import contextlib
 import logging
 import os
-import resource
 import signal
 import socket
-import sys
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Final, NoReturn
@@ -32,6 +30,7 @@ from .config import ConfigError, NodeConfig
 from .http.handlers.health import why_not_ready
 from .http.handlers.status import assessed_status
 from .logs import LogFiles, LoopErrors
+from .platforms import maximize_file_limit
 from .reload import reload
 from .replica_settings import replica_config
 from .requests.admission.access import ANYBODY
@@ -44,8 +43,6 @@ logger = logging.getLogger(__name__)
 EXIT_DONE: Final = 0
 EXIT_REFUSED: Final = 1
 EXIT_REPLICA_FAILED: Final = 70
-_MAC_FILES_MAX: Final = 10_240
-"""Largest limit of open files that macOS accepts (OPEN_MAX), even if it reports no hard limit."""
 NEW_NAME_S: Final = 60.0
 """Maximum wait of a new node for its own host name, which may be mistyped."""
 _LOOKUP_S: Final = 0.5
@@ -231,9 +228,7 @@ async def _stop(config: NodeConfig, replica: Replica, server: Server) -> None:
 
 def _raise_file_limit(connections_max: int) -> None:
     """Raise the open file limit to the hard limit; warn if it is too low for `connections_max`."""
-    _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    allowed = min(hard, _MAC_FILES_MAX) if sys.platform == "darwin" else hard
-    resource.setrlimit(resource.RLIMIT_NOFILE, (allowed, hard))
+    allowed = maximize_file_limit()
     if (connections := descriptor_shares().connections) < connections_max:
         facts = {"allowed": allowed, "wanted": limit_for(connections_max)}
         logger.warning("open file limit is too low", extra=facts | {"connections_max": connections})

@@ -9,6 +9,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
+from ..common.platforms import has_drive
 from ..common.units import duration_text, parse_count, parse_duration_ms, parse_size, size_text
 from .addresses import Address, parse_address
 
@@ -54,6 +55,8 @@ _CLOCK_COLON: Final = re.compile(r"(?<=[0-9]):(?=[0-5][0-9](?![0-9]))")
 def parse_path(value: object) -> str:
     """Return a local path with `~` expanded. Raises ValueError for one that looks remote."""
     path = os.path.expanduser(parse_text(value))
+    if has_drive(path):
+        return path
     name = _CLOCK_COLON.sub("", path)
     if _ELSEWHERE.match(name) or (re.match(r"[\w.-]+:", name) and not os.path.exists(path)):
         raise ValueError(f"{path} is not a local path; for a relative path, write ./{path}")

@@ -12,16 +12,16 @@ writes and run full. `OS_FILES` is the real one. Files and folders are `str` pat
 from __future__ import annotations
 
 import errno
-import fcntl
 import mmap
 import os
 import shutil
-import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from typing import Protocol, TypeAlias
 
+from ..common.platforms import descriptor_path
 from .errors import FolderLocked
+from .platforms import BUFFERS_MAX, lock_file, sync_data, sync_names
 
 Buffer: TypeAlias = bytes | bytearray | memoryview
 
@@ -29,19 +29,12 @@ TEMPORARY_SUFFIX = ".tmp"
 
 _COPY_BYTES = 1024 * 1024
 _BLOCK_BYTES = 4096
-_BUFFERS_MAX = os.sysconf("SC_IOV_MAX")
 _FILE_MODE = 0o640
 _FOLDER_MODE = 0o750
 
-if sys.platform == "darwin":
-    # macOS has no fdatasync, and its fsync leaves the bytes in the disk's own cache.
-
-    def _sync(fd: int) -> None:
-        fcntl.fcntl(fd, fcntl.F_FULLFSYNC)
-
-    _sync_names = _sync
-else:
-    _sync, _sync_names = os.fdatasync, os.fsync
+# Test nodes replace these two, to slow the disk.
+_sync = sync_data
+_sync_names = sync_names
 
 
 class File(Protocol):
@@ -217,7 +210,7 @@ class OsFile:
     def _with_file_name(self, error: OSError) -> OSError:
         """Add the file's name to `error`: the kernel gives none for calls on a descriptor."""
         with suppress(OSError):
-            error.filename = os.readlink(f"/proc/self/fd/{self._fd}")
+            error.filename = descriptor_path(self._fd)
         return error
 
     def map(self, length: int) -> memoryview:
@@ -232,8 +225,8 @@ class OsFile:
 def _iov_groups(buffers: Sequence[Buffer]) -> Iterator[list[Buffer]]:
     """Yield the non-empty buffers in groups that one `pwritev` takes (IOV_MAX)."""
     filled = [buffer for buffer in buffers if len(buffer)]
-    for start in range(0, len(filled), _BUFFERS_MAX):
-        yield filled[start : start + _BUFFERS_MAX]
+    for start in range(0, len(filled), BUFFERS_MAX):
+        yield filled[start : start + BUFFERS_MAX]
 
 
 def _unwritten_buffers(buffers: list[Buffer], written: int) -> list[Buffer]:
@@ -331,11 +324,11 @@ def make_folders(path: str, mode: int = _FOLDER_MODE) -> None:
         OS_FILES.sync_folder(os.path.dirname(parent))
 
 
-def take_lock(path: str, flags: int, operation: int) -> Lock:
+def take_lock(path: str, flags: int, *, is_shared: bool) -> Lock:
     """Open the file and flock it, without waiting. Raises FolderLocked, OSError."""
     fd = os.open(path, flags, _FILE_MODE)
     try:
-        fcntl.flock(fd, operation | fcntl.LOCK_NB)
+        lock_file(fd, is_shared=is_shared)
     except BlockingIOError:
         os.close(fd)
         raise FolderLocked(path) from None
@@ -381,7 +374,7 @@ class OsFileSystem:
             os.close(fd)
 
     def lock(self, path: str) -> Lock:
-        lock = take_lock(path, os.O_RDWR | os.O_CREAT, fcntl.LOCK_EX)
+        lock = take_lock(path, os.O_RDWR | os.O_CREAT, is_shared=False)
         inherit_owner(path)
         return lock
 

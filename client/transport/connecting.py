@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import os
-import select
 import socket
 import ssl
-import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Final, TypeVar
@@ -15,7 +13,9 @@ from weakref import WeakSet
 
 from aiohappyeyeballs import AddrInfoType, start_connection
 
+from ...common.platforms import enable_keepalive
 from ..native import is_patched, unpatched_attribute
+from ..platforms import has_hung_up, register_at_fork
 
 CONNECT_TIMEOUT_S: Final = 2.0
 NEXT_ADDRESS_S: Final = 0.25
@@ -35,12 +35,10 @@ def is_closed_by_peer(transport: asyncio.Transport) -> bool:
 
     A request sent there would count as possibly applied. False where the system cannot tell.
     """
-    hang_up, connection = getattr(select, "POLLRDHUP", None), transport.get_extra_info("socket")
-    if hang_up is None or connection is None or connection.fileno() < 0 or is_patched():
+    connection = transport.get_extra_info("socket")
+    if connection is None or connection.fileno() < 0 or is_patched():
         return False
-    poll = select.poll()
-    poll.register(connection.fileno(), hang_up)
-    return bool(poll.poll(0))
+    return has_hung_up(connection.fileno())
 
 
 async def connect_protocol(
@@ -95,10 +93,7 @@ async def _connect_to_one(addresses: Sequence[AddrInfoType]) -> socket.socket:
     connection = await start_connection(
         addresses, happy_eyeballs_delay=NEXT_ADDRESS_S, socket_factory=_new_socket
     )
-    connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    for name, value in _KEEPALIVE.items():
-        if (option := getattr(socket, name, None)) is not None:  # not every system has all
-            connection.setsockopt(socket.IPPROTO_TCP, option, value)
+    enable_keepalive(connection, **_KEEPALIVE)
     return connection
 
 
@@ -126,5 +121,4 @@ def _release_in_child() -> None:
                 os.dup2(null.fileno(), descriptor, inheritable=False)
 
 
-if sys.platform != "win32":
-    os.register_at_fork(after_in_child=_release_in_child)
+register_at_fork(after_in_child=_release_in_child)

@@ -26,6 +26,8 @@ from cute_logger.node.setting_values import parse_path
 from cute_logger.storage.errors import StorageError
 from cute_logger.storage.filesystem import OS_FILES, inherit_owner
 
+from ..platforms.paths import from_url_path
+
 PARTIAL_SUFFIX = ".partial"
 _HAS_BUCKETS = re.compile("s3a?:|gcs?:|gs:|az:|abfss?:")
 """Schemes of storage that needs no folders, and whose buckets are never created here."""
@@ -176,7 +178,7 @@ def _folder_path(url: str, rest: str | None) -> str:
         if not rest.startswith("/"):
             raise InvalidLocation(f"{url} refers to another host: expected file:///folder")
     try:
-        path = os.path.abspath(parse_path(url if rest is None else rest))
+        path = os.path.abspath(parse_path(url if rest is None else from_url_path(rest)))
     except ValueError as error:
         wanted = "expected a local or mounted folder, or s3://bucket/folder"
         raise InvalidLocation(f"{url} is not a folder on this machine: {wanted}") from error

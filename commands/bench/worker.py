@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import json
 import selectors
+import signal
 import sys
 from collections.abc import Sequence
 
@@ -52,4 +53,5 @@ def _new_precise_loop() -> asyncio.AbstractEventLoop:
 
 
 if __name__ == "__main__":
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Windows sends the parent's Ctrl-C here too
     serve(open_cute)

@@ -22,4 +22,6 @@ def missing_dependency_message(error: ModuleNotFoundError) -> str:
     """Return a message that names the missing dependency; raise `error` if the module is ours."""
     if error.name is None or error.name.startswith("cute_logger"):
         raise error
+    if error.name in sys.stdlib_module_names:
+        return f"this Python lacks the standard module {error.name}"
     return f"nodes and their tools need {error.name}: install the package with its extra node"

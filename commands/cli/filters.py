@@ -14,6 +14,7 @@ import click
 from ...client import AsyncClient, CuteError
 from ...common.contains import excluded_text
 from ...common.filter_hints import SAMPLE_BYTES, SAMPLE_RECORDS, filter_hints
+from ...common.platforms import descriptor_path
 from ...common.where import (
     Groups,
     field_names,
@@ -127,7 +128,10 @@ def redirection_message(words: Sequence[str]) -> str | None:
     Of `ms>2000`, a shell passes on the word `ms`, and sends stdout to a file named `2000`.
     """
     names = [w for w in words if not ({*"=<>"} & {*w} or w.lower() in ("and", "or"))]
-    file = Path("/dev/stdout").resolve().name
+    try:
+        file = Path(descriptor_path(1)).name
+    except OSError:
+        return None
     if not (names and is_number(file.removeprefix("="))):
         return None
     return escape_controls(

@@ -16,7 +16,9 @@ import click
 
 from ...client.transport.endpoints import mask_passwords
 from ...common.plain_text import NotPlainText, to_plain_text
+from ...common.platforms import descriptor_path
 from ..formats import CHUNK_BYTES, LINE_BYTES_MAX
+from ..platforms.console import open_binary, read_input
 
 CHUNKS_AHEAD = 4
 PAUSE_S = 0.1
@@ -29,7 +31,7 @@ def open_input(file: str) -> Iterator[int]:
 
     Input that is not plain text fails the command, with a hint on how to convert it.
     """
-    descriptor = sys.stdin.fileno() if file == "-" else os.open(file, os.O_RDONLY)
+    descriptor = sys.stdin.fileno() if file == "-" else open_binary(file)
     try:
         yield descriptor
     except NotPlainText as error:
@@ -89,7 +91,7 @@ async def _read_chunks(
     chunks: asyncio.Queue[bytes | Exception | None] = asyncio.Queue(CHUNKS_AHEAD)
 
     def read_chunks() -> Iterator[bytes | Exception | None]:
-        read = iter(lambda: os.read(file, CHUNK_BYTES), b"")
+        read = iter(lambda: read_input(file, CHUNK_BYTES), b"")
         try:
             yield from filter(None, read if is_raw else to_plain_text(read, forms))
             yield None
@@ -150,5 +152,5 @@ def report_file(count: int) -> None:
     """If stdout is a regular file, report its path and the record count on stderr."""
     with suppress(OSError):
         if stat.S_ISREG(os.fstat(sys.stdout.fileno()).st_mode):
-            path = os.readlink(f"/proc/self/fd/{sys.stdout.fileno()}")
+            path = descriptor_path(sys.stdout.fileno())
             click.echo(f"{count} records written to {path}", err=True)

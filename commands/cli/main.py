@@ -19,6 +19,8 @@ from typing import NamedTuple, NoReturn
 
 import click
 
+from ...common.platforms import UnsupportedPlatform, is_unix, require_unix
+from ...commands.platforms.console import prepare_output
 from .connect import SKIP_GAPS_HINT, ca_option, token_option
 from .output import escape_terminal_output
 
@@ -69,6 +71,9 @@ COMMANDS = {
     "token": Command(".token_command:token", "Create, list and revoke access tokens."),
     "up": Command(".up_command:up", "Run a local cluster."),
 }
+
+UNIX_COMMANDS = {"certs", "drill", "history", "log", "node", "recover", "ship", "sim", "up"}
+"""The commands that Windows refuses, besides most of `backup`: they need Unix files or signals."""
 
 TASKS = {
     "Write and read records": ("produce", "ship", "read", "tail", "get", "search", "count"),
@@ -137,6 +142,8 @@ class LazyGroup(click.Group):
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         if cmd_name not in COMMANDS:
             return None
+        if cmd_name in UNIX_COMMANDS and not is_unix():
+            return _refusing_command(cmd_name)
         module, _, attribute = COMMANDS[cmd_name].target.partition(":")
         command = getattr(importlib.import_module(module, "cute_logger.commands.cli"), attribute)
         gc.freeze()
@@ -187,6 +194,16 @@ class LazyGroup(click.Group):
                     formatter.write_dl(rows)
 
 
+def _refusing_command(name: str) -> click.Command:
+    """Return the substitute for a command whose module cannot even be imported on Windows."""
+    return click.Command(
+        name,
+        context_settings={"ignore_unknown_options": True, "allow_extra_args": True},
+        callback=lambda: require_unix(f"`cute {name}`"),
+        help=f"{COMMANDS[name].summary} On Windows, run it in WSL 2.",
+    )
+
+
 def _list_examples(command: click.Command) -> None:
     """Give each example in the help of `command` and its subcommands an unwrapped line of its own.
 
@@ -221,6 +238,7 @@ def cute(ctx: click.Context, server: str | None) -> None:
 
 def main(arguments: Sequence[str] | None = None) -> NoReturn:
     """Run `cute` and exit."""
+    prepare_output()
     sys.exit(run(arguments))
 
 
@@ -235,7 +253,10 @@ def run(arguments: Sequence[str] | None = None) -> int:
 
 def _run_command(arguments: Sequence[str] | None) -> int:
     try:
-        result = cute.main(arguments, prog_name="cute", standalone_mode=False)
+        # On Windows, click would replace a pattern of streams by the names of matching files.
+        result = cute.main(
+            arguments, prog_name="cute", standalone_mode=False, windows_expand_args=False
+        )
         sys.stdout.flush()
         return result if isinstance(result, int) else 0
     except click.exceptions.Exit as done:
@@ -305,7 +326,7 @@ def _exit_code_of(error: Exception) -> int | None:
         return UNREACHABLE
     if isinstance(error, OutcomeUnknown):
         return OUTCOME_UNKNOWN
-    if isinstance(error, Refused | OSError):
+    if isinstance(error, Refused | OSError | UnsupportedPlatform):
         return FAILED
     return None
 

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, Protocol, TextIO, TypeAlias
 
 from ...common.moments import moment_text
 from ...common.units import approx_duration, approx_size
+from ..platforms.console import terminal_has_colors
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -44,7 +45,8 @@ DIM = "2"
 
 def colorizer() -> Paint:
     """Return the function that paints text for stdout: without colors, unless it is a terminal."""
-    if not sys.stdout.isatty() or os.environ.get("NO_COLOR") or os.environ.get("TERM") == "dumb":
+    is_unwanted = os.environ.get("NO_COLOR") or os.environ.get("TERM") == "dumb"
+    if is_unwanted or not sys.stdout.isatty() or not terminal_has_colors():
         return lambda text, _: escape_controls(text)
     return lambda text, color: (
         f"\x1b[{color}m{escape_controls(text)}\x1b[0m" if color and text else escape_controls(text)

@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 import click
 
 from ...client import BatchingProducer, CuteError, MixedOutcome, OutcomeUnknown, UnknownStream
+from ..platforms.console import END_OF_INPUT_KEYS
 from .connect import async_command, connected_client, json_option, server_option, stream_argument
 from .lines import open_input, read_lines
 from .option_types import LocalPath
@@ -273,7 +274,7 @@ def argument_text(
     """
     if not words and (file == "-" or os.path.lexists(file)):
         if file == "-" and sys.stdin.isatty():
-            _print_note("type one record per line; press Ctrl-D to finish")
+            _print_note(f"type one record per line; press {END_OF_INPUT_KEYS} to finish")
         return None
     given = (file, *words)
     if named := [word for word in given if os.path.exists(word)]:

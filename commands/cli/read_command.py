@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import signal
 import sys
 from collections.abc import AsyncGenerator, Iterable, Mapping
 from contextlib import aclosing
@@ -24,6 +23,7 @@ from ...client.protocol.wire import json_shape
 from ...client.tail.tail import OnGap
 from ...common.moments import END_MS
 from ...common.units import MiB
+from ..platforms.console import on_interrupt
 from .connect import (
     async_command,
     connected_client,
@@ -460,7 +460,7 @@ async def tail(
     task = asyncio.current_task()
     assert task is not None
     # An interrupt is the normal way to stop, so it is not a failure.
-    asyncio.get_running_loop().add_signal_handler(signal.SIGINT, task.cancel)
+    on_interrupt(asyncio.get_running_loop(), task.cancel)
     try:
         async with connected_client(server, history) as client:
             warn_of_scanned(groups)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import os
 import shlex
 import signal
@@ -15,6 +16,7 @@ from time import monotonic
 import click
 
 from ..local_cluster import (
+    HOST,
     POLL_S,
     NodeLayout,
     NodeProcess,
@@ -26,6 +28,7 @@ from ..local_cluster import (
     readiness_of,
     start_node,
 )
+from ..platforms.machine import claim_port
 from .connect import async_command
 from .option_types import LocalPath
 from .output import print_json
@@ -120,17 +123,19 @@ def _find_layouts(
 
 def _reserve_ports(places: Sequence[NodeLayout]) -> socket.socket:
     """Check that the ports are free, and reserve them against another `cute up`."""
-    claim = socket.socket(socket.AF_UNIX)
     port = places[0].http_port
     try:
-        claim.bind(f"\0cute-up-{port}")  # an abstract name: released however the process exits
-        check_ports(places)
+        claim = claim_port(HOST, port)
     except OSError as error:
-        claim.close()
+        is_claimed = error.errno == errno.EADDRINUSE
+        reason = (
+            "is claimed by another cute up" if is_claimed else f"cannot be used: {error.strerror}"
+        )
         raise click.ClickException(
-            f"port {port} is claimed by another cute up; choose another with --http-port, or omit"
-            " it to use free ports"
+            f"port {port} {reason}; choose another with --http-port, or omit it to use free ports"
         ) from error
+    try:
+        check_ports(places)
     except PortError as error:
         claim.close()
         raise click.ClickException(str(error)) from error

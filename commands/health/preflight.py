@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ctypes
 import http.client
 import os
 import shutil
@@ -27,16 +26,14 @@ from cute_logger.storage.filesystem import OS_FILES
 from cute_logger.storage.folder.data_folder import LOCK_NAME
 from cute_logger.storage.folder.spare_inodes import SpareInodes
 
+from ..platforms.machine import is_clock_synchronized
+
 OK, ATTENTION, FAILED = range(3)
 """Severities, which are also the exit codes."""
 CONNECT_S: Final = 1.0
 FSYNC_SLOW_S: Final = FSYNC_SLOW_MS / 1000
 CLOCK_OFF_S: Final = 2.0
 """Clock difference that is reported; HTTP's `Date` has only whole seconds."""
-_CLOCK_UNSURE: Final = 5
-"""The value TIME_ERROR, which adjtimex(2) returns if the clock is not synchronized."""
-_TIMEX_BYTES: Final = 512
-"""A buffer larger than `struct timex` on every platform."""
 
 
 def run_checks(config: NodeConfig) -> Iterator[tuple[int, str]]:
@@ -146,11 +143,8 @@ def _check_peer(node: str, address: Address) -> tuple[int, str]:
 
 
 def _check_clock(config: NodeConfig) -> Iterator[tuple[int, str]]:
-    libc = ctypes.CDLL(None, use_errno=True)
-    adjust = getattr(libc, "adjtimex", None) or libc.ntp_adjtime  # as macOS calls it
-    state = adjust(ctypes.create_string_buffer(_TIMEX_BYTES))
     shown = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime())
-    if state in (-1, _CLOCK_UNSURE):
+    if not is_clock_synchronized():
         yield ATTENTION, f"clock: {shown}, and no time service keeps it right"
     else:
         yield OK, f"clock: {shown}, kept right by a time service"

@@ -20,6 +20,7 @@ from cute_logger.common.plain_text import NotPlainText
 from cute_logger.common.units import KiB, MiB
 from cute_logger.node.log_lines.times import Clock
 
+from ..platforms.log_files import Writers
 from .copies import Copies
 from .entries import Batch, EntryReader, Flush, Source, check_text
 from .files import (
@@ -27,7 +28,6 @@ from .files import (
     FileChanged,
     Listed,
     LogFile,
-    Writers,
     family,
     head_checksums,
     hidden_by_errors,

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import fnmatch
 import glob
 import os
@@ -12,13 +11,15 @@ import sys
 import time
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from functools import cached_property, lru_cache
+from functools import lru_cache
 from itertools import count, takewhile
 from typing import Final, NamedTuple
 from zlib import crc32
 
 from cute_logger.common.plain_text import GZIP, NotPlainText, decompress_gzip
 from cute_logger.common.units import KiB
+
+from ..platforms.log_files import Writers, flush_file, inode_name
 
 CHECKED_BYTES: Final = 64 * KiB
 """Bytes that identify a file, both at its beginning and before a position."""
@@ -33,7 +34,6 @@ _ROTATIONS: Final = [
     re.compile(rf"(?:{_DATE}|\.\d{{1,3}})(?=\.[a-z]+$)"),
 ]
 """The parts that rotation adds to a name: app.log.1.gz, app.log-20260131, app-2026-01-31.log."""
-_FS_IOC_GETVERSION: Final = 0x80087601
 
 
 class FileChanged(Exception):
@@ -156,19 +156,6 @@ def _version(status: os.stat_result) -> tuple[int, int, int]:
     return status.st_size, status.st_mtime_ns, status.st_ctime_ns
 
 
-class Writers:
-    """A snapshot of the files that processes write to, taken at its first use."""
-
-    @cached_property
-    def paths(self) -> set[str]:
-        found = set()
-        for link in glob.iglob("/proc/[0-9]*/fd/*"):
-            with suppress(OSError):
-                if os.lstat(link).st_mode & stat.S_IWUSR:
-                    found.add(os.readlink(link))
-        return found
-
-
 class LogFile:
     """One inode. Offsets count uncompressed bytes. Methods raise OSError and FileChanged."""
 
@@ -261,10 +248,7 @@ class LogFile:
             # Two writes within one tick of the file system's clock have the same time.
             self._is_settled = abs(time.time() - status.st_ctime) > 0.1
             self.is_gzip = os.pread(descriptor, len(GZIP), 0) == GZIP
-            self.inode = str(status.st_ino)
-            if sys.platform == "linux":
-                with suppress(OSError):
-                    self.inode += "-" + fcntl.ioctl(descriptor, _FS_IOC_GETVERSION, bytes(8)).hex()
+            self.inode = inode_name(descriptor, status)
         self._checksums, self._heads, self._length, self.damage = {}, None, None, None
         self.drop_buffer()
 
@@ -274,7 +258,7 @@ class LogFile:
         A file that has lost the bytes before its position would pass for a new one.
         """
         with self._opened() as (descriptor, _), suppress(OSError):
-            getattr(os, "fdatasync", os.fsync)(descriptor)
+            flush_file(descriptor)
 
     def read(self, start: int, size: int) -> bytes:
         """Return `size` bytes from `start` on; fewer at the end of the file."""
@@ -339,7 +323,7 @@ class LogFile:
         if time.monotonic() < self._writer_seen_at + 5:
             return True
         with self._opened() as (descriptor, _), suppress(OSError):
-            if os.readlink(f"/proc/self/fd/{descriptor}") in writers.paths:
+            if writers.has_file(descriptor):
                 self._writer_seen_at = time.monotonic()
                 return True
         return False

@@ -10,7 +10,8 @@ from contextlib import suppress
 from functools import cached_property
 from typing import Final
 
-from .files import DISTINCT_BYTES, DISTINCT_HEADS, FileChanged, Listed, LogFile, Writers
+from ..platforms.log_files import Writers
+from .files import DISTINCT_BYTES, DISTINCT_HEADS, FileChanged, Listed, LogFile
 from .identity import holds
 from .positions import Position, Positions
 

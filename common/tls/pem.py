@@ -12,7 +12,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
-from ..plain_text import NotPlainText, read_plain
+from ..plain_text import read_plain
+from ..platforms import readable_path
 
 PEM_BYTES_MAX: Final = 16 << 20
 """The size limit of a certificate file: some systems keep thousands in one."""
@@ -72,25 +73,6 @@ def pem_file(path: str) -> Iterator[str]:
     text, path = read_pem(path, forms), os.path.expanduser(path)
     if not forms and os.path.isfile(path):  # a pipe cannot be read twice
         yield path
-    elif hasattr(os, "memfd_create") and os.path.isdir("/proc/self/fd"):
-        with open(os.memfd_create("pem"), "wb") as memory:
-            memory.write(text)
-            memory.flush()
-            yield f"/proc/self/fd/{memory.fileno()}"
-    elif b"PRIVATE" in text:
-        reading, writing = os.pipe()
-        try:
-            with open(writing, "wb", buffering=0) as pipe:
-                os.set_blocking(writing, False)
-                if pipe.write(text) != len(text):
-                    raise NotPlainText(f"it is too long to convert in memory ({', '.join(forms)})")
-            yield f"/dev/fd/{reading}"
-        finally:
-            os.close(reading)
     else:
-        from tempfile import NamedTemporaryFile  # here, to keep it out of every command's start
-
-        with NamedTemporaryFile() as copy:
-            copy.write(text)
-            copy.flush()
-            yield copy.name
+        with readable_path(text, is_secret=b"PRIVATE" in text) as converted:
+            yield converted

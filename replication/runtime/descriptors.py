@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import errno
 import os
-import resource
-import sys
 from typing import Final, NamedTuple
+
+from .platforms import file_limit as file_limit
 
 STORES_MAX = 512
 """The most descriptors used for the segments of all streams, however high the file limit is."""
@@ -32,12 +32,6 @@ class DescriptorShares(NamedTuple):
     """Extra connections, open only long enough to send a too-many-connections error."""
     forwards: int
     """Connections that forward clients' requests to the leader."""
-
-
-def file_limit() -> int:
-    """Return the number of files that this process may open."""
-    limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    return sys.maxsize if limit == resource.RLIM_INFINITY else limit
 
 
 def descriptor_shares(limit: int | None = None) -> DescriptorShares:

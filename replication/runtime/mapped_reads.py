@@ -8,22 +8,16 @@ faults are counted: the loop waits for the disk in at most one read every `COLD_
 from __future__ import annotations
 
 import math
-import resource
 from collections.abc import Callable
 from typing import Final, TypeVar
 
 from . import clock
+from .platforms import page_faults
 
 T = TypeVar("T")
 
 COLD_S: Final = 10.0
 """How long mapped reads stay off the event loop after a major page fault, in seconds."""
-_THREAD: Final = getattr(resource, "RUSAGE_THREAD", resource.RUSAGE_SELF)
-
-
-def page_faults() -> int:
-    """Return the number of major page faults of this thread (of the process, if unsupported)."""
-    return resource.getrusage(_THREAD).ru_majflt
 
 
 class MappedReads:

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-import ctypes
-import os
 from typing import Final
+
+from .platforms import resident_bytes as _resident_bytes
+from .platforms import trim_heap
 
 BURST_BYTES: Final = 16 << 20
 _KEPT_BYTES: Final = 4 << 20
@@ -18,9 +19,7 @@ def release_free_memory() -> None:
 
     Without glibc nothing happens. The GIL is released meanwhile.
     """
-    trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
-    if trim is not None:
-        trim(0)
+    trim_heap()
 
 
 async def trim_after_bursts() -> None:
@@ -39,12 +38,3 @@ async def trim_after_bursts() -> None:
         if _resident_bytes() > needed + BURST_BYTES:
             await asyncio.to_thread(release_free_memory)
             needed = _resident_bytes()
-
-
-def _resident_bytes() -> int:
-    """Return the process's resident memory; 0 where the system does not report it."""
-    try:
-        with open("/proc/self/statm", "rb") as statm:
-            return int(statm.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")
-    except OSError:
-        return 0

@@ -14,10 +14,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import socket
 import ssl
 from typing import Protocol, cast
 
+from ...common.platforms import enable_keepalive, set_tcp_options
 from ...common.rate_limit import rate_limited
 from ...common.tls.certificates import ssl_error_text
 from ...storage.folder.node_mark import Succession
@@ -242,8 +242,8 @@ class Outbound(asyncio.Protocol):
             self.transport.abort()
             return
         raw = self.transport.get_extra_info("socket")
-        if raw is not None and hasattr(socket, "TCP_USER_TIMEOUT"):
-            raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, SILENT_LINK_MS)
+        if raw is not None:
+            set_tcp_options(raw, TCP_USER_TIMEOUT=SILENT_LINK_MS)
         self.send(self._peers.hello(self.peer))
         self._peers.outbound[self.peer] = self
         self._peers.inbox.on_connected(self.peer)
@@ -302,7 +302,5 @@ def reject(transport: asyncio.Transport, peer: str | None, reason: str) -> None:
 def _enable_keepalive(transport: asyncio.Transport) -> None:
     """Enable TCP keepalive to detect when the machine at the other end is gone."""
     raw = transport.get_extra_info("socket")
-    if raw is not None and hasattr(socket, "TCP_KEEPIDLE"):
-        raw.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        for name, value in KEEPALIVE.items():
-            raw.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
+    if raw is not None:
+        enable_keepalive(raw, **KEEPALIVE)

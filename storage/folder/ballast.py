@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import errno
 import os
-import sys
 import threading
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -18,6 +17,7 @@ from functools import partial
 from typing import Final, TypeVar
 
 from ..filesystem import OS_FILES, Buffer, File, FileSystemWrapper
+from ..platforms import allocate
 from . import checkpoint
 from .data_folder import BALLAST_NAME
 from .spare_inodes import SpareInodes
@@ -91,7 +91,8 @@ class BallastFiles(FileSystemWrapper):
             if size < end:
                 if not files.exists(self._path):
                     files.open(self._path, create=True).close()
-                _allocate(self._path, size, end - size)
+                with open(self._path, "r+b") as file:
+                    allocate(file, size, end - size)
         return _size(self._path)
 
     def make_room(self, error: OSError) -> None:
@@ -142,16 +143,6 @@ class _BallastFile:
                 return self._write_at(position, buffers)
             except OSError as error:
                 self._files.make_room(error)
-
-
-def _allocate(path: str, size: int, added: int) -> None:
-    """Extend a file of `size` bytes by `added` allocated bytes, with fallocate if available."""
-    with open(path, "r+b") as file:
-        if sys.platform == "darwin":
-            file.seek(size)
-            file.write(bytes(added))
-        else:
-            os.posix_fallocate(file.fileno(), size, added)
 
 
 def _size(path: str) -> int:

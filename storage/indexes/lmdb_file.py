@@ -43,15 +43,6 @@ def _implied_length(head: bytes, position: int) -> int | None:
     return int((last_page + 1) * page_size)
 
 
-def boot_id() -> str:
-    """Return the machine's boot id; where there is none, a string that differs for each process."""
-    try:
-        with open("/proc/sys/kernel/random/boot_id") as file:
-            return file.read()
-    except OSError:
-        return f"unknown, process {os.getpid()}"
-
-
 def write_durably(path: str, content: str) -> None:
     with open(path, "w") as file:
         file.write(content)

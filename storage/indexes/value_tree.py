@@ -38,7 +38,8 @@ import msgspec
 
 from ..errors import StorageError
 from ..filesystem import OS_FILES, inherit_owner, make_folders
-from .lmdb_file import boot_id, why_torn, write_durably
+from ..platforms import boot_id
+from .lmdb_file import why_torn, write_durably
 from .open_trees import OpenTrees
 from .tree_check import TreeCheck, TreeSum
 from .tree_entries import META_KEY, TreeResult, find_entries

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-import fcntl
 import os
 from typing import NoReturn
 
@@ -55,7 +54,7 @@ class ReadOnlyFileSystem(OsFileSystem):
 
     def lock(self, path: str) -> Lock:
         """Take a shared lock on the existing lock file, excluding writers. Raises FolderLocked."""
-        return take_lock(path, os.O_RDONLY, fcntl.LOCK_SH)
+        return take_lock(path, os.O_RDONLY, is_shared=True)
 
 
 def _refuse(path: str) -> NoReturn:

@@ -16,6 +16,7 @@ import click
 from cute_logger.common.units import count_text
 from cute_logger.storage.errors import StorageError
 
+from ....common.platforms import require_unix
 from ...backup.archive import Archive, archives_in
 from ...backup.catalog import (
     UNUSED_S,
@@ -44,8 +45,11 @@ from .verify_command import verify
 
 
 @click.group(epilog="Example: cute backup create /mnt/backups")
-def backup() -> None:
+@click.pass_context
+def backup(ctx: click.Context) -> None:
     """Back up the whole cluster to a folder or object storage (s3://…), and restore it."""
+    if ctx.invoked_subcommand != "unfollow":  # which only talks to the cluster
+        require_unix(f"`cute backup {ctx.invoked_subcommand}`")
 
 
 backup.add_command(verify)

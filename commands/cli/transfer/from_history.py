@@ -15,6 +15,7 @@ from cute_logger.client import Record
 
 from ...backup.location import parse_location
 from ...history.catalog import COMMITS, HistoryError, MissingFile, catalogs_in
+from ...platforms.paths import with_slashes
 from ..backup.options import report_errors
 from ..history_command import require_extra
 from .importing import ImportRun
@@ -77,7 +78,7 @@ def _read_history(
             for partition, records in read_single_file(file):
                 yield (named and f"@{named[1]}") if partition is None else f"@{partition}", records
         return
-    if named := _STREAM_FOLDER.fullmatch(url):
+    if named := _STREAM_FOLDER.fullmatch(with_slashes(url)):
         url, stream = named[1] or ".", named[2]
     location = parse_location(url)
     catalogs = [*catalogs_in(location, COMMITS, stream)]

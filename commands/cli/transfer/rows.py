@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import codecs
-import os
 import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -17,6 +16,7 @@ from cute_logger.common.plain_text import to_plain_text
 
 from ...formats import CHUNK_BYTES
 from ...formats.rows import InvalidRows, columns_in, first_value, parse_rows
+from ...platforms.console import read_input
 
 __all__ = ["columns_in", "first_value", "open_rows", "rows_option"]
 
@@ -75,7 +75,7 @@ def open_rows(
 def _copy_input(source: int, saved: IO[bytes]) -> str:
     """Copy the input from the descriptor `source` to `saved`; return "utf-8" or "cp1252"."""
     encoding, decoder = "utf-8", codecs.getincrementaldecoder("utf-8")()
-    chunks = to_plain_text(iter(lambda: os.read(source, CHUNK_BYTES), b""))
+    chunks = to_plain_text(iter(lambda: read_input(source, CHUNK_BYTES), b""))
     for chunk in chain(filter(None, chunks), [b""]):
         saved.write(chunk)
         if encoding == "utf-8":

@@ -6,7 +6,6 @@ removes the unlocked folders, which killed processes have left.
 
 from __future__ import annotations
 
-import fcntl
 import os
 import shutil
 import tempfile
@@ -16,9 +15,10 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
+from ...platforms.folder_locks import lock_folder, remove_if_unlocked
+
 _PREFIX = "cute-history-replay-"
 """The start of a folder's name. Release 0.6.0 uses `cute-replay-`, without a lock."""
-_OPEN_FOLDER = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
 
 
 class Scratch:
@@ -35,10 +35,8 @@ class Scratch:
                 self.remove()
                 self._path = tempfile.mkdtemp(prefix=_PREFIX)
                 with suppress(FileNotFoundError):
-                    fd = os.open(self._path, _OPEN_FOLDER)
-                    self.remove = weakref.finalize(self, _release, self._path, os.getpid(), fd)
-                    with suppress(OSError):  # without locks, no other replay removes it either
-                        fcntl.flock(fd, fcntl.LOCK_EX)
+                    unlock = lock_folder(self._path)
+                    self.remove = weakref.finalize(self, _release, self._path, os.getpid(), unlock)
             return tempfile.mkdtemp(dir=self._path)
 
 
@@ -47,19 +45,13 @@ def remove_folder(path: str, owner: int) -> None:
         shutil.rmtree(path, ignore_errors=True)
 
 
-def _release(path: str, owner: int, fd: int) -> None:
+def _release(path: str, owner: int, unlock: Callable[[], None]) -> None:
+    unlock()  # first: Windows removes no folder with an open file
     remove_folder(path, owner)
-    os.close(fd)
 
 
 def remove_abandoned() -> None:
     """Remove this user's folders that no process has locked."""
     for path in Path(tempfile.gettempdir()).glob(f"{_PREFIX}*"):
         with suppress(OSError):
-            fd = os.open(path, _OPEN_FOLDER)
-            try:
-                if os.fstat(fd).st_uid == os.geteuid():
-                    fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                    shutil.rmtree(path)
-            finally:
-                os.close(fd)
+            remove_if_unlocked(str(path))

@@ -1,0 +1,1 @@
+"""What commands do differently on Linux, macOS and Windows."""

@@ -1,0 +1,40 @@
+"""The process's resources, which Linux and macOS report differently.
+
+Windows only imports this module, for the commands that use this package's types.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import sys
+
+if sys.platform != "win32":
+    import resource
+
+
+def file_limit() -> int:
+    """Return the number of files that this process may open."""
+    limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    return sys.maxsize if limit == resource.RLIM_INFINITY else limit
+
+
+def page_faults() -> int:
+    """Return the number of major page faults of this thread (of the process, if unsupported)."""
+    return resource.getrusage(getattr(resource, "RUSAGE_THREAD", resource.RUSAGE_SELF)).ru_majflt
+
+
+def trim_heap() -> None:
+    """Have the C library return its free memory to the system, which only glibc can."""
+    trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
+    if trim is not None:
+        trim(0)
+
+
+def resident_bytes() -> int:
+    """Return the process's resident memory; 0 where the system does not report it."""
+    try:
+        with open("/proc/self/statm", "rb") as statm:
+            return int(statm.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")
+    except OSError:
+        return 0
