@@ -19,8 +19,8 @@ from typing import NamedTuple, NoReturn
 
 import click
 
+from ...commands.platforms.console import prepare_output  # this file also runs as node.cli.main
 from ...common.platforms import UnsupportedPlatform, is_unix, require_unix
-from ...commands.platforms.console import prepare_output
 from .connect import SKIP_GAPS_HINT, ca_option, token_option
 from .output import escape_terminal_output
 

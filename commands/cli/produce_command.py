@@ -17,6 +17,7 @@ import click
 
 from ...client import BatchingProducer, CuteError, MixedOutcome, OutcomeUnknown, UnknownStream
 from ..platforms.console import END_OF_INPUT_KEYS
+from ..platforms.paths import with_slashes
 from .connect import async_command, connected_client, json_option, server_option, stream_argument
 from .lines import open_input, read_lines
 from .option_types import LocalPath
@@ -283,7 +284,8 @@ def argument_text(
             " STREAM"
         )
     text = " ".join(given)
-    is_file = not words and "://" not in file and (_DATA_FILE.search(file) or _PATH.fullmatch(file))
+    is_path = _DATA_FILE.search(file) or _PATH.fullmatch(with_slashes(file))
+    is_file = not words and "://" not in file and is_path
     if (is_file or is_rows) and not _is_json_document(text):
         raise click.UsageError(
             f"no such file: {text!r}; to send it as a record: cute produce STREAM --value"
