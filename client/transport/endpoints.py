@@ -46,6 +46,8 @@ RECHECK_S = 5.0
 """With `read_from`, the interval of probes of a follower, and the longest for a failed node."""
 RECHECK_UNFIT_S = 1.0
 """With `read_from`, the interval of probes of a node that responds, but is not fit for reads."""
+PAGE_LAG_S = 0.5
+"""Time after a commit within which a node's pushed pages must include it, with `read_from`."""
 _PASSWORD = re.compile(r"://[^/:,@]*:(?!\d+,)[^/@]*@")
 """The credentials in a URL; digits before a comma are a port."""
 
@@ -75,6 +77,9 @@ class _Endpoint:
     is_drained: bool = False
     applied_index: int = 0
     """A Raft index that the node is known to have applied."""
+    expected_index: int = 0
+    """A Raft index that was committed by `expected_since`, and that pushed pages should reach."""
+    expected_since: float = 0.0
     is_suspended: bool = False
     """True if the node has failed or lagged, and no probe has shown since that it keeps up."""
     suspended_until: float = float("-inf")
@@ -211,6 +216,18 @@ class Endpoints:
         if endpoint := self._endpoints.get(url):
             endpoint.applied_index = index
 
+    def record_page(self, url: str, index: int, session_token: int, now: float) -> None:
+        """Note the applied index in a page that has just arrived; suspend a node that lags."""
+        endpoint = self._endpoints.get(url)
+        if self.read_from is None or endpoint is None:
+            return
+        if index >= endpoint.expected_index:
+            applied = [each.applied_index for each in self._endpoints.values()]
+            endpoint.expected_index = max(session_token, *applied)
+            endpoint.expected_since = now
+        elif now - endpoint.expected_since >= PAGE_LAG_S:
+            self.suspend(url, now)
+
     def record_identity(self, url: str, node: str, *, is_drained: bool = False) -> None:
         """Note which node responded to a probe of `url`."""
         if endpoint := self._endpoints.get(url):
@@ -272,7 +289,7 @@ class Endpoints:
         self._url_of, self._members_index, self._leader, self._term = {}, 0, None, 0
         self._learnt_at = float("-inf")
         for endpoint in [*self._endpoints.values()]:
-            endpoint.applied_index = 0
+            endpoint.applied_index = endpoint.expected_index = 0
 
     def url_of(self, node: str | None) -> str | None:
         """Return the URL that the member with this id advertises, if it is known."""
@@ -333,7 +350,8 @@ class Endpoints:
         known = self._endpoints
         if url not in known or known[url].unfit is None:
             return []
-        others = (known[each] for each in self.candidates(leader_first=False))
+        # The event loop may add a node while a calling thread is here.
+        others = (known[each] for each in self.candidates(leader_first=False) if each in known)
         return [e.url for e in others if not e.is_aside and e.staleness < known[url].staleness]
 
     def is_reachable(self, url: str, now: float, *, is_lonely: bool = False) -> None:

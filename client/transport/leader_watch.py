@@ -61,6 +61,8 @@ LAG_S = 0.1
 """Time after a commit within which a node must apply it, to keep the reads of `read_from`."""
 TIMER_SLACK_S = 0.02
 """Time by which an event loop's timer may fire early."""
+POLL_CHECK_S = 2.0
+"""With `read_from`, the interval of probes of a node at which a long poll waits."""
 DISCOVERY_S = 0.25
 """Longest wait of a client's first read for the probes that find the nodes for `read_from`."""
 DISCOVERY_MARGIN_S = 0.05
@@ -156,6 +158,7 @@ class LeaderWatch:
         self._looks_at = 0.0
         """Time at which `_timer` fires."""
         self._looked_around_at = float("-inf")
+        self._poll_checks: asyncio.Task[None] | None = None
         self._doubted: set[str] = set()
         """Nodes that are set aside if their running probe fails."""
         self._asking: dict[str, asyncio.Task[None]] = {}
@@ -167,6 +170,9 @@ class LeaderWatch:
             self._schedule_probe(waiting.since + WAITED_S)
         if waiting.index:
             self._schedule_lag_check(waiting)
+        is_checked = self._endpoints.read_from and _is_long_poll(waiting)
+        if is_checked and self._poll_checks is None and not self._lifetime.is_over:
+            self._poll_checks = asyncio.create_task(self._check_long_polls())
 
     def end(self, waiting: Waiting) -> None:
         self._waiting.pop(waiting, None)
@@ -189,6 +195,25 @@ class LeaderWatch:
         while self._asking and monotonic() < deadline:
             await asyncio.wait(self._asking.values(), timeout=deadline - monotonic())
         self.needs_discovery = False
+
+    async def _check_long_polls(self) -> None:
+        """While long polls wait, treat those at a silent or leaderless node as overdue."""
+        while True:
+            await asyncio.sleep(POLL_CHECK_S)
+            polls = [each for each in self._waiting if _is_long_poll(each)]
+            if not polls:
+                break
+            nodes = set(filter(self._endpoints.has_other_fit_node, {each.node for each in polls}))
+            for node in nodes:
+                self._start_probe(node, SILENT_S)
+            await asyncio.sleep(WAITED_S)
+            doubtful = nodes - self._steady_at.keys()
+            for poll in polls:
+                if poll.node in doubtful:
+                    poll.since = min(poll.since, monotonic() - WAITED_S)
+            if doubtful:
+                self._schedule_probe(monotonic())
+        self._poll_checks = None
 
     def _schedule_lag_check(self, waiting: Waiting) -> None:
         if waiting.lag_timer is not None:
@@ -338,6 +363,8 @@ class LeaderWatch:
         if self._timer is not None:
             self._timer.cancel()
         asking = list(self._asking.values())
+        if self._poll_checks is not None:
+            asking.append(self._poll_checks)
         for task in asking:
             task.cancel()
         await asyncio.gather(*asking, return_exceptions=True)
@@ -349,6 +376,11 @@ def _is_steady(info: ClusterInfo) -> bool:
         each.id == info.leader and max(each.last_seen_ms or 0, each.wal_wait_ms or 0) < DOUBT_MS
         for each in info.nodes
     )
+
+
+def _is_long_poll(waiting: Waiting) -> bool:
+    """Return whether the attempt is a read whose response is not due for a while."""
+    return waiting.is_held and waiting.since > monotonic() + SILENT_S
 
 
 def _has_contact(info: ClusterInfo) -> bool:

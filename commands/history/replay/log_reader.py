@@ -222,4 +222,5 @@ def _probe(options: LogOptions) -> LogOptions:
         max_bytes=1,
         consistency=options.consistency,
         max_lag_ms=options.max_lag_ms,
+        min_index=options.min_index,
     )
