@@ -1,7 +1,7 @@
 """Which tests `make test-core`, `make test` and `make test-slow` run; the parts of CI.
 
 The option `--suite` selects a suite. Without it, pytest runs all tests of the given paths.
-Paths here start at `tests/`, and one that ends in a slash is a folder. In `COSTLY` and
+Paths here start at `tests/`, and one that ends in a slash is a folder. In `COSTLY`, `QUICK` and
 `QUICK_CORE`, `file::function` names one test with all of its cases.
 """
 
@@ -112,25 +112,138 @@ SLOW: Final = (
 
 They run first and in this order, so that no long file starts last and delays a parallel run.
 """
+COSTLY: Final = (
+    "client/live/test_calling_thread.py",
+    "client/live/test_last_attempts.py",
+    "client/live/test_lost_leases.py",
+    "client/test_suspects.py",
+    "commands/backup/test_holds.py",
+    "commands/cli/test_certs.py::test_node_check_validates_certificates",
+    "commands/cli/test_patterns.py",
+    "commands/cli/test_produce_lines.py",
+    "commands/history/test_partial_results.py",
+    "commands/history/test_replay_requests.py",
+    "commands/history/test_trim.py",
+    "commands/ship/test_entries.py::test_only_an_uncaught_traceback_of_a_real_program_is_an_error",
+    "commands/test_moved_modules.py",
+    "node/frames/test_frames.py::test_client_that_reads_no_responses_is_paused_and_disconnected",
+    "node/frames/test_subscribers.py::test_large_page_is_buffered_only_within_the_response_budget",
+    "node/http/ingest/test_log_lines.py",
+    "node/http/ingest/test_otlp.py::test_bad_requests_are_refused_in_bounded_memory_and_store_nothing",
+    "node/http/ingest/test_otlp_repairs.py",
+    "node/http/test_batches.py::test_invalid_batch_is_refused_with_the_reason",
+    "node/http/test_conditions.py",
+    "node/http/test_descending_reads.py",
+    "node/http/test_events.py",
+    "node/http/test_fair_reads.py",
+    "node/http/test_forward.py::test_appends_during_leadership_transfer_report_accurate_outcomes",
+    "node/http/test_groups.py",
+    "node/http/test_jobs.py",
+    "node/http/test_limits.py",
+    "node/http/test_load_notes.py",
+    "node/http/test_records.py::test_invalid_body_error_names_the_field",
+    "node/http/test_streams.py::test_a_name_outside_of_the_pattern_is_refused",
+    "node/kafka/test_appends_as_records.py",
+    "node/kafka/test_backlogs.py",
+    "node/kafka/test_departing_producers.py",
+    "node/kafka/test_group_metadata.py",
+    "node/kafka/test_late_requests.py",
+    "node/kafka/test_long_produce.py",
+    "node/kafka/test_messages.py",
+    "node/kafka/test_refused_transaction_writes.py",
+    "node/kafka/test_replaced_topics.py",
+    "node/kafka/test_takeovers.py",
+    "node/requests/admission/test_audit.py",
+    "node/requests/admission/test_fair_queue.py",
+    "node/requests/admission/test_overload.py",
+    "node/requests/admission/test_protocols.py",
+    "node/requests/admission/test_root_token.py",
+    "node/requests/admission/test_skipping.py",
+    "node/requests/writes/test_conditions_fail_closed.py",
+    "node/requests/writes/test_jobs_with_append.py",
+    "node/requests/writes/test_large_appends.py",
+    "node/requests/writes/test_removed_jobs.py",
+    "node/test_awkward_records.py",
+    "node/test_calls.py",
+    "node/test_expiries.py",
+    "node/test_load_costs.py",
+    "node/test_many_streams.py",
+    "node/test_partitions.py",
+    "node/test_released_behaviour.py",
+    "node/test_stream_identity.py",
+    "node/test_tls.py::test_burst_of_handshakes_uses_the_free_connection_slots",
+    "replication/test_catchup_with_removals.py",
+    "replication/test_checkpoint_scrub.py",
+    "replication/test_cloned_clusters.py",
+    "replication/test_compaction.py",
+    "replication/test_draining.py",
+    "replication/test_far_followers.py",
+    "replication/test_fence.py",
+    "replication/test_forced_recovery.py",
+    "replication/test_handover.py",
+    "replication/test_impostors.py",
+    "replication/test_indexer.py",
+    "replication/test_inodes.py",
+    "replication/test_retention.py",
+    "replication/test_search_kafka.py",
+    "replication/test_verification.py",
+    "storage/test_index_values.py",
+    "storage/test_log.py::test_opening_a_log_of_many_segments_reads_only_its_end",
+    "storage/test_log.py::test_read_result_takes_little_more_memory_than_its_bytes",
+    "storage/test_open_trees.py",
+    "storage/test_wal_cold_reads.py",
+    "test_architecture.py::test_generated_reference_is_current",
+    "test_costs.py",
+    "test_editor_stubs.py",
+)
+"""More of the slow suite: files and tests of a few seconds, for which `make test` has no time."""
 QUICK: Final = (
     "client/eventsourcing/test_replaced_streams.py",
-    "cluster/test_any_node.py",
-    "cluster/test_backups.py",
-    "cluster/test_crashes.py",
-    "cluster/test_framed_failover.py",
-    "cluster/test_kafka_failover.py",
+    "cluster/test_any_node.py::test_a_follower_redirects_when_asked",
+    "cluster/test_any_node.py::test_write_to_each_node_read_from_each_node",
+    "cluster/test_crashes.py::test_killing_the_leader_under_load",
+    "cluster/test_kafka_failover.py::test_confluent_kafka_survives_failover",
+    "node/http/ingest/test_log_lines.py::test_a_retry_with_an_idempotency_key_is_a_duplicate",
+    "node/http/ingest/test_log_lines.py::test_both_routes_write_the_same_record",
+    "node/http/ingest/test_log_lines.py::test_the_usual_senders_need_no_options",
+    "node/http/test_events.py::test_event_stream_resumes_after_the_last_event_id",
+    "node/http/test_events.py::test_event_stream_sends_existing_and_new_records",
+    "node/http/test_events.py::test_every_node_streams_what_was_written_anywhere",
     "node/requests/reads/test_where.py",
+    "replication/test_compaction.py::test_all_replicas_compact_identically_and_survive_a_restart",
+    "replication/test_retention.py::test_retention_by_count_trims_all_replicas_alike_and_frees_their_disks",
     "testing/sim/engine/test_rules.py",
-    "testing/sim/test_cases.py",
 )
-"""Files in slow folders that `make test` runs, to cover every package, kills and a restore."""
-COSTLY: Final = ()
-"""Files and tests that `make test` leaves to `make test-slow`; cheaper ones cover their subject."""
+"""Exceptions to both lists, so that `make test` covers every package and protocol, and a kill."""
 QUICK_CORE: Final = (
     "cluster/test_any_node.py::test_write_to_each_node_read_from_each_node",
     "cluster/test_crashes.py::test_killing_the_leader_under_load",
+    "replication/test_entries.py",
+    "replication/test_epochs.py",
+    "replication/test_groups.py",
     "replication/test_machine.py",
-    "storage/",
+    "replication/test_messages.py",
+    "replication/test_open_transactions.py",
+    "replication/test_producer_fences.py",
+    "replication/test_sections.py",
+    "replication/test_segments.py",
+    "replication/test_staging_streams.py",
+    "storage/test_batch.py",
+    "storage/test_checkpoint.py",
+    "storage/test_filesystem.py",
+    "storage/test_folder.py",
+    "storage/test_log.py",
+    "storage/test_log_crashes.py",
+    "storage/test_offset_index.py",
+    "storage/test_read_only.py",
+    "storage/test_record.py",
+    "storage/test_segment.py",
+    "storage/test_store.py",
+    "storage/test_value_index.py",
+    "storage/test_wal.py",
+    "storage/test_wal_frame.py",
+    "storage/test_wal_scan.py",
+    "storage/test_wal_spares.py",
     "testing/sim/engine/test_rules.py",
 )
 """The part of the quick suite that `make test-core` runs, with only the extra `test-core`."""
@@ -192,7 +305,8 @@ def has_tests_in_suite(path: Path, suite: str) -> bool:
     if path.is_dir():
         return any(has_tests_in_suite(file, suite) for file in path.rglob("test_*.py"))
     prefix = f"{_name(path)}::"
-    listed = [name.removeprefix(prefix) for name in COSTLY + QUICK_CORE if name.startswith(prefix)]
+    entries = COSTLY + QUICK + QUICK_CORE
+    listed = [name.removeprefix(prefix) for name in entries if name.startswith(prefix)]
     return any(is_in_suite(path, suite, function) for function in (None, *listed))
 
 
@@ -205,9 +319,9 @@ def is_in_suite(file: Path, suite: str, function: str | None = None) -> bool:
 
 def suite_of(file: Path, function: str | None = None) -> str:
     """Return `quick` or `slow`."""
-    if _is_listed(COSTLY, file, function):
-        return "slow"
-    return "slow" if _is_listed(SLOW, file) and not _is_listed(QUICK, file) else "quick"
+    if _is_listed(QUICK, file, function):
+        return "quick"
+    return "slow" if _is_listed(SLOW + COSTLY, file, function) else "quick"
 
 
 def part_of(file: Path, function: str | None = None) -> str:
