@@ -2,6 +2,9 @@
 
 `journalctl --follow` leaves out earlier boots, and in older versions `--after-cursor` skips an
 entry if the cursor's own is gone or filtered out. So each read is a new run with `--cursor`.
+
+systemd 252 merges boots by time. 257 lists them one after another, but still seeks by time. So the
+cursor's entry need not come first, and the last entry need not be the latest.
 """
 
 from __future__ import annotations
@@ -33,6 +36,7 @@ _PORTION_ENTRIES: Final = 2000
 _NO_UNIT: Final = "Failed to add filter for units: No data available"
 """The error for a pattern of units that matches none so far."""
 _BOOT_ID: Final = re.compile("[0-9a-f]{32}")
+_CURSOR_FIELD: Final = re.compile(rb'"__CURSOR" ?: ?"([\w=;]+)"')
 _WRITER: Final = (
     "_BOOT_ID",
     "_TRANSPORT",
@@ -63,6 +67,12 @@ class JournalEntry(NamedTuple):
     us: int
 
 
+class _LongLine(NamedTuple):
+    """What is kept of an entry that exceeds ENTRY_BYTES_MAX."""
+
+    cursor: str
+
+
 class Journal:
     """The system's journal, or the one in a folder. Methods raise JournalError."""
 
@@ -76,13 +86,13 @@ class Journal:
         """Yield the entries that follow the cursor `after`; `units` and `boot` select some."""
         selection = [f"--unit={each}" for each in units] + ([f"_BOOT_ID={boot}"] if boot else [])
         with closing(self._lines("--all", *selection, cursor=after)) as lines:
-            for number, line in enumerate(lines):
-                if line is None and not number and after and self._begins_at(after, selection):
+            for line in lines:
+                entry = line if isinstance(line, _LongLine) else _parse(line)
+                if _is_same(entry.cursor, after):
                     continue
-                entry = _parse(line) if line else self._without_large_fields(selection, after)
-                if number or not _is_same(entry.cursor, after):
-                    after = entry.cursor
-                    yield entry
+                if isinstance(entry, _LongLine):
+                    entry = self._without_large_fields(selection, entry.cursor)
+                yield entry
 
     def has(self, cursor: str) -> bool:
         in_boot = [f"_BOOT_ID={boot_of(cursor)}"]  # another host's entry may have the same time
@@ -117,28 +127,31 @@ class Journal:
 
     def _values(self, field: str, source: list[str] | None = None) -> list[str]:
         lines = self._lines(f"--field={field}", cursor="", source=source)
-        return sorted({each.decode(errors="replace").strip() for each in lines if each})
+        return sorted(
+            {each.decode(errors="replace").strip() for each in lines if isinstance(each, bytes)}
+        )
 
     def _begins_at(self, cursor: str, selection: list[str]) -> bool:
         return any(_is_same(e.cursor, cursor) for e in self._first(1, *selection, cursor=cursor))
 
-    def _without_large_fields(self, selection: list[str], after: str) -> JournalEntry:
-        for entry in self._first(2, *selection, cursor=after):
-            if not _is_same(entry.cursor, after):
-                self._warn(
-                    f"an entry exceeds 4 MiB, and loses its fields above 4 KiB: {entry.cursor}"
-                )
-                return entry
+    def _without_large_fields(self, selection: list[str], cursor: str) -> JournalEntry:
+        with closing(self._lines(*selection, cursor=cursor)) as lines:
+            for entry in map(_parse, lines):
+                if _is_same(entry.cursor, cursor):
+                    self._warn(
+                        f"an entry exceeds 4 MiB, and loses its fields above 4 KiB: {cursor}"
+                    )
+                    return entry
         raise JournalError("an entry was removed while it was being read")
 
     def _first(self, count: int, *options: str, cursor: str = "") -> list[JournalEntry]:
         with closing(self._lines(*options, cursor=cursor)) as lines:
-            return [_parse(each or b"") for each in islice(lines, count)]
+            return [_parse(each) for each in islice(lines, count)]
 
     def _lines(
         self, *options: str, cursor: str, source: list[str] | None = None
-    ) -> Generator[bytes | None, None, None]:
-        """Yield the lines that `journalctl` prints, and None for one that is too long."""
+    ) -> Generator[bytes | _LongLine, None, None]:
+        """Yield the lines that `journalctl` prints."""
         from tempfile import TemporaryFile  # every command would pay for it
 
         command = [
@@ -172,19 +185,25 @@ class Journal:
             self._warn(f"journalctl: {text}")
 
 
-def _bounded_lines(output: IO[bytes]) -> Iterator[bytes | None]:
-    is_long = False
-    while line := output.readline(ENTRY_BYTES_MAX):
-        if not line.endswith(b"\n"):
-            is_long = True
-        elif is_long:
-            is_long = False
-            yield None
-        elif not line.startswith(b"-- "):  # a remark, such as "-- No entries --"
-            yield line
+def _bounded_lines(output: IO[bytes]) -> Iterator[bytes | _LongLine]:
+    cursor = b""
+    overlap = b""  # the end of a long line's previous piece, in which the cursor may begin
+    while piece := output.readline(ENTRY_BYTES_MAX):
+        is_end = piece.endswith(b"\n")
+        if is_end and not overlap:
+            if not piece.startswith(b"-- "):  # a remark, such as "-- No entries --"
+                yield piece
+            continue
+        if found := _CURSOR_FIELD.search(overlap + piece):
+            cursor = found[1]
+        overlap = b"" if is_end else piece[-KiB:]
+        if is_end:
+            yield _LongLine(cursor.decode())
 
 
-def _parse(line: bytes) -> JournalEntry:
+def _parse(line: bytes | _LongLine) -> JournalEntry:
+    if isinstance(line, _LongLine):
+        raise JournalError(f"an entry exceeds 4 MiB even without its large fields: {line.cursor}")
     try:
         address = _decode_address(line)
     except (msgspec.DecodeError, UnicodeError) as error:
@@ -212,7 +231,18 @@ def uptime_of(cursor: str) -> int:
 
 def _is_same(cursor: str, other: str) -> bool:
     """Compare boot, times and hash. An entry is renumbered when it moves from memory to disk."""
-    return all(_parts(cursor).get(name) == _parts(other).get(name) for name in "bmtx")
+    return cursor.partition(";b=")[2] == other.partition(";b=")[2]
+
+
+def is_later(cursor: str, other: str) -> bool:
+    """Return whether an entry that is listed after `other` also follows it when `journalctl` seeks.
+
+    Only entries of different boots and different sequences of files are sought by time.
+    """
+    is_same_sequence = cursor.partition(";")[0] == other.partition(";")[0]
+    if is_same_sequence or boot_of(cursor) == boot_of(other):
+        return True
+    return time_of(cursor) >= time_of(other)
 
 
 class JournalReader(EntryReader):

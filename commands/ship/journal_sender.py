@@ -18,7 +18,16 @@ from cute_logger.client.sync_client import Client
 from .boots import BOOTS_MAX, ActiveFiles, Boots
 from .entries import Source
 from .files import FileChanged
-from .journal import Journal, JournalEntry, JournalError, JournalReader, boot_of, time_of, uptime_of
+from .journal import (
+    Journal,
+    JournalEntry,
+    JournalError,
+    JournalReader,
+    boot_of,
+    is_later,
+    time_of,
+    uptime_of,
+)
 from .positions import CHANGES_MAX, Position, Positions
 from .sender import CHECK_S, ResumingSender
 
@@ -181,8 +190,8 @@ class JournalSender(ResumingSender):
             with closing(self._journal.entries(names, self._start(cursor))) as entries:
                 for reached in reader.convert(rest.select(entries), may_wait=self._follows):
                     self._advance(group, reached)
-            if rest.passed and reached == rest.selected:
-                self._advance(group, rest.passed)
+            if reached == rest.selected and rest.latest != reached:
+                self._advance(group, rest.latest)
             if names and not (self._start(cursor) or reached or rest.has_skipped):
                 self._warn_once(f"the journal has no entries of {', '.join(names)} so far")
 
@@ -220,8 +229,10 @@ class _SharedEntries:
         """`own` has the cursors of each unit, and `check` gets the boot of each other entry."""
         self._stored_us = {boot: max(uptime_of(each[boot]) for each in own) for boot in own[0]}
         self._check = check
-        self.selected = self.passed = ""
-        """The last entry that was yielded; the last after it up to which all are stored."""
+        self.selected = ""
+        """The last entry that was yielded."""
+        self.latest = ""
+        """The entry at which the next read starts, once all selected ones are stored."""
         self.has_skipped = False
 
     def select(self, entries: Iterable[JournalEntry]) -> Iterator[JournalEntry]:
@@ -229,12 +240,17 @@ class _SharedEntries:
         for entry in entries:
             if (stored_us := self._stored_us.get(boot := boot_of(entry.cursor))) is None:
                 self._check(boot)
-                self.selected, self.passed = entry.cursor, ""
+                self.selected = entry.cursor
+                self._pass(entry.cursor)
                 yield entry
                 continue
             self.has_skipped = True
             if is_stored := is_stored and uptime_of(entry.cursor) <= stored_us:
-                self.passed = entry.cursor
+                self._pass(entry.cursor)
+
+    def _pass(self, cursor: str) -> None:
+        if is_later(cursor, self.latest):
+            self.latest = cursor
 
 
 def _own_cursors(position: Position) -> dict[str, str]:

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import struct
 import subprocess
 from pathlib import Path
 from typing import Any
 
-WRITER = shutil.which("systemd-journal-remote", path="/usr/lib/systemd:/lib/systemd")
+WRITER = shutil.which(
+    "systemd-journal-remote", path=f"{os.environ['PATH']}:/usr/lib/systemd:/lib/systemd"
+)
+"""PATH comes first, so that it selects the version of both this program and `journalctl`."""
 
 
 class JournalFiles:

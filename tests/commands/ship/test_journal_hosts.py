@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import io
 import json
 import random
+import re
 import subprocess
 import time
 from collections import Counter
@@ -11,6 +13,7 @@ from collections import Counter
 import pytest
 
 from cute_logger import Client
+from cute_logger.commands.ship import journal as journal_module
 from cute_logger.commands.ship import journal_sender
 from cute_logger.commands.ship.entries import Source
 from cute_logger.commands.ship.journal import Journal, JournalError, preview_journal
@@ -155,6 +158,8 @@ def test_entries_that_name_no_boot_are_sent_beside_those_of_hosts(log, files) ->
     for number in range(2):
         files.write_as(1, f"a{number}")
         files.write(f"b{number}", _BOOT_ID=None)
+        if not any(b'"b0"' in each.json for each in Journal(str(files.folder), print).entries([])):
+            pytest.skip("this journalctl takes an entry without a boot for damage, as 257 does")
         files.write_as(2, f"c{number}")
         ship(log, files)
     assert sorted(messages(log)) == ["a0", "a1", "b0", "b1", "c0", "c1"]
@@ -180,7 +185,8 @@ def test_this_build_and_the_last_release_continue_each_other(
 ) -> None:
     released, written = [*command_of(RELEASE_0_7), *command(cute_cluster, files)], []
     for step, is_released in enumerate([True, False, True, False]):
-        for host in hosts:
+        # With systemd 257, the release repeats its cursor's entry unless that boot ends first.
+        for host in reversed(hosts) if is_released else hosts:
             written.append(f"{host} {step}")
             files.write_as(host, written[-1])
         if is_released:
@@ -191,6 +197,46 @@ def test_this_build_and_the_last_release_continue_each_other(
     files.write_as(3, "late", late_s=60)
     ship(log, files)
     assert sorted(messages(log)) == sorted([*written, "late"])
+
+
+@pytest.fixture
+def whole_boots(monkeypatch) -> None:
+    """Have any `journalctl` list boots one after another, as that of systemd 257 does."""
+    read = journal_module._bounded_lines
+
+    def by_boot(output):
+        lines = sorted(output, key=lambda line: re.findall(rb";b=(\w+)", line))
+        return read(io.BytesIO(b"".join(lines)))
+
+    monkeypatch.setattr(journal_module, "_bounded_lines", by_boot)
+
+
+@pytest.mark.usefixtures("whole_boots")
+def test_a_boot_whose_clock_starts_behind_repeats_nothing(log, files) -> None:
+    files.write("one", "two")
+    files.boot += 1
+    files.us -= 60_000_000
+    files.write("before the clock is set", file="b")
+    files.us += 120_000_000
+    files.write("after it is set", file="b", unit="clock")
+    for _ in range(2):
+        assert ship(log, files, "shop") == []
+    files.write("later", file="b")
+    ship(log, files, "shop")
+    assert messages(log) == ["one", "two", "before the clock is set", "later"]
+
+
+@pytest.mark.usefixtures("whole_boots")
+@pytest.mark.parametrize("padding", ["", "x" * 9000], ids=["small", "too large"])
+def test_the_cursors_entry_is_skipped_wherever_it_is_listed(files, monkeypatch, padding) -> None:
+    monkeypatch.setattr(journal_module, "ENTRY_BYTES_MAX", 8000)
+    journal = Journal(str(files.folder), print)
+    files.write_as(2, "sent", PADDING=padding)
+    (sent,) = journal.entries([])
+    for host, message in [(2, "c"), (1, "a"), (1, "b"), (2, "d")]:
+        files.write_as(host, message, PADDING=padding)
+    entries = journal.entries([], sent.cursor)
+    assert [json.loads(entry.json)["MESSAGE"] for entry in entries] == [*"abcd"]
 
 
 def test_two_followers_send_late_hosts_once_through_a_kill(cute_cluster, log, files) -> None:
