@@ -276,13 +276,13 @@ def test_a_segment_trimmed_while_it_was_active_is_dropped_once_it_is_sealed(tmp_
 
 
 def test_trimmed_segments_leave_no_file_open(tmp_path: Path) -> None:
-    before = len(os.listdir("/proc/self/fd"))
+    before = len(os.listdir("/dev/fd"))
     with Log.open(str(tmp_path), SMALL, vouched=LogState()) as log:
         log.append(batches(0, 40))
         for offset in range(0, 40, 5):
             log.read(offset, 1)
         log.trim(40)
-        assert len(os.listdir("/proc/self/fd")) - before <= 4
+        assert len(os.listdir("/dev/fd")) - before <= 4
 
 
 def test_reads_go_across_segments(tmp_path: Path) -> None:
@@ -379,14 +379,14 @@ def test_a_reopened_log_syncs_what_an_earlier_process_left_in_the_cache(tmp_path
 
 
 def test_a_checkpointed_log_keeps_few_files_open_however_many_it_fills(tmp_path: Path) -> None:
-    before = len(os.listdir("/proc/self/fd"))
+    before = len(os.listdir("/dev/fd"))
     with Log.open(str(tmp_path), SMALL, vouched=LogState(), idle=IdleSegments(4)) as log:
         log.append(batches(0, 500))
         log.sync()
         for offset in range(500):
             assert log.read(offset, 1) == [batch(offset)]
-        assert len(os.listdir("/proc/self/fd")) - before < 40
-    assert len(os.listdir("/proc/self/fd")) == before
+        assert len(os.listdir("/dev/fd")) - before < 40
+    assert len(os.listdir("/dev/fd")) == before
 
 
 def test_logs_sharing_idle_segments_stay_within_one_limit(tmp_path: Path) -> None:

@@ -275,8 +275,8 @@ def test_a_segment_with_other_batches_than_its_name_says_is_damaged(
 
 
 def test_a_refused_open_leaves_no_file_open(folder: Path) -> None:
-    before = len(os.listdir("/proc/self/fd"))
+    before = len(os.listdir("/dev/fd"))
     for _ in range(3):
         with pytest.raises(Damaged):
             Segment.open(OS_FILES, str(folder), SegmentName(BASE), INTERVAL, next_offset=BASE)
-    assert len(os.listdir("/proc/self/fd")) == before
+    assert len(os.listdir("/dev/fd")) == before
