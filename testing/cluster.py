@@ -11,9 +11,10 @@ import os
 import signal
 import ssl
 import sys
+import tempfile
 import time
 import weakref
-from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager, closing, suppress
 from dataclasses import dataclass
 from http import HTTPStatus
@@ -21,15 +22,19 @@ from http.client import HTTPConnection, HTTPException, HTTPSConnection
 from math import inf
 from pathlib import Path
 from subprocess import DEVNULL, Popen, TimeoutExpired
-from typing import Final, Self
+from typing import Any, Final, Self, TypeVar
 
 from ..client import Client, LeaseLost
+from ..client.arguments import checked_count, checked_group, checked_stream
 from ..commands.local_cluster import HOST, MAIN, NodeLayout, query_readiness
 from ..common.platforms import require_unix
 from ..replication.model.partitions import base_stream_name
 from .local_node import CLEARING, DELAY_S_MAX, LocalNode
 from .platforms import reserve_port, resident_bytes
+from .program import Program, check_moment
+from .request_fault import HOLD_BACK, LOSE_APPENDS, LOSE_RESPONSES, RequestFault
 
+T = TypeVar("T")
 NAMES: Final = ("n1", "n2", "n3")
 SETTLE_S: Final = 60.0
 """The longest wait for nodes to follow a leader; a busy machine needs some seconds."""
@@ -37,6 +42,8 @@ POLL_S: Final = 0.01
 CUTE: Final = (sys.executable, "-P", "-m", MAIN)
 NO_SYSTEM_CAS: Final = {"SSL_CERT_FILE": os.devnull}
 """Environment that skips loading the system's CAs in aiohttp, an eighth of a node's start-up."""
+_CREDENTIALS: Final = ("CUTE_TOKEN", "CUTE_CA")
+"""Variables that programs do not inherit: they belong to another cluster."""
 
 
 class CuteCluster:
@@ -46,12 +53,15 @@ class CuteCluster:
     can reach every running node, regardless of partitions. Methods that wait for nodes raise
     TimeoutError after a minute, or once too few nodes are left; its message says where the logs
     are.
+
+    `lose_responses`, `lose_appends`, `hold_back` and the moments of `run` must each meet a request.
+    Otherwise the test, or the cluster's `with` block, ends with an AssertionError.
     """
 
     def __init__(self, folder: Path) -> None:
         """Start the nodes with their data and logs in `folder`, and wait until all serve."""
         require_unix("a test cluster")
-        self._folder = folder
+        self._folder = folder = Path(os.path.abspath(folder))  # programs have other directories
         self._ports = [reserve_port(HOST) for _ in range(2 * len(NAMES))]
         numbers = (port.getsockname()[1] for port in self._ports)
         places = [
@@ -60,8 +70,11 @@ class CuteCluster:
         self._nodes = {place.id: LocalNode(place, places) for place in places}
         self._network_delays_s = dict.fromkeys(NAMES, 0.0)
         self._clients: list[Client] = []
+        self._request_faults: list[RequestFault] = []
+        self.programs: list[Program] = []
+        """The programs that `run` has started in this test."""
         self.is_harmed = False
-        """True once any fault was injected, healed or not."""
+        """True once a node, its disk, clock or network has had a fault, healed or not."""
         try:
             self._start()
         except BaseException:
@@ -71,11 +84,13 @@ class CuteCluster:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, *_: object) -> None:
-        self.close()
+    def __exit__(self, kind: object = None, *_: object) -> None:
+        with closing(self):
+            if kind is None:
+                self.check_faults()
 
     def close(self) -> None:
-        """Close the clients and kill the nodes."""
+        """Close the clients, and kill the programs and the nodes."""
         self.close_clients()
         for node in self._nodes.values():
             node.kill()
@@ -83,8 +98,19 @@ class CuteCluster:
             port.close()
 
     def close_clients(self) -> None:
+        """Close the clients, kill the programs, and end the faults that affect their requests."""
+        while self.programs:
+            self.programs.pop().close()
+        for fault in self._request_faults:
+            fault.end()
         while self._clients:
             self._clients.pop().close()
+
+    def check_faults(self) -> None:
+        """Raise AssertionError if a fault has met no request; the fixture calls it for you."""
+        unmet = [fault.description for fault in self._request_faults if not fault.was_met]
+        if unmet:
+            raise AssertionError(f"a fault never met a request: {', '.join(unmet)}")
 
     def clear(self) -> bool:
         """Close the clients, and remove all streams, groups, tokens and idempotency keys.
@@ -92,6 +118,7 @@ class CuteCluster:
         Return whether the cluster is then as good as new.
         """
         self.close_clients()
+        self._request_faults.clear()
         if self.is_harmed or len(self._working_nodes()) < len(NAMES):
             return False
         with Client(self.urls) as log, suppress(LeaseLost):  # a consumer may still be running
@@ -125,15 +152,93 @@ class CuteCluster:
         """Addresses for clients, one per node, whether it runs or not."""
         return [node.place.http for node in self._nodes.values()]
 
-    def client(self) -> Client:
-        """Return a new client, which is closed when the test ends."""
-        self._clients.append(Client(self.urls))
+    def url(self, node: str) -> str:
+        """Return the address of one node."""
+        return self._node(node).place.http
+
+    def client(self, *nodes: str, **options: Any) -> Client:
+        """Return a new client, which is closed when the test ends.
+
+        It gets the addresses of `nodes`, by default all, and discovers the others. `options` are
+        those of `Client`, such as `timeout`.
+        """
+        urls = [self.url(node) for node in nodes or self._nodes]
+        self._clients.append(Client(urls, **options))
         return self._clients[-1]
 
     @property
     def leader(self) -> str:
         """The node that a majority follows; waits for one."""
         return self._wait_for_leader()
+
+    @property
+    def followers(self) -> list[str]:
+        """The running nodes that the leader reaches, except paused ones; waits for a leader."""
+        leader = self.leader
+        return [node for node in self._reachable_from(leader) if node != leader]
+
+    def run(
+        self,
+        *command: str | os.PathLike[str],
+        cwd: str | os.PathLike[str] | None = None,
+        env: Mapping[str, str] | None = None,
+        kill_at: str | None = None,
+        pause_at: str | None = None,
+        group: str | None = None,
+        stream: str | None = None,
+        skip: int = 0,
+    ) -> Program:
+        """Start a command, which is killed when the test ends. A `.py` file runs in this Python.
+
+        It gets the nodes in CUTE_SERVER, and the further variables of `env`. `kill_at` kills it at
+        a moment, and `pause_at` freezes it there: "record", "before-commit" or "commit" of `group`,
+        "append" to `stream`, or the call of "FILE.py:FUNCTION". The first `skip` such moments pass.
+        """
+        if not command:
+            raise ValueError("command: expected a program and its arguments, got nothing")
+        words = [os.fspath(word) for word in command]
+        if words[0].endswith(".py"):
+            words.insert(0, sys.executable)
+        fault = self._interruption(kill_at, pause_at, group, stream, skip)
+        variables = {name: text for name, text in os.environ.items() if name not in _CREDENTIALS}
+        variables |= {"CUTE_SERVER": ",".join(self.urls), "PYTHONUNBUFFERED": "1", **(env or {})}
+        log = Path(self._new_folder("program-"), "output.log")
+        program = Program(words, log, cwd=cwd, env=variables, fault=fault, inject=self._inject)
+        self.programs.append(program)
+        return program
+
+    def wait_until(self, condition: Callable[[], T], timeout: float = SETTLE_S) -> T:
+        """Call `condition` until its result is true, and return that. Raises TimeoutError."""
+        deadline = time.monotonic() + timeout
+        while not (result := condition()):
+            if time.monotonic() > deadline:
+                raise TimeoutError(f"the condition still returned {result!r} after {timeout:g} s")
+            time.sleep(5 * POLL_S)
+        return result
+
+    def lose_responses(self, stream: str, *, seconds: float | None = None) -> None:
+        """Store the appends to `stream`, but report an unknown outcome for each, and each retry.
+
+        This includes transactions, and all partitions. With `seconds` the fault ends by itself,
+        that long after its first append.
+        """
+        self._lose(LOSE_RESPONSES, stream, seconds)
+
+    def lose_appends(self, stream: str, *, seconds: float | None = None) -> None:
+        """Like `lose_responses`, but do not store the appends."""
+        self._lose(LOSE_APPENDS, stream, seconds)
+
+    def hold_back(self, *nodes: str) -> None:
+        """Keep the named followers, by default all, at their present state; they still serve reads.
+
+        Appends continue. A node catches up if it restarts or becomes the leader.
+        """
+        for node in nodes:
+            if self._node(node).place.id == self.leader:
+                raise ValueError(f"expected a follower, got the leader {node}")
+        self._catch_up_followers()
+        description = f"hold_back({', '.join(map(repr, nodes))})"
+        self._inject(RequestFault(HOLD_BACK, self._new_folder("fault-"), description), *nodes)
 
     def kill_leader(self) -> str:
         """Kill the node that leads, as `kill` does, and return its name."""
@@ -197,7 +302,12 @@ class CuteCluster:
         self._start(node)
 
     def heal(self) -> None:
-        """Undo all faults, and wait until all nodes serve."""
+        """Undo all faults, and wait until all nodes serve. Killed programs are not restarted."""
+        for program in self.programs:
+            program.resume()
+        active = [fault for fault in self._request_faults if fault.is_active]
+        for fault in active:
+            fault.end()
         for node in self._nodes.values():
             node.resume()
             node.cut_off(())
@@ -205,17 +315,73 @@ class CuteCluster:
             node.delay_syncs(0)
         self._delay_links(dict.fromkeys(NAMES, 0.0))
         self._start()
+        if any(fault.kind == HOLD_BACK for fault in active):
+            self._catch_up_followers()
+
+    def _lose(self, kind: str, stream: str, seconds: float | None) -> None:
+        checked_stream(stream)
+        if seconds is not None:
+            _checked_delay(seconds)
+        folder = self._new_folder("fault-")
+        self._inject(RequestFault(kind, folder, f"{kind}({stream!r})", stream, seconds=seconds))
+
+    def _interruption(
+        self,
+        kill_at: str | None,
+        pause_at: str | None,
+        group: str | None,
+        stream: str | None,
+        skip: int,
+    ) -> RequestFault | None:
+        """Check the arguments of `run`, and return the fault that they describe, if any."""
+        if kill_at is not None and pause_at is not None:
+            raise ValueError("expected kill_at or pause_at, got both")
+        moment = pause_at if kill_at is None else kill_at
+        if moment is None:
+            if group or stream or skip:
+                raise ValueError("group, stream and skip require kill_at or pause_at")
+            return None
+        check_moment(moment, group, stream)
+        checked_count("skip", skip)
+        if group is not None:
+            checked_group(group)
+        if stream is not None:
+            checked_stream(stream)
+        name, number = ("kill_at", signal.SIGKILL) if kill_at else ("pause_at", signal.SIGSTOP)
+        folder = self._new_folder("fault-")
+        return RequestFault(
+            moment, folder, f"{name}={moment!r}", stream, group, skip=skip, signal=int(number)
+        )
+
+    def _new_folder(self, prefix: str) -> str:
+        return tempfile.mkdtemp(prefix=prefix, dir=self._folder)
+
+    def _inject(self, fault: RequestFault, *nodes: str) -> None:
+        self._request_faults.append(fault)
+        for node in nodes or self._nodes:
+            self._node(node).inject(fault)
+
+    def _catch_up_followers(self) -> None:
+        """Wait until the followers have applied every acknowledged write, if they can."""
+        index = _applied_index(self.url(self.leader))
+        followers = [self._nodes[name] for name in self.followers]
+        urls = [node.place.http for node in followers if node.can_apply]
+        self.wait_until(lambda: all(_applied_index(url) >= index for url in urls))
 
     def _delay_links(self, delays_s: dict[str, float]) -> None:
         self._network_delays_s = delays_s
         for name, node in self._nodes.items():
             node.delay_links({peer: delays_s[name] + delays_s[peer] for peer in NAMES})
 
-    def _node_for_fault(self, node: str) -> LocalNode:
+    def _node(self, node: str) -> LocalNode:
         if node not in self._nodes:
             raise ValueError(f"unknown node {node!r}: expected one of {', '.join(self._nodes)}")
-        self.is_harmed = True
         return self._nodes[node]
+
+    def _node_for_fault(self, node: str) -> LocalNode:
+        found = self._node(node)
+        self.is_harmed = True
+        return found
 
     def _start(self, *names: str) -> None:
         """Start the named nodes, or all nodes if none is named.
@@ -489,6 +655,14 @@ def _checked_delay(seconds: float) -> float:
     if not 0 <= seconds <= DELAY_S_MAX:
         raise ValueError(f"seconds: expected 0 to {DELAY_S_MAX}, got {seconds!r}")
     return seconds
+
+
+def _applied_index(url: str) -> int:
+    """Return the Raft index that this very node has applied; a client might ask another."""
+    with closing(HTTPConnection(url.removeprefix("http://"), timeout=SETTLE_S)) as connection:
+        connection.request("GET", "/readyz")
+        with connection.getresponse() as response:
+            return int(response.headers["Cute-Index"])
 
 
 def _catch_up(log: Client) -> None:

@@ -8,7 +8,7 @@ parent process is gone, and the node exits at once.
 
 A node that is cut off from another one sends it nothing, and cannot connect to it to forward
 requests. A slow link delays messages at their sender. Both ends get these faults; clients' own
-connections have neither.
+connections have neither: their faults are in `faulty_requests.py`.
 
 Between two tests, the fixture can remove what a real node keeps: see `_delete_stream`.
 """
@@ -31,6 +31,7 @@ from typing import Any, Final, TypeVar
 from ..commands.cli.main import main
 from ..commands.cli.node_command import quick_imports
 from .local_node import CLEARING, DELAY_S_MAX
+from .request_fault import RequestFault
 
 with quick_imports():
     from aiohttp import web
@@ -47,6 +48,7 @@ with quick_imports():
     from ..replication.transport import peers
     from ..replication.transport.links import SEND_BUFFER_BYTES_MAX, Outbound
     from ..storage import filesystem
+    from . import faulty_requests
 
 T = TypeVar("T")
 CONNECT_S: Final = 1.0
@@ -78,6 +80,7 @@ class Faults:
         self.cut_off_from = frozenset(fields["cut_off_from"])
         self.clock_shift_ns = fields["clock_shift_ns"]
         self.link_delays_s = fields["link_delays_s"]
+        faulty_requests.faults[:] = [RequestFault(**fault) for fault in fields["request_faults"]]
         with self._changed:
             self.sync_delay_s = fields["sync_delay_s"]
             self._changed.notify_all()
@@ -222,7 +225,7 @@ def _delete_stream(machine: StateMachine, command: DeleteStream, index: int, ter
 
 
 def install_hooks() -> None:
-    """Replace the node's clock, disk writes, peers, forwarder and deletion of streams."""
+    """Replace the node's clock, disk writes, peers, forwarder, requests and deletion of streams."""
     replaced: list[tuple[Any, str, Any]] = [
         (time, "time_ns", _faults.time_ns),
         (time, "time", lambda: _faults.time_ns() / 1e9),
@@ -233,6 +236,7 @@ def install_hooks() -> None:
         (replica, "Peers", FaultyPeers),
         (app, "Forwarder", FaultyForwarder),
         (StateMachine, "_delete_stream", _delete_stream),
+        *faulty_requests.hooks(),
     ]
     for owner, name, value in replaced:
         setattr(owner, name, value)

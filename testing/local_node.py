@@ -8,12 +8,14 @@ import shutil
 import signal
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import asdict
 from math import inf
 from subprocess import PIPE, Popen, TimeoutExpired
 from typing import Final
 
 from ..commands.local_cluster import NodeLayout, node_command, open_log
 from .platforms import wait_until_stopped
+from .request_fault import HOLD_BACK, RequestFault
 
 STOP_S: Final = 30.0
 DELAY_S_MAX: Final = 3600
@@ -31,6 +33,7 @@ class LocalNode:
         self.sync_delay_s = 0.0
         self._link_delays_s: Mapping[str, float] = {}
         self._clock_shift_ns = 0
+        self._request_faults: list[RequestFault] = []
         self._command = node_command("cute_logger.testing.faulty_node", place, places)
         self._process: Popen[bytes] | None = None
         self._unconfirmed = 0
@@ -43,6 +46,12 @@ class LocalNode:
     @property
     def has_hung_disk(self) -> bool:
         return self.sync_delay_s == inf
+
+    @property
+    def can_apply(self) -> bool:
+        """False while a fault keeps the node from applying the entries that it receives."""
+        kinds = [fault.kind for fault in self._request_faults if fault.is_active]
+        return HOLD_BACK not in kinds and not self.has_hung_disk
 
     def start(self) -> None:
         """Start the process if it does not run, without waiting for it."""
@@ -116,6 +125,11 @@ class LocalNode:
         self._link_delays_s = seconds_by_peer
         self._update_faults()
 
+    def inject(self, fault: RequestFault) -> None:
+        active = [earlier for earlier in self._request_faults if earlier.is_active]
+        self._request_faults = [*active, fault]
+        self._update_faults()
+
     def _update_faults(self) -> None:
         if self.is_running:
             self._send_faults()
@@ -131,6 +145,7 @@ class LocalNode:
             "clock_shift_ns": self._clock_shift_ns,
             "sync_delay_s": self.sync_delay_s,
             "link_delays_s": self._link_delays_s,
+            "request_faults": [asdict(fault) for fault in self._request_faults if fault.is_active],
         }
         with suppress(BrokenPipeError):  # it has just ended
             self._process.stdin.write(json.dumps(faults).encode() + b"\n")

@@ -14,6 +14,9 @@ import pytest
 if TYPE_CHECKING:
     from .cluster import CuteCluster
 
+_in_use: list[CuteCluster] = []
+"""The cluster of the current test, if it has one."""
+
 
 @pytest.fixture(scope="session")
 def _cute_clusters(
@@ -47,8 +50,21 @@ def _cute_clusters(
 
 
 @pytest.fixture
-def cute_cluster(_cute_clusters: Callable[[], CuteCluster]) -> Iterator[CuteCluster]:
+def cute_cluster(
+    request: pytest.FixtureRequest, _cute_clusters: Callable[[], CuteCluster]
+) -> Iterator[CuteCluster]:
     """Three real nodes with an empty log, and fault injection: see `CuteCluster`."""
     cluster = _cute_clusters()
+    _in_use.append(cluster)
     yield cluster
+    _in_use.remove(cluster)
+    for number, program in enumerate(cluster.programs, 1):
+        request.node.add_report_section("teardown", f"program {number}", str(program))
     cluster.close_clients()
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_runtest_call() -> None:
+    """After a test has passed, fail it if one of its faults never met a request."""
+    for cluster in _in_use:
+        cluster.check_faults()

@@ -19,7 +19,7 @@ from markdown_it import MarkdownIt
 ROOT: Final = Path(__file__).parents[1]
 PAGES: Final = ROOT / "build" / "pages"
 SITE: Final = ROOT / "build" / "site"
-PARTS: Final = ("*.md", "*.svg", "docs", "deploy", "tests/examples")
+PARTS: Final = ("*.md", "*.svg", "docs", "deploy", "examples", "tests/examples")
 LINKED_SOURCE: Final = re.compile(r"(?<=\]\()[\w/]+\.py(?=\))")
 """A link from ARCHITECTURE.md to a source file, which the site then includes."""
 

@@ -32,7 +32,7 @@ class Order(BaseModel):
 
 @asynccontextmanager
 async def lifespan(app: FastAPI) -> AsyncIterator[None]:
-    async with AsyncClient(timeout=TIMEOUT_S) as log:
+    async with AsyncClient(read_from="followers", timeout=TIMEOUT_S) as log:
         await log.create_stream("orders", timeout=START_TIMEOUT_S)
         app.state.log = log
         yield

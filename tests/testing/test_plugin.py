@@ -21,9 +21,27 @@ def run_pytest(folder: Path) -> None:
 
 def test_every_example_on_the_page_passes(tmp_path: Path) -> None:
     examples = [text for text in EXAMPLE.findall(PAGE.read_text()) if "def test_" in text]
-    assert len(examples) == 3
+    assert len(examples) == 5
+    (program,) = [text for text in EXAMPLE.findall(PAGE.read_text()) if "# mailer.py" in text]
+    (tmp_path / "mailer.py").write_text(program)
     for number, example in enumerate(examples):
         (tmp_path / f"test_{number}.py").write_text(example)
+    run_pytest(tmp_path)
+
+
+def test_fault_that_meets_no_request_fails_only_its_own_test(tmp_path: Path) -> None:
+    (tmp_path / "test_unmet.py").write_text(
+        "import pytest\n"
+        "@pytest.mark.xfail(raises=AssertionError, strict=True)\n"
+        "def test_unmet(cute_cluster):\n"
+        "    cute_cluster.lose_appends('orders')\n"
+        "@pytest.mark.xfail(raises=KeyError, strict=True)\n"
+        "def test_own_error_comes_first(cute_cluster):\n"
+        "    cute_cluster.hold_back()\n"
+        "    raise KeyError\n"
+        "def test_next(cute_cluster):\n"
+        "    cute_cluster.client().produce('orders', 'a pear', create=True)\n"
+    )
     run_pytest(tmp_path)
 
 

@@ -64,7 +64,7 @@ SECTIONS: Final[Mapping[str, tuple[type, ...]]] = {
         client.MixedOutcome,
         client.Gap,
     ),
-    "Failover tests": (testing.CuteCluster,),
+    "Failover tests": (testing.CuteCluster, testing.Program),
     "Simulation": (sim.Sim,),
 }
 MADE_BY_CALLERS: Final = {client.Client, client.LogHandler, history.HistoryClient}

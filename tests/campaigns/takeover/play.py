@@ -4,17 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import re
-import signal
 import time
 from collections.abc import Callable
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from pathlib import Path
-from subprocess import Popen
 from typing import Final
 
-from campaigns.kafka import java
 from cute_logger.replication.state.producers import PRODUCERS_MAX
+from cute_logger.testing import Program
 from support.holding_proxy import SERVER_HOST, Hold, HoldingProxy
 from support.kafka import kafka
 
@@ -54,11 +52,11 @@ class Stuck(Exception):
 class Instance:
     number: int
     proxy: HoldingProxy
-    process: Popen[bytes]
+    program: Program
 
     @property
     def has_exited(self) -> bool:
-        return self.process.poll() is not None
+        return self.program.exit_code is not None
 
 
 async def play(case: Case, servers: Servers, folder: Path) -> list[str]:
@@ -89,9 +87,9 @@ class _Takeover:
         case, first = self._case, await self._reach_moment()
         held_at = time.monotonic()
         if case.fate == "killed":
-            first.process.kill()
+            first.program.kill()
         elif case.fate in ("frozen", "quiet"):
-            first.process.send_signal(signal.SIGSTOP)
+            first.program.pause()
         elif case.fate == "stalled":
             await asyncio.sleep(QUEUEING_S)
         if case.fate == "stalled" or "early" in case.details:
@@ -157,7 +155,7 @@ class _Takeover:
         """Let the first instance act before there is new work, which would favor the second."""
         self._note("instance 1 and its request continue")
         self._hold.released.set()
-        first.process.send_signal(signal.SIGCONT)
+        first.program.resume()
         if self._case.fate == "proxy":
             await first.proxy.start()
         deadline = time.monotonic() + TRY_S
@@ -196,8 +194,9 @@ class _Takeover:
             settings["transactional.id"] = servers.name + f"-{number}" * ("own-id" in case.details)
         words = self._owner.command(proxy.address, servers.name, str(number), **settings)
         self._note(f"instance {number} starts")
-        process = self._stack.enter_context(java.running(words, self._log_of(number)))
-        self._instances.append(Instance(number, proxy, process))
+        program = Program(words, self._folder / f"instance-{number}.log", cwd=self._folder)
+        self._stack.callback(program.close)
+        self._instances.append(Instance(number, proxy, program))
         return self._instances[-1]
 
     async def _wait_for(
@@ -230,11 +229,8 @@ class _Takeover:
         ]
 
     def _error_of(self, instance: Instance) -> str:
-        lines = self._log_of(instance.number).read_text(errors="replace").splitlines()
+        lines = instance.program.output.splitlines()
         return next((line for line in reversed(lines) if line[:1].strip()), "no output")[:300]
-
-    def _log_of(self, number: int) -> Path:
-        return self._folder / f"instance-{number}.log"
 
     def _note(self, text: str) -> None:
         self._steps.append((time.monotonic(), text))

@@ -1,0 +1,161 @@
+"""Hooks in a Python program under test, for the moments that no node can see.
+
+`Program` installs them through a `sitecustomize` module, so any command can start the interpreter.
+The client is patched only once the program imports it: gevent, for one, has to be imported first.
+"""
+
+from __future__ import annotations
+
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from functools import wraps
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from types import FrameType, ModuleType
+from typing import Any, Final
+
+from .request_fault import COMMIT, MOMENTS, RECORD, RequestFault
+
+POLL_S: Final = 0.01
+COMMIT_WAIT_S: Final = 10.0
+"""The longest time for which the program is delayed so that its commit comes first."""
+
+
+def install_hooks(fault: RequestFault) -> None:
+    if fault.kind in (RECORD, COMMIT):
+        sys.meta_path.insert(0, _ClientHooks(fault))
+    elif fault.kind not in MOMENTS:
+        _watch_calls(fault)
+
+
+def _reach_moment(fault: RequestFault) -> None:
+    if fault.count_moment():
+        fault.mark_met()
+        fault.interrupt_program()
+        while fault.is_active:  # the signal may reach another thread first
+            time.sleep(POLL_S)
+
+
+def _watch_calls(fault: RequestFault) -> None:
+    file, _, function = fault.kind.rpartition(":")
+
+    def on_event(frame: FrameType, event: str, _: object) -> None:
+        code = frame.f_code
+        if event != "call" or function not in (code.co_name, code.co_qualname):
+            return
+        has_begun = frame.f_lineno != code.co_firstlineno  # a coroutine or generator resumes
+        if not has_begun and f"/{code.co_filename}".endswith(f"/{file}"):
+            _reach_moment(fault)
+
+    threading.setprofile(on_event)
+    sys.setprofile(on_event)
+
+
+class _ClientHooks:
+    """An import hook that patches consumers and jobs.
+
+    The client sends its commits in the background. For the moment `commit` the program waits for
+    each, or else a side effect that wrongly follows the commit would usually overtake it.
+    """
+
+    def __init__(self, fault: RequestFault) -> None:
+        self._fault = fault
+        self._patches = {
+            "cute_logger.client.consumer.consumer": self._patch_consumer,
+            "cute_logger.client.sync_loops": self._patch_sync_consumer,
+            "cute_logger.client.work.job": self._patch_job,
+        }
+
+    def find_spec(
+        self, name: str, path: Sequence[str] | None, target: ModuleType | None = None
+    ) -> ModuleSpec | None:
+        if name not in self._patches or (spec := PathFinder.find_spec(name, path)) is None:
+            return None
+        patch = self._patches[name]
+
+        class PatchingLoader(SourceFileLoader):
+            def exec_module(self, module: ModuleType) -> None:
+                super().exec_module(module)
+                patch(module)
+
+        assert spec.origin is not None
+        spec.loader = PatchingLoader(name, spec.origin)
+        return spec
+
+    def _on_record(self, group: str) -> None:
+        if self._fault.kind == RECORD and self._fault.group in (None, group):
+            _reach_moment(self._fault)
+
+    def _delays_until(self, is_committed: Callable[[], bool]) -> Iterator[float]:
+        fault = self._fault
+        deadline = time.monotonic() + COMMIT_WAIT_S
+        while fault.kind == COMMIT and fault.is_active and time.monotonic() < deadline:
+            if is_committed():
+                return
+            yield POLL_S
+
+    def _delays_of_consumer(self, consumer: Any) -> Iterator[float]:
+        consumer._finish_record()
+        return self._delays_until(lambda: consumer._committed == consumer._done)
+
+    def _patch_consumer(self, module: ModuleType) -> None:
+        import asyncio
+
+        def wrap(take: Callable[..., Any]) -> Callable[..., Any]:
+            @wraps(take)
+            async def hooked(consumer: Any, *args: Any, **options: Any) -> Any:
+                for delay_s in self._delays_of_consumer(consumer):
+                    await asyncio.sleep(delay_s)
+                if taken := await take(consumer, *args, **options):
+                    self._on_record(consumer._group)
+                return taken
+
+            return hooked
+
+        module.Consumer.__anext__ = wrap(module.Consumer.__anext__)
+        module.Consumer.batch = wrap(module.Consumer.batch)
+
+    def _patch_sync_consumer(self, module: ModuleType) -> None:
+        def wrap(take: Callable[..., Any]) -> Callable[..., Any]:
+            @wraps(take)
+            def hooked(loop: Any, *args: Any, **options: Any) -> Any:
+                for delay_s in self._delays_of_consumer(loop._consumer):
+                    time.sleep(delay_s)
+                if taken := take(loop, *args, **options):
+                    self._on_record(loop._consumer._group)
+                return taken
+
+            return hooked
+
+        module.SyncConsumer.__next__ = wrap(module.SyncConsumer.__next__)
+        module.SyncConsumer.batch = wrap(module.SyncConsumer.batch)
+
+    def _patch_job(self, module: ModuleType) -> None:
+        import asyncio
+
+        true_enter = module.Job.__enter__
+        true_exit = module.Job.__exit__
+
+        def enter(job: Any) -> Any:
+            true_enter(job)
+            worker = job._end.__self__
+            self._on_record(worker._group)
+            return job
+
+        def exit_blocking(job: Any, *error: Any) -> Any:
+            is_handled = true_exit(job, *error)
+            if job._taker is None:  # else this is the event loop that has to send the commit
+                for delay_s in self._delays_until(lambda: job.is_noted or any(error)):
+                    time.sleep(delay_s)
+            return is_handled
+
+        async def exit_async(job: Any, *error: Any) -> Any:
+            is_handled = true_exit(job, *error)
+            for delay_s in self._delays_until(lambda: job.is_noted or any(error)):
+                await asyncio.sleep(delay_s)
+            return is_handled
+
+        module.Job.__enter__ = enter
+        module.Job.__exit__ = module.guarded_exit(exit_blocking)
+        module.Job.__aexit__ = exit_async
