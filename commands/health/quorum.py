@@ -12,6 +12,7 @@ from typing import Final
 from cute_logger.client.api.cluster import ProbeCalls
 from cute_logger.client.errors import InvalidRequest, NoLeader
 from cute_logger.common.health.outlook import Outlook, hidden_voters, why_cannot_acknowledge
+from cute_logger.common.health.resources import refuses_appends
 from cute_logger.common.health.status import (
     ClusterInfo,
     NodeInfo,
@@ -27,6 +28,10 @@ CATCH_UP_S: Final = 3.0
 _CHECK_S_MAX: Final = 10.0
 """Longest wait in all, if the leader changes meanwhile."""
 _POLL_S: Final = 0.05
+_REMEDY: Final = (
+    "Free space, enlarge the disks or trim streams. If that needs a restart, stop one node at a"
+    " time without this check (docs/runbooks/disk-short.md)"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,6 +107,17 @@ def stop_verdict(
     member = member_of(info, node)
     if member is None:
         return Verdict(False, f"there is no {node}, only {_join_ids(info.nodes)}")
+    verdict = _member_verdict(info, member, commit_index, views)
+    if not refuses_appends(info):
+        return verdict
+    reason = f"appends are already refused for lack of disk space; {verdict.reason}. {_REMEDY}"
+    return Verdict(verdict.can_stop, reason)
+
+
+def _member_verdict(
+    info: ClusterInfo, member: NodeInfo, commit_index: int, views: Sequence[ClusterInfo]
+) -> Verdict:
+    node = member.id
     if member.role != "voter":
         return Verdict(True, f"{node} has no vote")
     why = Outlook(info, views).why_appends_stop([node])
@@ -118,15 +134,16 @@ def stop_verdict(
     ready, needed = len(others) - len(reasons), quorum_size(info)
     if ready < needed:
         missing = " and ".join(reasons) or "there are no others"
-        return _refusal(node, f"{needed} voters are needed, and {missing}")
+        return _refusal(info, node, f"{needed} voters are needed, and {missing}")
     if why:
-        return _refusal(node, why)
+        return _refusal(info, node, why)
     handing = ". It leads, and hands leadership over first" if node == info.leader else ""
     return Verdict(True, f"{ready} others have everything, {needed} are needed{handing}")
 
 
-def _refusal(node: str, why: str) -> Verdict:
-    return Verdict(False, f"without {node} appends would stop: {why}")
+def _refusal(info: ClusterInfo, node: str, why: str) -> Verdict:
+    outcome = "not resume" if refuses_appends(info) else "stop"
+    return Verdict(False, f"without {node} appends would {outcome}: {why}")
 
 
 def _join_ids(nodes: list[NodeInfo]) -> str:

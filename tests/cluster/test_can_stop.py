@@ -151,6 +151,20 @@ def test_verdict_asks_who_would_lead_and_whom_it_would_count(
     assert assess(status, 0).may_fail == (0 if reason else 1)
 
 
+@pytest.mark.parametrize("is_published", [True, None], ids=["published", "older leader"])
+@pytest.mark.parametrize(("node", "can_stop"), [("n1", False), ("n3", False), ("n4", True)])
+def test_verdict_says_that_appends_are_already_refused(
+    is_published: bool | None, node: str, can_stop: bool
+) -> None:
+    status = status_with({"refuses_appends": is_published}, LOW, LOW, {"role": "learner"})
+    verdict = stop_verdict(status, node, 9)
+    assert verdict.can_stop == can_stop
+    assert verdict.reason.startswith("appends are already refused for lack of disk space")
+    assert "Free space" in verdict.reason
+    assert "would stop" not in verdict.reason
+    assert "already" not in stop_verdict(status_with({}, {}, FULL), "n2", 9).reason
+
+
 def test_may_fail_tries_each_combination_of_failures() -> None:
     cut_off = {"links_ms": dict.fromkeys(("n1", "n2", "n3"), 1)}
     assert assess(status_with({}, {}, {}, cut_off, {}), 0).may_fail == 2
