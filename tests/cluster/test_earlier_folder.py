@@ -7,14 +7,14 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from data_folders import busy, level_5, level_6, level_7, level_8
+from data_folders import busy, level_5, level_6, level_7, level_8, level_9
 
 from cute_logger.client import AsyncClient
 from cute_logger.replication.levels import NEWEST_LEVEL
 from cute_logger.testing.cluster import ProcessCluster, Site
-from support.builds import RELEASE_0_7, command_of, held_at_level
+from support.builds import RELEASE_0_7, RELEASE_0_8, command_of, held_at_level
 from support.data_folders import copied, facts_of
-from support.extent import IS_WHOLE
+from support.extent import IS_WHOLE, beyond_sample
 from support.kafka import kafka
 
 
@@ -47,12 +47,13 @@ async def test_earlier_data_folder_keeps_its_indexes_kafka_groups_and_open_trans
     await check_continues(node, facts_of(name), facts)
 
 
-async def test_newest_release_opens_the_folder_of_a_killed_node_of_this_build(
-    tmp_path: Path,
+@pytest.mark.parametrize(("release", "level"), [beyond_sample(RELEASE_0_7, 8), (RELEASE_0_8, 9)])
+async def test_release_opens_the_folder_of_a_killed_node_of_this_build(
+    tmp_path: Path, release: Path, level: int
 ) -> None:
-    held = held_at_level(8, tmp_path / "held")
+    held = held_at_level(level, tmp_path / "held")
     folder, kept = await level_7.make(tmp_path, held, deletes_many=IS_WHOLE)
-    site = Site("127.0.0.1", folder.parent, command_of(RELEASE_0_7))
+    site = Site("127.0.0.1", folder.parent, command_of(release))
     await check_continues(ProcessCluster(tmp_path, 1, sites={"n1": site}), kept, level_7.facts)
 
 
@@ -74,6 +75,8 @@ async def check_continues(
             if kept.get("digest"):
                 build = node.sites["n1"].prefix
                 await level_8.check_digest(kept["digest"], node.folder / "d", node.urls[0], build)
+            if "evicted" in kept:
+                await level_9.check(client, node.urls[0], kept["evicted"])
             found = await client.query("school", [("name", "eve")])  # 0.3.0's index is rebuilt
             assert [each.value for each in found.records] == [level_6.NAN_RECORD]
             await level_6.commit_large(end, kept["producer"])

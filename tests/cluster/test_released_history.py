@@ -12,8 +12,9 @@ from data_folders.histories import GROUP, STREAMS, VERSIONS, make, records_of, r
 
 from cute_logger.client import AsyncClient, Record
 from cute_logger.testing.cluster import ProcessCluster, Site
-from support.builds import command_of, held_at_level
+from support.builds import command_of
 from support.data_folders import contents, copied, facts_of
+from support.extent import sampled
 from support.parquet import rows_in
 
 
@@ -55,11 +56,11 @@ async def test_this_build_continues_the_history_of_a_release(version: str, tmp_p
 
 
 async def test_newest_release_continues_the_history_of_this_build(tmp_path: Path) -> None:
-    kept, facts = await make(tmp_path, held_at_level(8, tmp_path / "held"))
+    kept, facts = await make(tmp_path, ())
     await check_continues(kept, facts, command_of(BUILDS[VERSIONS[-1]]))
 
 
-@pytest.mark.parametrize("version", VERSIONS)
+@pytest.mark.parametrize("version", sampled(VERSIONS, VERSIONS[-1:]))
 async def test_builds_alternate_on_one_location_with_trims_and_expiry(
     version: str, tmp_path: Path
 ) -> None:

@@ -12,10 +12,11 @@ from cute_logger import Client
 from cute_logger.testing.cluster import ProcessCluster, Site
 from support.builds import command_of
 from support.data_folders import copied, facts_of
+from support.extent import sampled
 from support.log_files import messages, numbered, rotate, write
 
 
-@pytest.mark.parametrize("version", VERSIONS)
+@pytest.mark.parametrize("version", sampled(VERSIONS, VERSIONS[-1:]))
 async def test_builds_alternate_on_the_positions_of_a_release(version: str, tmp_path: Path) -> None:
     """The unpacked files have new paths and inodes, so only their contents identify them."""
     kept, lines = copied(f"positions-{version}", tmp_path), facts_of(f"positions-{version}")

@@ -23,6 +23,7 @@ from support.builds import (
     RELEASE_0_5,
     RELEASE_0_6,
     RELEASE_0_7,
+    RELEASE_0_8,
     command_of,
 )
 from support.extent import beyond_sample
@@ -119,7 +120,8 @@ async def refusal_of_kafka_batch(cluster: MixedCluster, leader: str, stream: str
         beyond_sample(LEVEL_7, 7, "0.4.0"),
         beyond_sample(RELEASE_0_5, 7, "0.5.0"),
         beyond_sample(RELEASE_0_6, 7, "0.6.0"),
-        (RELEASE_0_7, 8, "0.7.0"),
+        beyond_sample(RELEASE_0_7, 8, "0.7.0"),
+        (RELEASE_0_8, 9, "0.8.0"),
     ],
 )
 async def test_rolling_upgrade_rollback_and_second_upgrade(
@@ -157,6 +159,7 @@ async def test_rolling_upgrade_rollback_and_second_upgrade(
         beyond_sample(RELEASE_0_5, 7, "0.5.0"),
         beyond_sample(RELEASE_0_6, 7, "0.6.0"),
         (RELEASE_0_7, 8, "0.7.0"),
+        beyond_sample(RELEASE_0_8, 9, "0.8.0"),
     ],
 )
 async def test_rollback_while_an_older_member_holds_the_level(
@@ -236,8 +239,10 @@ async def test_number_like_text_stays_text_on_both_builds(
         beyond_sample(RELEASE_0_5, "n1", "n3"),
         beyond_sample(RELEASE_0_6, "n3", "n1"),
         beyond_sample(RELEASE_0_6, "n1", "n3"),
-        (RELEASE_0_7, "n3", "n1"),
-        (RELEASE_0_7, "n1", "n3"),
+        beyond_sample(RELEASE_0_7, "n3", "n1"),
+        beyond_sample(RELEASE_0_7, "n1", "n3"),
+        (RELEASE_0_8, "n3", "n1"),
+        (RELEASE_0_8, "n1", "n3"),
     ],
 )
 async def test_a_snapshot_is_fetched_from_the_other_build(

@@ -31,6 +31,7 @@ from support.builds import (
     RELEASE_0_5,
     RELEASE_0_6,
     RELEASE_0_7,
+    RELEASE_0_8,
     command_of,
 )
 from support.data_folders import commit
@@ -45,6 +46,7 @@ BUILDS: Final = {
     "0.5.0": RELEASE_0_5,
     "0.6.0": RELEASE_0_6,
     "0.7.0": RELEASE_0_7,
+    "0.8.0": RELEASE_0_8,
 }
 AGE_S: Final = 730 * 86_400
 TWO_YEARS_AGO: Final = f"""

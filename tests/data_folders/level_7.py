@@ -4,7 +4,7 @@ their prefix, a job that was assigned with its append, and a group of Kafka's co
 
 The node was killed, and its index files are included. `level-7.json` has its reported contents.
 `release-VERSION.tar.xz` and its JSON file have the same from 0.5.0 on, and from 0.7.0 on also the
-data of `level_8.py`.
+data of `level_8.py`, and from 0.8.0 on that of `level_9.py`.
 
     PYTHONPATH=tests python -m data_folders.level_7 NAME
 
@@ -23,19 +23,20 @@ from typing import Any, Final
 from cute_logger.client import AsyncClient
 from cute_logger.replication.state.global_order.removals import DELETIONS_MAX
 from cute_logger.testing.cluster import ProcessCluster
-from support.builds import LEVEL_7, RELEASE_0_5, RELEASE_0_6, RELEASE_0_7, command_of
+from support.builds import LEVEL_7, RELEASE_0_5, RELEASE_0_6, RELEASE_0_7, RELEASE_0_8, command_of
 from support.consumer_protocol import Member
 from support.data_folders import commit
 from support.kafka import KafkaEnd, kafka
 from support.processes import http
 
-from . import busy, level_5, level_6, level_8
+from . import busy, level_5, level_6, level_8, level_9
 
 BUILDS: Final = {
     "level-7": LEVEL_7,
     "release-0.5.0": RELEASE_0_5,
     "release-0.6.0": RELEASE_0_6,
     "release-0.7.0": RELEASE_0_7,
+    "release-0.8.0": RELEASE_0_8,
 }
 CENTURY_MS: Final = 100 * 365 * 86_400_000
 
@@ -87,9 +88,10 @@ async def make(
     address = "127.0.0.1", node.http["n1"]
     try:
         await level_5.fill(node, prefix)
-        if deletes_many:  # takes most of the time
-            async with AsyncClient(node.urls) as client:
+        async with AsyncClient(node.urls) as client:
+            if deletes_many:  # takes most of the time
                 await delete_many(client)
+            newer = await level_9.fill(client, node.urls[0], evicts=deletes_many)
         async with AsyncClient(node.urls) as client, kafka(address) as end:
             await level_6.fill(client)
             for name in ("large", "open", "queue"):
@@ -112,7 +114,7 @@ async def make(
     finally:
         node.stop()
     kept = {"said": said, "producer": producer, "member": classic, "epoch": member.epoch}
-    return node.data_of("n1"), kept | {"digest": digest}
+    return node.data_of("n1"), kept | newer | {"digest": digest}
 
 
 if __name__ == "__main__":

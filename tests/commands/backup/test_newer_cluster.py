@@ -36,6 +36,7 @@ from support.builds import (
     RELEASE_0_5,
     RELEASE_0_6,
     RELEASE_0_7,
+    RELEASE_0_8,
     command_of,
     held_at_level,
     next_release,
@@ -134,8 +135,8 @@ def lines_of(done: Finished, kind: str) -> list[list[str]]:
 
 @pytest.mark.parametrize(
     "release",
-    [beyond_sample(LEVEL_7), beyond_sample(RELEASE_0_5), RELEASE_0_6, RELEASE_0_7],
-    ids=["0.4.0", "0.5.0", "0.6.0", "0.7.0"],
+    [*map(beyond_sample, (LEVEL_7, RELEASE_0_5, RELEASE_0_6)), RELEASE_0_7, RELEASE_0_8],
+    ids=["0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0"],
 )
 async def test_backup_by_a_release_has_the_whole_state_of_a_later_level(
     site: Deployment, newer: tuple[str, ...], release: Path
@@ -166,7 +167,7 @@ async def test_this_build_restores_the_exact_checkpoint_that_a_release_copied(
     assert state.sections == stored
 
 
-async def test_restore_by_the_newest_release_keeps_the_marks_of_dead_letters(
+async def test_restore_by_an_older_release_keeps_the_marks_of_dead_letters(
     site: Deployment,
 ) -> None:
     """One member of the new cluster is absent, so the level cannot rise there."""

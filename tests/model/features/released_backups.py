@@ -1,4 +1,4 @@
-"""Backups by the newest release's command, which does not know the cluster's feature level."""
+"""Backups by the command of 0.7.0, which does not know the cluster's feature level."""
 
 from __future__ import annotations
 
