@@ -51,6 +51,7 @@ from ..state.level_checks import check_level
 from ..state.machine import StateMachine
 from ..state.settings import DELETE_IDLE
 from ..state.stream import stream_number
+from ..state.transactions import TxRecord
 from .batch_reads import resolve
 from .conditions import (
     ConfirmedRefusal,
@@ -441,8 +442,17 @@ class Writes:
                 passed = partial(stale_offset_refusal, engine.machine, command)
                 confirmed = ConfirmedRefusal(engine, passed, otherwise)
                 pending.guard = self._guard_unless_duplicate(command, confirmed.check)
+            elif isinstance(command, Transact) and self._is_generated_retry(command):
+                # In the log, it would make older commands refuse the archive (`replay_markers.py`).
+                pending.guard = self._guard_unless_duplicate(command, lambda: otherwise)
         engine.submit(pending)
         return pending
+
+    def _is_generated_retry(self, command: Transact) -> bool:
+        """Return whether a transaction with a generated key has already been applied."""
+        machine, now_ms = self._engine.machine, self._engine.clocks.log_ms()
+        known = machine.generated_transactions.find_duplicate(command, machine.streams, now_ms)
+        return isinstance(known, TxRecord)
 
     def _check_disk_reserve(self, command: Command) -> None:
         """Raise DiskFull if the command would use the disk reserve kept for freeing space."""

@@ -4,6 +4,7 @@ Those commands decode the whole checkpoint, and refuse a level or a section that
 But they store the bytes that they got, accept any number of level rows, and ignore further items in
 a row. So each section that they would refuse is sent as the last item of a level row that they
 accept, in its own place. Later commands open the envelopes when they read a backup.
+`engine/replay_markers.py` keeps the older commands from replaying the archive by the wrong rules.
 
 A node's own checkpoint has no envelopes, so that an older node still refuses its folder.
 """

@@ -175,6 +175,8 @@ class ProducerTable:
         """Producer and stream id of the pairs that are not encoded, oldest first."""
         self.pair_count = 0
         """Number of pairs of producer and stream."""
+        self.swept_at = 0
+        """Upper bound of the log time of the last eviction. It differs between nodes."""
 
     def __len__(self) -> int:
         return len(self._producers)
@@ -198,7 +200,11 @@ class ProducerTable:
     @property
     def oldest_at(self) -> int:
         """Log time at which the least recently used producer was seen; 0 if there is none."""
-        return next((each.last_seen for each in self._producers.values()), 0)
+        return next(iter(self._producers.values())).last_seen if self._producers else 0
+
+    def oldest_ids(self, count: int) -> Iterator[int]:
+        """Yield the ids of the `count` least recently used producers."""
+        return islice(self._producers, count)
 
     def most_streams(self) -> tuple[int, int]:
         """Return the most streams that any one producer appends to, and that producer's id.
@@ -227,7 +233,7 @@ class ProducerTable:
         `epoch_max` it gets a new id. New ids count from `base`. With `held`, the next epoch is
         granted only if that id and epoch are still current.
         """
-        known = self._id_of(name) if name is not None else None
+        known = self.id_of(name) if name is not None else None
         if known is not None and (found := self.find(known)) is not None:
             # A retry after a lost response.
             if held == (known, found.epoch - 1) and found.is_renewed:
@@ -237,7 +243,7 @@ class ProducerTable:
                 return producer_fenced(known, found.epoch)
             producer = found if isinstance(found, Producer) else self._readmit(known, log_time)
             # The cluster from before a restore may already have issued this id's next epoch.
-            is_foreign = base and known >= KAFKA_IDS and not base <= known < base + self.next_id
+            is_foreign = base and self.is_foreign(known, base)
             if producer.epoch < epoch_max and not (is_foreign and held is None):
                 producer.epoch += 1
                 producer.is_renewed = held is not None
@@ -256,7 +262,11 @@ class ProducerTable:
         self._add(producer_id, Producer(0, name, log_time))
         return producer_id, 0
 
-    def _id_of(self, name: str) -> int | None:
+    def is_foreign(self, producer_id: int, base: int) -> bool:
+        """Return whether another cluster issued this Kafka id; this one's count from `base`."""
+        return producer_id >= KAFKA_IDS and not base <= producer_id < base + self.next_id
+
+    def id_of(self, name: str) -> int | None:
         return self._ids_by_name.get(name, self.fences.id_of(name))
 
     def resume(self, holder: tuple[int, int], log_time: int) -> None:
@@ -293,6 +303,7 @@ class ProducerTable:
 
     def _evict(self, log_time: int) -> None:
         """Evict the producers that exceed a bound, and then idle ones."""
+        self.swept_at = log_time
         is_gradual, evicted = self.feature_level >= levels.GRADUAL_PRODUCER_EXPIRY, 0
         while self._producers:
             if (victim_id := self._victim_at_a_bound(log_time)) is None:
@@ -543,7 +554,7 @@ class ProducerTable:
 
     def load(self, row: ProducerRow | Fence) -> bool:
         """Add a checkpoint's row; return False if its id or name is taken."""
-        is_name_taken = row.name is not None and self._id_of(row.name) is not None
+        is_name_taken = row.name is not None and self.id_of(row.name) is not None
         if is_name_taken or self.find(row.id) is not None:
             return False
         if isinstance(row, Fence):
@@ -551,6 +562,7 @@ class ProducerTable:
             return True
         producer = Producer.of(row)
         producer.streams = dict(row.streams)
+        self.swept_at = max(self.swept_at, row.last_seen)
         self._insert(row.id, producer)
         for stream_id in producer.streams:
             self._add_pair(row.id, stream_id)

@@ -41,9 +41,7 @@ from cute_logger.replication.state.commands import (
     WorkJobs,
     encode_commands,
 )
-from cute_logger.replication.state.sections import Snapshot
 from cute_logger.replication.state.tokens import Token
-from cute_logger.storage.log.log import LogState
 from support.applied import Applied
 from support.builds import (
     LEVEL_1,
@@ -53,9 +51,12 @@ from support.builds import (
     RELEASE_0_5,
     RELEASE_0_6,
     RELEASE_0_7,
+    RELEASE_0_8,
     command_of,
 )
 from support.extent import beyond_sample
+
+from .test_replay_markers import History, checkpoint_of
 
 HOUR_MS = 3_600_000
 APPLY = Path(__file__).parents[1] / "builds" / "apply.py"
@@ -92,16 +93,7 @@ class Life:
             self._step()
 
     def checkpoint(self) -> list[bytes]:
-        machine = self._applied.machine
-        logs = {
-            stream.id: LogState(
-                stream.log_start_offset,
-                stream.next_offset,
-                tuple((row.base_offset, row.size_bytes) for row in stream.segments.rows()),
-            )
-            for stream in machine.streams.values()
-        }
-        return list(Snapshot(machine).sections(logs))
+        return checkpoint_of(self._applied.machine)
 
     def _step(self) -> None:
         random = self._random
@@ -241,12 +233,25 @@ class Life:
         beyond_sample(LEVEL_7, 7),
         beyond_sample(RELEASE_0_5, 7),
         beyond_sample(RELEASE_0_6, 7),
-        (RELEASE_0_7, 8),
+        beyond_sample(RELEASE_0_7, 8),
+        (RELEASE_0_8, 9),
     ],
 )
 def test_the_same_entries_make_the_same_state(build: Path, level: int) -> None:
     lives = [Life(seed, level) for seed in range(60)]
-    packed = msgpack.packb([(life.entries, life.checkpoint()) for life in lives])
+    check_same_states(build, [(life.entries, life.checkpoint()) for life in lives])
+
+
+def test_entries_with_replay_markers_make_the_same_state() -> None:
+    histories = [History(seed, "idle", "takeovers", "keys") for seed in range(8)]
+    assert all(history.marked for history in histories)
+    states = [(history.entries, checkpoint_of(history.machine)) for history in histories]
+    check_same_states(RELEASE_0_8, states)
+
+
+def check_same_states(build: Path, states: list[tuple[list[bytes], list[bytes]]]) -> None:
+    """Check that a release gets each checkpoint from its entries."""
+    packed = msgpack.packb(states)
     done = subprocess.run(
         [*command_of(build), sys.executable, "-P", str(APPLY)],
         input=packed,
