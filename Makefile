@@ -26,7 +26,7 @@ CONSTRAINTS = constraints.txt
 export PYTHONDONTWRITEBYTECODE =
 
 # Loads that compare with other systems, and so run in an environment that has their clients.
-PEER_LOADS := figures paths peers small many
+PEER_LOADS := figures paths calls peers small many
 # Short for `make load NAME=…`. New loads get no alias.
 ALIASES := memory catchup backup archive disaster compaction millions streams order indexes \
 	contains conditions aggregates jobs otlp handler sends restarts tls builds counts floods \

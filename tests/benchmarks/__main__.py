@@ -72,6 +72,7 @@ LOADS = {
     "restarts": Load("benchmarks.loads.appends", "--rounds 1 --rate 20 --quiet-s 1"),
     "slow-nodes": Load("benchmarks.loads.slow_nodes", "--rounds 1 --seconds 10"),
     "paths": Load("benchmarks.loads.paths", "--rounds 1 --seconds 0.2 --pages 1 --write 0"),
+    "calls": Load("benchmarks.loads.calls", "--rounds 1 --seconds 0.2 --write 0"),
     "copies": Load("benchmarks.loads.copies", "--rounds 1 --streams 100"),
     "floods": Load("benchmarks.loads.floods", "--seconds 1 --only 'silence,no certificate'"),
     "far-learner": Load("benchmarks.loads.far_learner", "--rounds 1 --seconds 3 --mb-per-s 1"),

@@ -249,6 +249,7 @@ QUICK_CORE: Final = (
 """The part of the quick suite that `make test-core` runs, with only the extra `test-core`."""
 INTERPRETER: Final = (
     "client/live/test_calling_thread.py",
+    "client/live/test_calling_thread_reads.py",
     "client/live/test_signal_handlers.py",
     "client/test_batching_producer.py",
     "client/test_closed_connections.py",
