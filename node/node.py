@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import logging
 import os
 import signal
@@ -19,7 +20,7 @@ from dataclasses import replace
 from typing import Final, NoReturn
 
 from ..common.tls.certificates import CHECK_S
-from ..replication.config import address_text
+from ..replication.config import Address, address_text
 from ..replication.replica import Replica
 from ..replication.runtime.descriptors import descriptor_shares, limit_for
 from ..replication.runtime.memory import trim_after_bursts
@@ -69,7 +70,7 @@ async def run_node(config: NodeConfig, read: Callable[[], NodeConfig]) -> int:
         return EXIT_DONE
     config = context.config
     try:
-        if not await _wait_for_name(config.http[0], config, stop, manager):
+        if not await _wait_for_address(config.http, config, stop, manager):
             return EXIT_DONE
         server = await Server.start(context)  # before recovery, so that /livez responds
     except OSError as error:
@@ -78,7 +79,7 @@ async def run_node(config: NodeConfig, read: Callable[[], NodeConfig]) -> int:
         )
         return EXIT_REFUSED
     try:
-        if not await _wait_for_name(config.raft[0], config, stop, manager):
+        if not await _wait_for_address(config.raft, config, stop, manager):
             await server.close()
             return EXIT_DONE
         reports = asyncio.create_task(manager.report(lambda: _status_text(context)))
@@ -140,26 +141,45 @@ async def _create_context(
     return None
 
 
-async def _wait_for_name(
-    host: str, config: NodeConfig, stop: asyncio.Event, manager: ServiceManager
+async def _wait_for_address(
+    address: Address, config: NodeConfig, stop: asyncio.Event, manager: ServiceManager
 ) -> bool:
-    """Wait until this node's own `host` resolves; return False if the node is stopped first.
+    """Wait until this node's own `address` exists; return False if the node is stopped first.
 
-    DNS may come up later than the node. A new node raises socket.gaierror after `NEW_NAME_S`.
+    DNS and network interfaces may come up later than the node. A new node's address may be
+    mistyped, so it waits only for DNS, and raises socket.gaierror after `NEW_NAME_S`.
     """
     loop, resolver = asyncio.get_running_loop(), Resolver()
     until = loop.time() + NEW_NAME_S
+    host, port = address
+    is_logged = False
     while not stop.is_set():
         try:
-            await resolver.resolve(host, _LOOKUP_S)
+            ips = await resolver.resolve(host, _LOOKUP_S)
         except socket.gaierror as error:
             if loop.time() > until and not _has_run_before(config):
                 raise
-            manager.notify("WATCHDOG=1", f"STATUS=waiting: {error}")
-            await asyncio.sleep(_LOOKUP_S)
+            reason = str(error)
         else:
-            return True
+            if not _has_run_before(config) or any(_is_local(ip, port) for ip in ips):
+                return True
+            reason = f"no network interface has the address {' or '.join(ips)}"
+            if not is_logged:
+                logger.warning("waiting for this node's address", extra={"reason": reason})
+                is_logged = True
+        manager.notify("WATCHDOG=1", f"STATUS=waiting: {reason}")
+        await asyncio.sleep(_LOOKUP_S)
     return False
+
+
+def _is_local(ip: str, port: int) -> bool:
+    """Return False if this machine lacks `ip`. The listener reports all other errors."""
+    try:
+        with socket.socket(socket.AF_INET6 if ":" in ip else socket.AF_INET) as probe:
+            probe.bind((ip, port))
+    except OSError as error:
+        return error.errno != errno.EADDRNOTAVAIL
+    return True
 
 
 def _has_run_before(config: NodeConfig) -> bool:
@@ -239,7 +259,8 @@ def _install_signal_handlers(stop: asyncio.Event, changed: asyncio.Event) -> Non
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stop.set)
     loop.add_signal_handler(signal.SIGHUP, changed.set)
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGHUP})  # `cute node` blocks it
+    # `cute node` blocks these until they have handlers.
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGHUP, signal.SIGTERM})
 
 
 def _on_replica_failure(failed: asyncio.Future[BaseException]) -> None:

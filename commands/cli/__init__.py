@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 import gc
+import os
+import signal
 import sys
 from typing import NoReturn
 
 
 def command() -> NoReturn:
     """Run `cute` and exit; in a client-only install, report the missing dependency."""
+    if os.getpid() == 1 and sys.argv[1:2] == ["node"]:
+        # The kernel discards a signal for which process 1 has no handler yet, unless it is blocked.
+        signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
     gc.disable()  # imported objects are permanent; `main` re-enables it before a command runs
     try:
         from .main import main
