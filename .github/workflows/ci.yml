@@ -26,6 +26,14 @@ jobs:
       - run: git config --global --add safe.directory "$PWD"
       - run: .ci/run ${{ matrix.part }}
 
+  containers:
+    runs-on: ubuntu-24.04  # has Docker, Compose, kind and kubectl
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v5
+      - run: pipx install '.[node]'
+      - run: tests/deploy/with_docker.sh
+
   packages:
     if: github.ref_type == 'tag'
     needs: test

@@ -1,4 +1,4 @@
-# docker build --file deploy/docker/Dockerfile --tag cute-logger .
+# docker build --file deploy/docker/Dockerfile --tag cute-logger --tag cute-logger:0.9.0 .
 FROM python:3.11-slim-bookworm AS build
 COPY deploy/docker/requirements.txt /src/deploy/docker/
 RUN python -m venv /opt/cute \
@@ -8,7 +8,8 @@ RUN /opt/cute/bin/pip install --no-cache-dir --no-deps /src
 
 FROM python:3.11-slim-bookworm
 COPY --from=build /opt/cute /opt/cute
-RUN install --directory --owner=10001 --group=10001 --mode=0700 /var/lib/cute
+# A new Docker volume takes its owner from the folder at which it is mounted.
+RUN install --directory --owner=10001 --group=10001 --mode=0700 /var/lib/cute /secrets /backups
 ENV PATH=/opt/cute/bin:$PATH \
     CUTE_DATA=/var/lib/cute \
     CUTE_LOG_FORMAT=json

@@ -1,6 +1,7 @@
 # Three nodes with TLS and tokens, Prometheus and Grafana, on one machine:
 #   docker compose --file deploy/docker/compose.yaml up --detach
 # Nodes answer at https://localhost:8101 … 8103, Grafana at http://localhost:3000.
+# See deploy/compose.md.
 name: cute
 
 x-hardened: &hardened
@@ -13,8 +14,9 @@ x-node: &node
   image: cute-logger:latest
   depends_on:
     secrets: { condition: service_completed_successfully }
-  restart: on-failure
+  restart: unless-stopped
   stop_grace_period: 75s
+  tmpfs: ["/tmp:uid=10001,gid=10001"]
   ulimits: { nofile: 65536 }
   deploy: { resources: { limits: { memory: 1g } } }
   healthcheck:
@@ -36,9 +38,17 @@ x-settings: &settings
   CUTE_KAFKA_ADVERTISE: n1=localhost:8101,n2=localhost:8102,n3=localhost:8103
   CUTE_TLS_CA: /secrets/ca.pem
   CUTE_ROOT_TOKEN_FILE: /secrets/root-token
+  # For commands that run in a node's container.
+  CUTE_SERVER: https://localhost:8101
+  CUTE_CA: /secrets/ca.pem
+
+# For a bucket, add AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY here.
+x-client: &client
+  CUTE_SERVER: https://n1:8101,https://n2:8101,https://n3:8101
+  CUTE_CA: /secrets/ca.pem
 
 services:
-  # Makes the certificates and the first token once, in a volume of their own.
+  # Makes the certificates and the first token once. Only this service has the CA's key.
   secrets:
     <<: *hardened
     image: cute-logger:latest
@@ -49,12 +59,18 @@ services:
     entrypoint: ["sh", "-ec"]
     command:
       - |
-        test -e root-token && exit
-        cute certs init . --node n1=n1,localhost --node n2=n2,localhost --node n3=n3,localhost
-        (umask 077; head -c 32 /dev/urandom | base64 > root-token)
-    # A new volume takes its owner from the image's folder.
+        if [ -e /secrets/ca-key.pem ]; then  # an installation of 0.8.0 or earlier
+          cp -p /secrets/ca.pem /secrets/ca-key.pem .
+          sync ca.pem ca-key.pem .
+          rm /secrets/ca-key.pem
+        fi
+        test -e /secrets/root-token && exit
+        cute certs init . --renew --node n1=n1,localhost --node n2=n2,localhost --node n3=n3,localhost
+        cp ca.pem /secrets
+        mv n*.pem /secrets
+        (umask 077; head -c 32 /dev/urandom | base64 > /secrets/root-token)
     working_dir: /var/lib/cute
-    volumes: ["secrets:/var/lib/cute"]
+    volumes: ["ca:/var/lib/cute", "secrets:/secrets"]
 
   n1:
     <<: *node
@@ -100,12 +116,11 @@ services:
       - |
         cute --token-file /secrets/root-token backup create /var/lib/cute --keep 30d && exec sleep 1d
         sleep 5m
-    environment:
-      CUTE_SERVER: https://n1:8101,https://n2:8101,https://n3:8101
-      CUTE_CA: /secrets/ca.pem
-    volumes: ["backups:/var/lib/cute", "secrets:/secrets:ro"]
+    environment: *client
+    volumes: ["backups:/var/lib/cute", "tmp:/tmp", "secrets:/secrets:ro"]
 
-  # Every week, a check that those backups can be restored; after a failure, every hour.
+  # Every week, a check that those backups can be restored; after a failure, every hour. The first
+  # backup is checked at once, because doctor reports it until then.
   verify:
     <<: *hardened
     image: cute-logger:latest
@@ -116,12 +131,12 @@ services:
     entrypoint: ["sh", "-c"]
     command:
       - |
-        sleep 1h
+        has_backup() { cute backup ls /var/lib/cute --json 2>/dev/null | grep -q cluster_id; }
+        has_backup && sleep 1h
+        until has_backup; do sleep 15; done
         cute --token-file /secrets/root-token backup verify /var/lib/cute && exec sleep 167h
-    environment:
-      CUTE_SERVER: https://n1:8101,https://n2:8101,https://n3:8101
-      CUTE_CA: /secrets/ca.pem
-    volumes: ["backups:/var/lib/cute", "secrets:/secrets:ro"]
+    environment: *client
+    volumes: ["backups:/var/lib/cute", "tmp:/tmp", "secrets:/secrets:ro"]
 
   # Continuous archiving, into the same volume: `docker compose --profile archive up --detach`.
   archive:
@@ -132,10 +147,8 @@ services:
       secrets: { condition: service_completed_successfully }
     restart: always
     command: [--token-file, /secrets/root-token, backup, follow, /var/lib/cute, --keep, 7d]
-    environment:
-      CUTE_SERVER: https://n1:8101,https://n2:8101,https://n3:8101
-      CUTE_CA: /secrets/ca.pem
-    volumes: ["backups:/var/lib/cute", "secrets:/secrets:ro"]
+    environment: *client
+    volumes: ["backups:/var/lib/cute", "tmp:/tmp", "secrets:/secrets:ro"]
 
   # Every hour, a copy of the streams `logs*` to Parquet files, in a volume of their own:
   # `docker compose --profile history up --detach`. To trim as well, add `--trim-older-than 7d`.
@@ -152,11 +165,33 @@ services:
       - |
         cute --token-file /secrets/root-token history copy 'logs*' /var/lib/cute && exec sleep 1h
         sleep 5m
-    environment:
-      CUTE_SERVER: https://n1:8101,https://n2:8101,https://n3:8101
-      CUTE_CA: /secrets/ca.pem
+    environment: *client
     tmpfs: ["/tmp:uid=10001,gid=10001"]
     volumes: ["history:/var/lib/cute", "secrets:/secrets:ro"]
+
+  # Any command, with the root token and the backups: `docker compose run --rm cute doctor`.
+  cute:
+    <<: *hardened
+    image: cute-logger:latest
+    profiles: [tools]
+    init: true
+    entrypoint: [cute, --token-file, /secrets/root-token]
+    command: [doctor]
+    environment: *client
+    # A restore puts a copy of the cluster's data in /tmp, which may not fit into memory.
+    volumes: ["backups:/backups", "tmp:/tmp", "secrets:/secrets:ro"]
+
+  # Restores a backup into the empty volume of n1. Use `./manage.sh restore`, which first removes
+  # the old cluster.
+  restore:
+    <<: *hardened
+    image: cute-logger:latest
+    profiles: [restore]
+    init: true
+    entrypoint: [cute, backup, restore, --id, n1, --data, /var/lib/cute]
+    command: [/backups, --cluster, "n1=n1:9101,n2=n2:9101,n3=n3:9101"]
+    environment: *client
+    volumes: ["n1:/var/lib/cute", "backups:/backups", "tmp:/tmp"]
 
   prometheus:
     <<: *hardened
@@ -165,7 +200,7 @@ services:
     user: "10001:10001"
     depends_on:
       secrets: { condition: service_completed_successfully }
-    restart: on-failure
+    restart: unless-stopped
     deploy: { resources: { limits: { memory: 1g } } }
     command: [--config.file=/etc/prometheus/prometheus.yaml, --storage.tsdb.path=/prometheus]
     # Figures are kept in memory: give it a volume of its own where they matter.
@@ -177,7 +212,7 @@ services:
   grafana:
     <<: *hardened
     image: grafana/grafana:12.1.0
-    restart: on-failure
+    restart: unless-stopped
     deploy: { resources: { limits: { memory: 512m } } }
     environment: { GF_AUTH_ANONYMOUS_ENABLED: "true" }
     ports: ["127.0.0.1:3000:3000"]
@@ -187,4 +222,4 @@ services:
       - ../monitoring/grafana.yaml:/etc/grafana/provisioning/dashboards/cute.yaml:ro
       - ../monitoring/dashboard.json:/dashboards/cute.json:ro
 
-volumes: { n1: {}, n2: {}, n3: {}, backups: {}, history: {}, secrets: {} }
+volumes: { n1: {}, n2: {}, n3: {}, backups: {}, history: {}, secrets: {}, ca: {}, tmp: {} }

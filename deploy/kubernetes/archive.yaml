@@ -24,6 +24,8 @@ spec:
         - name: archive
           image: cute-logger
           args: [--token-file, /secrets/root-token, backup, follow, /backups, --keep, 7d]
+          envFrom:
+            - secretRef: { name: cute-s3, optional: true }
           env:
             - { name: CUTE_SERVER, value: "https://cute:8101" }
             - { name: CUTE_CA, value: /secrets/ca.pem }
@@ -33,10 +35,13 @@ spec:
             capabilities: { drop: [ALL] }
           volumeMounts:
             - { name: backups, mountPath: /backups }
+            - { name: tmp, mountPath: /tmp }
             - { name: secrets, mountPath: /secrets, readOnly: true }
       volumes:
         - name: backups
           persistentVolumeClaim: { claimName: cute-backups }
+        - name: tmp
+          emptyDir: {}
         - name: secrets
           secret:
             secretName: cute-secrets

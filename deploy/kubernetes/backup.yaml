@@ -1,9 +1,10 @@
 # Every night, into a volume of its own. Give it a storage class that outlives the nodes' disks, or
-# a bucket: then the image needs the package `s3fs`, and no volume.
+# use a bucket: see deploy/kubernetes.md.
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:
   name: cute-backups
+  labels: { cute-keep: "true" }  # see components/separate-claims
 spec:
   accessModes: [ReadWriteOnce]
   resources: { requests: { storage: 20Gi } }
@@ -41,6 +42,8 @@ spec:
             - name: backup
               image: cute-logger
               args: [--token-file, /secrets/root-token, backup, create, /backups, --keep, 30d]
+              envFrom:
+                - secretRef: { name: cute-s3, optional: true }
               env:
                 - { name: CUTE_SERVER, value: "https://cute:8101" }
                 - { name: CUTE_CA, value: /secrets/ca.pem }
@@ -50,10 +53,13 @@ spec:
                 capabilities: { drop: [ALL] }
               volumeMounts:
                 - { name: backups, mountPath: /backups }
+                - { name: tmp, mountPath: /tmp }
                 - { name: secrets, mountPath: /secrets, readOnly: true }
           volumes:
             - name: backups
               persistentVolumeClaim: { claimName: cute-backups }
+            - name: tmp
+              emptyDir: {}
             - name: secrets
               secret:
                 secretName: cute-secrets

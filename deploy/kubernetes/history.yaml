@@ -1,9 +1,10 @@
 # Every hour, a copy of the streams `logs*` to Parquet files: see docs/history.md. To free the nodes'
-# disks, add `--trim-older-than, 7d`. With a bucket, the image needs `s3fs`, and no claim is needed.
+# disks, add `--trim-older-than, 7d`. With a bucket, no claim is needed.
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:
   name: cute-history
+  labels: { cute-keep: "true" }  # see components/separate-claims
 spec:
   accessModes: [ReadWriteOnce]
   resources: { requests: { storage: 20Gi } }
@@ -34,6 +35,8 @@ spec:
             - name: history
               image: cute-logger
               args: [--token-file, /secrets/root-token, history, copy, "logs*", /history]
+              envFrom:
+                - secretRef: { name: cute-s3, optional: true }
               env:
                 - { name: CUTE_SERVER, value: "https://cute:8101" }
                 - { name: CUTE_CA, value: /secrets/ca.pem }

@@ -6,13 +6,14 @@ from __future__ import annotations
 import re
 import shutil
 import subprocess
-from pathlib import Path
+import tomllib
 
 import pytest
 import yaml
 
 from support.machines import ROOT
 from support.runbooks import PAGES
+from tools.reference.alert_rules import RULES, prometheus_rule
 
 DEPLOY = ROOT / "deploy"
 
@@ -23,24 +24,6 @@ def run(program: str, *arguments: str) -> str:
     done = subprocess.run([program, *arguments], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout
-
-
-def test_kustomize_builds_the_manifests(tmp_path: Path) -> None:
-    folder = tmp_path / "kubernetes"
-    shutil.copytree(DEPLOY / "kubernetes", folder)
-    for line in (folder / "kustomization.yaml").read_text().splitlines():
-        if line.strip().startswith("- secrets/"):
-            secret = folder / line.split("- ")[1]
-            secret.parent.mkdir(exist_ok=True)
-            secret.write_text("secret")
-    built = list(yaml.safe_load_all(run("kubectl", "kustomize", str(folder))))
-    pods = next(each["spec"] for each in built if each["kind"] == "StatefulSet")
-    labels = pods["template"]["metadata"]["labels"]
-    (secret_name,) = (each["metadata"]["name"] for each in built if each["kind"] == "Secret")
-    assert pods["template"]["spec"]["volumes"][0]["secret"]["secretName"] == secret_name
-    selectors = [each["spec"]["selector"] for each in built if "selector" in each.get("spec", {})]
-    assert len(selectors) == 4
-    assert all(each.get("matchLabels", each) == labels for each in selectors)
 
 
 def test_archiver_and_verification_have_the_backups_credentials_and_volume() -> None:
@@ -76,6 +59,27 @@ def test_compose_file_names_what_the_image_has() -> None:
         published = node["ports"][0].split(":")[1]
         assert f"{name}=localhost:{published}" in settings["CUTE_KAFKA_ADVERTISE"]
         assert f"--node {name}={name},localhost" in services["secrets"]["command"][0]
+
+
+def test_compose_services_return_after_a_reboot_and_only_one_has_the_ca() -> None:
+    services = yaml.safe_load((DEPLOY / "docker/compose.yaml").read_text())["services"]
+    for name, service in services.items():
+        if name not in ("secrets", "cute", "restore"):
+            assert service["restart"] in ("always", "unless-stopped"), name
+        has_ca = any(volume.startswith("ca:") for volume in service["volumes"])
+        assert has_ca == (name == "secrets")
+
+
+def test_image_has_the_version_as_its_tag_and_can_use_s3() -> None:
+    version = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
+    for file in ("kubernetes/kustomization.yaml", "containers.md", "docker/Dockerfile"):
+        tags = re.findall(r"(?:newTag: |cute-logger:)(\S+)", (DEPLOY / file).read_text())
+        assert set(tags) == {version}, file
+    assert "\ns3fs==" in (DEPLOY / "docker/requirements.txt").read_text()
+
+
+def test_prometheus_rule_has_the_current_alerts() -> None:
+    assert RULES.read_text() == prometheus_rule(), "run `make docs`"
 
 
 def test_each_alert_has_a_runbook_and_a_real_cause() -> None:

@@ -1,0 +1,82 @@
+#!/usr/bin/env bash
+# The procedures of deploy/compose.md. Each stops at the first step that fails, and can be run again.
+set -euo pipefail
+cd "$(dirname "$0")"
+
+usage="usage: manage.sh COMMAND
+  certs                          create or renew the certificates of all nodes
+  update                         apply a new image or new settings, one node at a time
+  restore LOCATION [OPTION...]   replace all data by a backup; options of cute backup restore"
+
+fail() {
+    echo "manage.sh: $*" >&2
+    exit 1
+}
+
+run() {
+    docker compose run --rm -T "$@" </dev/null
+}
+
+nodes() {
+    docker compose config --services | grep -E '^n[0-9]+$' | sort
+}
+
+certs() {
+    local options
+    options=$(nodes | sed 's/.*/--node &=&,localhost/' | paste -s -d ' ' -)
+    run secrets
+    # Without the comparison, a lost volume would give a new CA that nobody trusts.
+    run secrets "cmp ca.pem /secrets/ca.pem; cute certs init . --renew $options; mv n*.pem /secrets"
+}
+
+wait_until_can_stop() {
+    local deadline=$((SECONDS + ${WAIT_S:-300}))
+    until run cute cluster can-stop "$1"; do
+        ((SECONDS < deadline)) || fail "the update ends here, because $1 cannot be stopped"
+        sleep 2
+    done
+}
+
+update() {
+    local names node running
+    names=$(nodes)
+    for node in $names; do
+        running=$(docker compose ps --quiet "$node")
+        [ -z "$running" ] || wait_until_can_stop "$node"
+        docker compose up --detach --no-deps --wait "$node"
+    done
+    docker compose up --detach
+    wait_until_can_stop n1  # the last node has caught up
+}
+
+restore() {
+    local names members project node answer
+    names=$(nodes)
+    members=$(sed 's/.*/&=&:9101/' <<<"$names" | paste -s -d , -)
+    project=$(docker compose config | sed -n 's/^name: //p')
+
+    # A whole restore checks every file that it needs, and also the options.
+    echo "Verifying the backup by a trial restore. The cluster is not changed."
+    run --entrypoint sh cute -ec '
+        trial=$(mktemp -d)
+        trap "rm -r $trial" EXIT
+        cute backup restore "$@" --id n1 --data "$trial"' sh "$@" --cluster "$members"
+    echo "Delete all nodes' volumes, and restore the state above? Type yes:"
+    read -r answer || true
+    [ "$answer" = yes ] || fail "nothing was changed"
+
+    # No old volume may remain once the new cluster exists.
+    docker compose rm --stop --force $names
+    for node in $names; do
+        docker volume rm --force "${project}_$node"
+    done
+    run restore "$@" --cluster "$members"
+    docker compose up --detach
+    until run cute cluster can-stop n1; do sleep 2; done
+}
+
+case ${1:-}:$# in
+restore:1) fail "missing location; $usage" ;;
+certs:1 | update:1 | restore:*) "$@" ;;
+*) fail "$usage" ;;
+esac

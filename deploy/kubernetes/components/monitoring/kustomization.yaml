@@ -1,0 +1,6 @@
+# For the Prometheus Operator. Needs the Secret cute-metrics: see deploy/kubernetes.md.
+apiVersion: kustomize.config.k8s.io/v1alpha1
+kind: Component
+resources:
+  - pod-monitor.yaml
+  - rules.yaml

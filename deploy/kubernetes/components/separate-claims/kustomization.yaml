@@ -1,0 +1,12 @@
+# Leaves out the claims for backups and history, so that `kubectl delete --kustomize` cannot delete
+# them. `manage.sh claims` creates them. Run it first: otherwise an update with pruning deletes
+# claims that were applied without this component.
+apiVersion: kustomize.config.k8s.io/v1alpha1
+kind: Component
+patches:
+  - target: { kind: PersistentVolumeClaim, labelSelector: cute-keep }
+    patch: |
+      $patch: delete
+      apiVersion: v1
+      kind: PersistentVolumeClaim
+      metadata: { name: any }

@@ -1,0 +1,160 @@
+#!/usr/bin/env bash
+# The procedures of deploy/kubernetes.md, in kubectl's current namespace. Each stops at the first
+# step that fails, and can be run again.
+set -euo pipefail
+cd "$(dirname "$0")"
+
+usage="usage: manage.sh COMMAND
+  certs NAMESPACE POD...         create or renew certificates in the folder secrets
+  enable|disable NAME...         switch options in kustomization.yaml
+  claims                         create the claims for backups and history, safe from pruning
+  cute ARGUMENT...               run cute in a node's pod
+  job ARGUMENT...                run cute in a Job that has the backups at /backups
+  offline POD ARGUMENT...        run cute in a Job that has a stopped pod's data at /var/lib/cute
+  update [OPTION...]             kubectl apply, if every node is ready and can be stopped
+  restore LOCATION [OPTION...]   replace all data by a backup; options of cute backup restore"
+
+fail() {
+    echo "manage.sh: $*" >&2
+    exit 1
+}
+
+statefulset() {
+    kubectl get statefulset cute --output "jsonpath={$1}"
+}
+
+certs() {
+    local ns=$1 pod
+    local shared="cute,cute.$ns,cute.$ns.svc,cute.$ns.svc.${CLUSTER_DOMAIN:-cluster.local},localhost"
+    for pod in "${@:2}"; do
+        cute certs init secrets --renew --node "$pod=$pod.cute-nodes,$pod.cute-nodes.$ns.svc,$shared"
+    done
+}
+
+# Apply the substitution $1 to the lines of each named option.
+switch_options() {
+    local name line
+    for name in "${@:2}"; do
+        line="[ /]$name(\\.yaml)?\$"
+        grep -Eq "$line" kustomization.yaml || fail "kustomization.yaml has no option $name"
+        sed -E -i.bak "\\,$line,$1" kustomization.yaml
+        rm kustomization.yaml.bak
+    done
+}
+
+claims() {
+    local file existing
+    for file in backup.yaml history.yaml; do
+        grep -q "^ *- $file" kustomization.yaml || continue
+        existing=$(kubectl get --filename $file --ignore-not-found --output name)
+        if [[ $existing != *persistentvolumeclaim/* ]]; then
+            kubectl create --filename $file --selector cute-keep
+        fi
+    done
+    # Pruning deletes only objects that have one of these marks.
+    existing=$(kubectl get pvc cute-backups cute-history --ignore-not-found --output name)
+    kubectl annotate $existing kubectl.kubernetes.io/last-applied-configuration-
+    kubectl label $existing applyset.kubernetes.io/part-of-
+}
+
+# kubectl prefers a ready pod. Those of 0.8.0 lack the variables.
+cute_in_pod() {
+    kubectl exec statefulset/cute -- sh -c '
+        export CUTE_SERVER=$CUTE_HTTP_ADVERTISE CUTE_CA=$CUTE_TLS_CA
+        exec cute --token-file "$CUTE_ROOT_TOKEN_FILE" "$@"' sh "$@"
+}
+
+# Filter a Job: replace the field $1 of its pod by the JSON $2.
+with_field() {
+    kubectl patch --local --filename - --output json --type json \
+        --patch "[{\"op\": \"replace\", \"path\": \"/spec/template/spec/$1\", \"value\": $2}]"
+}
+
+# Run the Job on stdin once with these arguments, print its log, and delete it.
+run_job() {
+    local arguments job conditions=
+    arguments=$(printf '%s\n' "$@" | sed 's/[\\"]/\\&/g; s/.*/"&"/' | paste -s -d , -)
+    job=$(with_field containers/0/args "[$arguments]" |
+        kubectl patch --local --filename - --output json --patch '{"spec": {"backoffLimit": 0}}' |
+        kubectl label --local --filename - --output json app=cute-job |
+        kubectl create --filename - --output name)
+    echo "waiting for $job; if it does not start, see \`kubectl describe pods\`" >&2
+    until [[ $conditions == *Complete* || $conditions == *Failed* ]]; do
+        sleep 2
+        conditions=$(kubectl get "$job" --output 'jsonpath={.status.conditions[*].type}')
+    done
+    kubectl logs "$job"
+    kubectl delete "$job" --cascade=foreground >&2
+    [[ $conditions == *Complete* ]] || fail "the command failed: cute $*"
+}
+
+job() {
+    kubectl create job "cute-job-$RANDOM" --from cronjob/cute-backup --dry-run=client --output json |
+        run_job --token-file /secrets/root-token "$@"
+}
+
+update() {
+    local replicas ready number
+    replicas=$(statefulset .spec.replicas)
+    ready=$(statefulset .status.readyReplicas)
+    [ "$ready" = "$replicas" ] || fail "nothing was applied: ${ready:-0} of $replicas pods are ready"
+    for ((number = 0; number < replicas; number++)); do
+        cute_in_pod cluster can-stop "cute-$number" || fail "nothing was applied"
+    done
+    kubectl apply --kustomize . "$@"
+    kubectl rollout status statefulset/cute --timeout 30m
+}
+
+restore_job() {
+    local image pull_secrets
+    image=$(statefulset '.spec.template.spec.containers[0].image')
+    pull_secrets=$(statefulset .spec.template.spec.imagePullSecrets)
+    with_field imagePullSecrets "${pull_secrets:-[]}" <restore.yaml |
+        with_field containers/0/image "\"$image\""
+}
+
+offline() {
+    kubectl get pvc "data-$1" >/dev/null
+    restore_job | with_field volumes/0/persistentVolumeClaim/claimName "\"data-$1\"" |
+        with_field volumes/1 '{"name": "backups", "emptyDir": {}}' | run_job "${@:2}"
+}
+
+restore() {
+    local members replicas claim claims answer
+    members=$(statefulset '.spec.template.spec.containers[0].env[?(@.name=="CUTE_CLUSTER")].value')
+    replicas=$(tr , '\n' <<<"$members" | grep -c .)
+    claim=$(statefulset '.spec.volumeClaimTemplates[0].spec')
+    local command=(backup restore "$@" --data /var/lib/cute --id cute-0 --cluster "$members")
+
+    # A whole restore checks every file that it needs, and also the options.
+    echo "Verifying the backup by a trial restore. The cluster is not changed."
+    restore_job | with_field volumes/0 '{"name": "data", "emptyDir": {}}' | run_job "${command[@]}"
+    echo "Delete all nodes' volumes, and restore the state above? Type yes:"
+    read -r answer || true
+    [ "$answer" = yes ] || fail "nothing was changed"
+
+    # No old volume may remain once the new cluster exists. A claim outlasts the pods that use it.
+    kubectl delete jobs --selector app=cute-job --cascade=foreground
+    kubectl scale statefulset cute --replicas 0
+    claims=$(kubectl get pvc --output name | sed -n '/\/data-cute-[0-9][0-9]*$/p')
+    [ -z "$claims" ] || kubectl delete $claims
+    kubectl create --filename - <<END
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata: { name: data-cute-0, labels: { app: cute } }
+spec: $claim
+END
+    restore_job | run_job "${command[@]}"
+    kubectl scale statefulset cute --replicas "$replicas"
+    kubectl rollout status statefulset/cute
+    until cute_in_pod cluster can-stop cute-0; do sleep 2; done
+}
+
+case ${1:-}:$# in
+certs:[12] | enable:1 | disable:1 | job:1 | offline:[12] | restore:1) fail "missing arguments; $usage" ;;
+enable:*) switch_options 's/^( *)# - /\1- /' "${@:2}" ;;
+disable:*) switch_options 's/^( *)- /\1# - /' "${@:2}" ;;
+cute:*) cute_in_pod "${@:2}" ;;
+certs:* | claims:* | job:* | offline:* | update:* | restore:*) "$@" ;;
+*) fail "$usage" ;;
+esac

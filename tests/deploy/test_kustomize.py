@@ -1,0 +1,99 @@
+"""What Kustomize builds, with and without the options. Needs kubectl, but no cluster."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+
+from support.machines import ROOT
+from support.pods import environment_of
+
+pytestmark = pytest.mark.skipif(shutil.which("kubectl") is None, reason="there is no kubectl")
+MANIFESTS = ROOT / "deploy/kubernetes"
+OPTIONS = ["archive", "history", *(path.name for path in (MANIFESTS / "components").iterdir())]
+
+
+@pytest.fixture
+def folder(tmp_path: Path) -> Path:
+    copy = shutil.copytree(MANIFESTS, tmp_path / "copy", ignore=shutil.ignore_patterns("secrets"))
+    (copy / "secrets").mkdir()
+    (copy / "secrets/root-token").write_text("old")
+    for name in ("ca", *(f"cute-{number}" for number in range(5))):
+        (copy / f"secrets/{name}.pem").write_text("old")
+        (copy / f"secrets/{name}-key.pem").write_text("old")
+    return copy
+
+
+def manage(folder: Path, *arguments: str) -> None:
+    subprocess.run([folder / "manage.sh", *arguments], check=True)
+
+
+def build(folder: Path) -> dict[str, Any]:
+    """Return the objects by `KIND/NAME`."""
+    objects = yaml.safe_load_all(subprocess.check_output(["kubectl", "kustomize", folder]))
+    return {f"{each['kind']}/{each['metadata']['name']}": each for each in objects}
+
+
+def node_settings(built: dict[str, Any]) -> dict[str, str]:
+    (container,) = built["StatefulSet/cute"]["spec"]["template"]["spec"]["containers"]
+    return environment_of(container, "cute-1", "logs")
+
+
+def test_selectors_and_secrets_refer_to_built_objects(folder: Path) -> None:
+    built = build(folder)
+    template = built["StatefulSet/cute"]["spec"]["template"]
+    for volume in template["spec"]["volumes"][:2]:
+        assert "ca-key.pem" not in built[f"Secret/{volume['secret']['secretName']}"]["data"]
+    specs = [each.get("spec", {}) for each in built.values()]
+    selectors = [spec["selector"] for spec in specs if "selector" in spec]
+    assert len(selectors) == 4
+    assert all(
+        each.get("matchLabels", each) == template["metadata"]["labels"] for each in selectors
+    )
+
+
+def test_defaults_suit_the_certificates_and_claim_of_0_8_0(folder: Path) -> None:
+    built = build(folder)
+    settings = node_settings(built)
+    assert settings["CUTE_HTTP_ADVERTISE"] == "https://cute-1.cute-nodes:8101"
+    assert settings["CUTE_SERVER"] == "https://cute-1.cute-nodes:8101"
+    assert "PersistentVolumeClaim/cute-backups" in built, "pruning would delete it"
+
+
+def test_a_new_token_replaces_the_pods_but_a_renewal_does_not(folder: Path) -> None:
+    manage(folder, "enable", "archive")
+    before = build(folder)
+    (folder / "secrets/cute-0.pem").write_text("new")
+    changed = {name for name, each in build(folder).items() if each != before.get(name)}
+    assert changed == {"Secret/cute-certificates"}
+    (folder / "secrets/root-token").write_text("new")
+    changed = {name for name, each in build(folder).items() if each != before.get(name)}
+    assert changed >= {"StatefulSet/cute", "Deployment/cute-archive"}
+
+
+def test_all_options_work_together(folder: Path) -> None:
+    manage(folder, "enable", *OPTIONS)
+    built = build(folder)
+    settings = node_settings(built)
+    assert settings["CUTE_HTTP_ADVERTISE"] == "https://cute-1.cute-nodes.logs.svc:8101"
+    assert settings["CUTE_HTTP"] == "[::]:8101"
+    nodes = built["StatefulSet/cute"]["spec"]
+    assert settings["CUTE_CLUSTER"].count("=") == nodes["replicas"] == 5
+    assert "affinity" not in nodes["template"]["spec"]
+    assert "cute-4-key.pem" in built["Secret/cute-certificates"]["data"]
+    assert not any(name.startswith("PersistentVolumeClaim/") for name in built)
+    assert built.keys() >= {"PodMonitor/cute", "PrometheusRule/cute", "Certificate/cute-4"}
+
+
+def test_options_can_be_disabled_and_unknown_ones_are_refused(folder: Path) -> None:
+    before = (folder / "kustomization.yaml").read_text()
+    manage(folder, "enable", *OPTIONS, *OPTIONS)
+    manage(folder, "disable", *OPTIONS)
+    with pytest.raises(subprocess.CalledProcessError):
+        manage(folder, "enable", "full-name")
+    assert (folder / "kustomization.yaml").read_text() == before
