@@ -36,7 +36,7 @@ ALIASES := memory catchup backup archive disaster compaction millions streams or
 
 .PHONY: help up test test-core test-slow test-fast test-all lint docs site dist load $(ALIASES) figures \
 	peers-installed screenshots hours model chaos mutations \
-	contract fuzz kafka takeover properties saturation overload senders constraints clean
+	contract fuzz kafka takeover properties saturation overload senders deployment constraints clean
 
 help:
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-11s %s\n", $$1, $$2 }' Makefile
@@ -126,6 +126,9 @@ saturation: $(STAMP)
 
 overload: $(STAMP)
 	$(MODULE) campaigns.overload $(BENCH)
+
+deployment: $(STAMP)
+	$(MODULE) campaigns.deployment $(BENCH)
 
 senders: $(STAMP)
 	$(MODULE) campaigns.senders $(BENCH)

@@ -1,0 +1,121 @@
+"""Take the files of deploy/ through a deployment's life, by the manual, while three clients write.
+
+Prints each step's longest pause for each client. Exits with 1 if a command fails, if a record is
+lost or doubled, or if a client gets an error in a step that needs no outage.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import shutil
+import sys
+import tempfile
+import threading
+import time
+from pathlib import Path
+
+from .compose import Compose
+from .control_plane import PROGRAMS
+from .kubernetes import Kubernetes
+from .life import OUTAGES, STEPS, Deployment
+from .network import isolate
+
+
+def parse_options() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(prog="campaigns.deployment", description=__doc__)
+    parser.add_argument("platform", choices=("kubernetes", "trial", "compose"))
+    parser.add_argument(
+        "--release", type=Path, help="start from this checkout of 0.8.0, with its .venv"
+    )
+    parser.add_argument(
+        "--steps", nargs="*", choices=STEPS, help="default: all; for a trial, connect"
+    )
+    parser.add_argument("--gate", action="store_true", help="turn on MaxUnavailableStatefulSet")
+    parser.add_argument(
+        "--schemas", type=Path, help="also try the components, with the CRDs in this folder"
+    )
+    parser.add_argument("--keep", action="store_true", help="keep the logs of a run that passes")
+    options = parser.parse_args()
+    needed = ["bwrap", "ip", "iptables", "nsenter", "openssl", "setpriv", "unshare"]
+    needed += ["docker-compose"] if options.platform == "compose" else ["kubectl", *PROGRAMS]
+    if missing := [program for program in needed if shutil.which(program) is None]:
+        parser.error(f"missing programs: {', '.join(missing)}")
+    if os.geteuid() != 0:
+        parser.error("network namespaces need root")
+    if options.platform == "compose" and (options.gate or options.schemas):
+        parser.error("--gate and --schemas are for Kubernetes")
+    return options
+
+
+def steps_of(options: argparse.Namespace) -> list[str]:
+    steps = []
+    if options.release:
+        steps += ["upgrade"] if options.platform == "compose" else ["upgrade", "adopt_options"]
+    if options.steps is not None:
+        steps += options.steps
+    else:
+        steps += ["connect"] if options.platform == "trial" else STEPS
+    if options.schemas:
+        steps.append("components")
+    return steps
+
+
+def install(options: argparse.Namespace, folder: Path) -> Deployment:
+    deployment: Deployment
+    if options.platform == "compose":
+        deployment = Compose(folder)
+    else:
+        schemas = options.schemas and options.schemas.resolve()
+        deployment = Kubernetes(folder, has_gate=options.gate, schemas=schemas)
+    if options.release:
+        deployment.install_release(options.release.resolve())
+    elif options.platform == "trial":
+        deployment.install_trial()
+    else:
+        deployment.install()
+    deployment.start_writers()
+    return deployment
+
+
+def take_steps(deployment: Deployment, steps: list[str]) -> bool:
+    """Return whether the clients got errors only in outages."""
+    ledger = deployment.ledger
+    has_passed = True
+    for step in steps:
+        began = time.monotonic()
+        getattr(deployment, step)()
+        ledger.wait_for_writes()
+        summary = ledger.check()
+        errors = ledger.errors(began)
+        pauses = "  ".join(f"{name} {s:4.1f}" for name, s in ledger.longest_pauses(began).items())
+        taken_s = time.monotonic() - began
+        print(f"{step:19}{taken_s:4.0f} s; pauses in s: {pauses}; {len(errors)} errors; {summary}")
+        if errors and step not in OUTAGES:
+            print(f"FAILED: {errors[0]}")
+            has_passed = False
+    return has_passed
+
+
+def exit_on_thread_error(error: threading.ExceptHookArgs) -> None:
+    threading.__excepthook__(error)
+    os._exit(1)
+
+
+def main() -> None:
+    options = parse_options()
+    isolate()
+    threading.excepthook = exit_on_thread_error
+    sys.stdout.reconfigure(line_buffering=True)
+    folder = Path(tempfile.mkdtemp(prefix="cute-deployment-"))
+    print(f"files and logs are in {folder}")
+    if not take_steps(install(options, folder), steps_of(options)):
+        sys.exit(1)
+    print("passed")
+    if not options.keep:
+        threading.excepthook = lambda _: None  # the stand-ins lose their files
+        shutil.rmtree(folder, ignore_errors=True)
+
+
+if __name__ == "__main__":
+    main()

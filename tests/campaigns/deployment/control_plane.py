@@ -1,0 +1,102 @@
+"""The real control plane of Kubernetes, from the programs on the path."""
+
+from __future__ import annotations
+
+import json
+import secrets
+import ssl
+import subprocess
+import urllib.request
+from pathlib import Path
+from typing import Any, Final
+
+from cute_logger.commands.certs.authority import Authority, write_files
+
+from .network import HOST, SERVICES
+from .terminal import in_background, wait_for
+
+PROGRAMS: Final = ("etcd", "kube-apiserver", "kube-controller-manager", "kube-scheduler", "coredns")
+NAMESPACE: Final = "logs"
+_URL: Final = f"https://{HOST}:6443"
+_COREFILE: Final = """\
+. {
+    kubernetes cluster.local {
+        kubeconfig %s campaign
+        ttl 30
+    }
+    cache 30
+}
+"""
+"""With the times that kubeadm sets."""
+
+
+class ControlPlane:
+    def __init__(self, home: Path, feature_gates: str) -> None:
+        """Start the programs, and write kubectl's settings into `home`."""
+        self._folder = home / ".kube"
+        self._folder.mkdir()
+        self._token = secrets.token_hex()
+        self._write_files()
+        self._tls = ssl.create_default_context(cafile=self._folder / "ca.pem")
+        gates = f"--feature-gates={feature_gates}"
+        self._start("etcd --data-dir etcd")
+        self._start(f"""
+            kube-apiserver {gates} --etcd-servers http://127.0.0.1:2379 --advertise-address {HOST}
+            --tls-cert-file api.pem --tls-private-key-file api-key.pem --token-auth-file tokens
+            --service-account-key-file api.pem --service-account-signing-key-file api-key.pem
+            --service-account-issuer {_URL} --service-cluster-ip-range {SERVICES}
+            --disable-admission-plugins TaintNodesByCondition
+        """)
+        wait_for(self._is_ready, "the API server")
+        shared = f"{gates} --kubeconfig config --leader-elect=false --secure-port 0"
+        # The machines send no heartbeats.
+        self._start(f"kube-controller-manager {shared} --controllers *,-node-lifecycle-controller")
+        self._start(f"kube-scheduler {shared}")
+        self._start("coredns")
+        labels = {"pod-security.kubernetes.io/enforce": "restricted"}
+        self.call("POST", "api/v1/namespaces", {"metadata": {"name": NAMESPACE, "labels": labels}})
+        wait_for(lambda: self.objects("serviceaccounts"), "the controllers")
+
+    def call(self, method: str, path: str, body: object = None) -> Any:
+        """Raises OSError, also for an error's status."""
+        kind = "merge-patch+json" if method == "PATCH" else "json"
+        headers = {"Authorization": f"Bearer {self._token}", "Content-Type": f"application/{kind}"}
+        data = None if body is None else json.dumps(body).encode()
+        request = urllib.request.Request(f"{_URL}/{path}", data, headers, method=method)
+        with urllib.request.urlopen(request, context=self._tls, timeout=120) as response:
+            return json.load(response)
+
+    def objects(self, kind: str, group: str = "api/v1") -> dict[str, Any]:
+        """Return the namespace's objects of this kind, by name."""
+        items = self.call("GET", f"{group}/namespaces/{NAMESPACE}/{kind}")["items"]
+        return {item["metadata"]["name"]: item for item in items}
+
+    def _is_ready(self) -> bool:
+        try:
+            return bool(self.call("GET", "api/v1/namespaces/default/services/kubernetes"))
+        except OSError:
+            return False
+
+    def _write_files(self) -> None:
+        authority = Authority.new()
+        write_files(self._folder, authority.files | authority.issue_certificate("api", [HOST], 1))
+        cluster = {"server": _URL, "certificate-authority": "ca.pem"}
+        context = {"cluster": "campaign", "user": "campaign", "namespace": NAMESPACE}
+        config = {
+            "clusters": [{"name": "campaign", "cluster": cluster}],
+            "users": [{"name": "campaign", "user": {"token": self._token}}],
+            "contexts": [{"name": "campaign", "context": context}],
+            "current-context": "campaign",
+        }
+        (self._folder / "config").write_text(json.dumps(config))
+        (self._folder / "tokens").write_text(f"{self._token},admin,admin,system:masters\n")
+        (self._folder / "Corefile").write_text(_COREFILE % (self._folder / "config"))
+
+    def _start(self, command: str) -> None:
+        words = command.split()
+
+        def run() -> None:
+            with (self._folder / f"{words[0]}.log").open("wb") as log:
+                subprocess.run(words, cwd=self._folder, stdout=log, stderr=log, check=True)
+
+        in_background(run)
