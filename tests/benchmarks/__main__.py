@@ -75,6 +75,7 @@ LOADS = {
     "calls": Load("benchmarks.loads.calls", "--rounds 1 --seconds 0.2 --write 0"),
     "copies": Load("benchmarks.loads.copies", "--rounds 1 --streams 100"),
     "floods": Load("benchmarks.loads.floods", "--seconds 1 --only 'silence,no certificate'"),
+    "follower-reads": Load("benchmarks.loads.follower_reads", "--rounds 1 --appends 2"),
     "far-learner": Load("benchmarks.loads.far_learner", "--rounds 1 --seconds 3 --mb-per-s 1"),
     "second-site": Load("campaigns.drills.second_site", "--mib 16 --steady-s 2 --cut-s 7"),
     "simulation": Load("benchmarks.loads.simulation", "--seeds 2 --again 1 --only shop"),

@@ -148,6 +148,11 @@ def test_every_program_creates_the_streams_that_it_uses() -> None:
             assert {*used} <= {*created}, (page, program)
 
 
+def test_follower_read_examples_see_their_writes(cluster: CuteCluster) -> None:
+    printed = [python(cluster, each) for each in programs("docs/follower-reads.md")]
+    assert printed == ["b'a pear'\n", "2\n"]
+
+
 def test_shell_guide_commands_run(cluster: CuteCluster) -> None:
     for command, _ in commands("docs/shell.md"):
         run(cluster, ["sh", "-c", command.replace("1000000", "1000")])
