@@ -34,6 +34,7 @@ SLOW: Final = (
     "testing/test_cluster.py",
     "testing/test_drill.py",
     "testing/test_plugin.py",
+    "testing/test_request_faults.py",
     "commands/backup/test_after_restore.py",
     "commands/backup/test_archive.py",
     "commands/backup/test_histories.py",
