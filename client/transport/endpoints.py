@@ -181,6 +181,17 @@ class Endpoints:
         usable = [endpoint for endpoint in known if not endpoint.is_aside]
         return [endpoint.url for endpoint in sorted(usable or known, key=rank)]
 
+    @property
+    def current_node(self) -> str | None:
+        """The node that responded last, if it is fit and near.
+
+        It is then the first of `candidates` for a call that prefers no node, which saves sorting.
+        """
+        endpoint = self._endpoints.get(self._preferred or "")
+        if endpoint is None or not endpoint.is_fit or endpoint.url in self._far:
+            return None
+        return endpoint.url if endpoint.has_responded else None
+
     def _read_targets(self) -> list[str]:
         """Return the URLs that `read_from` selects, one for each node; none if no node suits."""
         by_id: dict[str, _Endpoint] = {}

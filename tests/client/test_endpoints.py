@@ -1,5 +1,7 @@
 from __future__ import annotations
 
+import random
+
 import pytest
 
 from cute_logger.client.transport.endpoints import Endpoints
@@ -15,6 +17,27 @@ def test_the_node_that_answered_last_is_asked_first() -> None:
     endpoints = Endpoints([A, B, C])
     endpoints.record_response(B, "n1")
     assert endpoints.candidates(leader_first=False) == [B, A, C]
+
+
+def test_current_node_is_the_first_of_the_ranking() -> None:
+    rng = random.Random(1)
+    endpoints = Endpoints([A, B, C], read_from="leader")
+    events = [
+        lambda url, now: endpoints.record_response(url, "n1"),
+        lambda url, now: endpoints.record_response(url, None),
+        lambda url, now: endpoints.record_fitness(url, rng.choice([None, None, "stalled"])),
+        lambda url, now: endpoints.record_latency(url, rng.choice([0, 1, 1])),
+        lambda url, now: endpoints.record_latency(url, 1, rng.choice([0, 9_000])),
+        endpoints.record_failure,
+        endpoints.record_refusal,
+        endpoints.resume,
+    ]
+    seen = set()
+    for minute in range(5_000):
+        rng.choice(events)(rng.choice([A, B, C]), 60 * minute)
+        assert endpoints.current_node in (None, endpoints.candidates(leader_first=False)[0])
+        seen.add(endpoints.current_node)
+    assert seen == {None, A, B, C}
 
 
 def test_node_without_a_leader_is_tried_last() -> None:
