@@ -17,6 +17,7 @@ from ..requests.context import Context
 
 SHARED_BYTES_MAX: Final = 64 * KiB
 """Largest shared body; a connection's write buffer may hold this much without a charge."""
+_POSITIONS_MAX: Final = 128
 
 Send: TypeAlias = Callable[..., web.Response]
 """A function that sends an encoded page as the response to a request."""
@@ -29,6 +30,19 @@ class SharedPages:
         self._budget = context.responses
         self._pages: dict[Hashable, Send] = {}
         self._held_bytes = 0
+        self._positions: set[Hashable] = set()
+
+    def record_read(self, position: Hashable) -> bool:
+        """Note a read at `position`; return whether there was another recently.
+
+        Otherwise its page is not worth offering: dropping it takes an iteration of the event loop.
+        """
+        if position in self._positions:
+            return True
+        if len(self._positions) >= _POSITIONS_MAX:
+            self._positions.clear()
+        self._positions.add(position)
+        return False
 
     def get(self, key: Hashable) -> Send | None:
         return self._pages.get(key)

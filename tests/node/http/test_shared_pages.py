@@ -93,6 +93,16 @@ async def test_shared_page_respects_each_reader_at_a_follower(
     await node.refused("GET", bounded, "too_stale", **bearer(ROOT))
 
 
+async def test_page_is_kept_only_once_its_position_is_read_again(node, lasting_pages) -> None:
+    await node.create("s")
+    await node.append("s", "a", "b", "c")
+    for offset in range(3):
+        await node.read("s", offset=offset)
+    assert node.context.responses.taken == 0
+    await node.read("s", offset=1)
+    assert node.context.responses.taken > 0
+
+
 async def test_leader_knows_which_follower_has_subscribers(cluster) -> None:
     def subscribed() -> list[str]:
         progress = leader.replica._engine.core._progress
