@@ -34,6 +34,42 @@ jobs:
       - run: pipx install '.[node]'
       - run: tests/deploy/with_docker.sh
 
+  macos:
+    runs-on: macos-15
+    timeout-minutes: 15
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.12"
+      - run: pip install --constraint constraints.txt '.[parquet,sim,test-core]'
+      - run: pytest tests/platforms -k darwin
+
+  windows:
+    runs-on: windows-2025
+    timeout-minutes: 15
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.12"
+      - uses: Vampire/setup-wsl@v6
+        with:
+          distribution: Ubuntu-24.04
+          additional-packages: python3-venv
+      - run: pip install --constraint constraints.txt '.[parquet,test-core]'
+      - name: Install the nodes in WSL 2
+        shell: wsl-bash {0}
+        run: python3 -m venv ~/cute && ~/cute/bin/pip install --constraint constraints.txt .
+      - name: Test the client and the commands against them
+        shell: bash
+        env:
+          TEST_SERVERS: http://127.0.0.1:8101,http://127.0.0.1:8102,http://127.0.0.1:8103
+        run: |
+          wsl --distribution Ubuntu-24.04 --cd '~' cute/bin/cute up &
+          curl --fail --retry 60 --retry-delay 1 --retry-all-errors 127.0.0.1:8101/readyz
+          pytest --confcutdir tests/platforms tests/platforms -k win32
+
   packages:
     if: github.ref_type == 'tag'
     needs: test
