@@ -50,4 +50,7 @@ def system(request, servers, log, tmp_path, monkeypatch) -> System:
     if sys.platform not in ("linux", request.param):
         pytest.skip("a stand-in needs Linux")
     monkeypatch.chdir(tmp_path)
-    return System(request.param, servers)
+    # The leader comes first, so that a command reads what the previous one wrote.
+    cluster = log.cluster()
+    nodes = sorted(cluster.nodes, key=lambda node: node.id != cluster.leader)
+    return System(request.param, ",".join(node.http for node in nodes))

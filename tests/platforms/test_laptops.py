@@ -140,7 +140,7 @@ logging.getLogger("shop").error("sent at exit")
     log.create_stream("jobs")
     log.create_stream("logs")
     assert system.python(program, *system.servers.split(",")) == "b'first'\n2\n"
-    assert [json.loads(value)["message"] for value in values(log, "logs")] == ["sent at exit"]
+    assert values(log, "logs") == ["sent at exit"]
 
 
 @needs_unix_host
@@ -303,7 +303,7 @@ pytest.main(["-q", "-p", "cute_logger.testing.plugin", "--basetemp=nodes"])
 
 @on_macos
 def test_second_cluster_on_the_same_ports_is_refused(system) -> None:
-    port = int(system.servers.split(",")[0].rpartition(":")[2])
+    port = int(min(system.servers.split(",")).rpartition(":")[2])
     done = system.run(CUTE, "up", f"--http-port={port - 1}")
     assert done.returncode == 1
     assert f"port {port} is claimed by another cute up" in done.stderr
