@@ -70,6 +70,7 @@ class CuteCluster:
         self._nodes = {place.id: LocalNode(place, places) for place in places}
         self._network_delays_s = dict.fromkeys(NAMES, 0.0)
         self._clients: list[Client] = []
+        self._last_leader: str | None = None
         self._request_faults: list[RequestFault] = []
         self.programs: list[Program] = []
         """The programs that `run` has started in this test."""
@@ -162,7 +163,10 @@ class CuteCluster:
         It gets the addresses of `nodes`, by default all, and discovers the others. `options` are
         those of `Client`, such as `timeout`.
         """
-        urls = [self.url(node) for node in nodes or self._nodes]
+        every_url = (
+            self._followers_first() if options.get("read_from") == "followers" else self.urls
+        )
+        urls = [self.url(node) for node in nodes] or every_url
         self._clients.append(Client(urls, **options))
         return self._clients[-1]
 
@@ -201,7 +205,8 @@ class CuteCluster:
             words.insert(0, sys.executable)
         fault = self._interruption(kill_at, pause_at, group, stream, skip)
         variables = {name: text for name, text in os.environ.items() if name not in _CREDENTIALS}
-        variables |= {"CUTE_SERVER": ",".join(self.urls), "PYTHONUNBUFFERED": "1", **(env or {})}
+        servers = ",".join(self._followers_first())
+        variables |= {"CUTE_SERVER": servers, "PYTHONUNBUFFERED": "1", **(env or {})}
         log = Path(self._new_folder("program-"), "output.log")
         program = Program(words, log, cwd=cwd, env=variables, fault=fault, inject=self._inject)
         self.programs.append(program)
@@ -318,12 +323,23 @@ class CuteCluster:
         if any(fault.kind == HOLD_BACK for fault in active):
             self._catch_up_followers()
 
+    def _followers_first(self) -> list[str]:
+        """Return all URLs, the leader's last: a new client may send a read to the first."""
+        nodes = sorted(self._nodes, key=lambda node: node == self._last_leader)
+        return [self.url(node) for node in nodes]
+
     def _lose(self, kind: str, stream: str, seconds: float | None) -> None:
         checked_stream(stream)
         if seconds is not None:
             _checked_delay(seconds)
+        losses = [
+            each for each in self._request_faults if each.kind in (LOSE_APPENDS, LOSE_RESPONSES)
+        ]
         folder = self._new_folder("fault-")
         self._inject(RequestFault(kind, folder, f"{kind}({stream!r})", stream, seconds=seconds))
+        for earlier in losses:
+            if earlier.stream == stream:
+                earlier.end()
 
     def _interruption(
         self,
@@ -419,6 +435,7 @@ class CuteCluster:
                     name for name in reached if answers[name][:2] == (HTTPStatus.OK, leader)
                 ]
                 if self._is_majority(following) and {*awaited} & {*reached} <= {*following}:
+                    self._last_leader = leader
                     return leader
             have_ended = awaited and not self._can_have_leader()  # nodes that cannot start
             if have_ended or time.monotonic() > deadline:

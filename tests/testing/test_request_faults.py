@@ -143,7 +143,22 @@ def test_seconds_count_from_the_first_append_of_an_idempotent_producer(
     assert values(log, name) == [b"a"]
 
 
+def test_later_loss_replaces_the_earlier(cluster: CuteCluster, log: Client, name: str) -> None:
+    for lose in (cluster.lose_appends, cluster.lose_responses):
+        lose(name)
+        body = {"records": [{"value": lose.__name__}]}
+        assert http("POST", cluster.urls[0], name, json=body).status_code == 504
+    assert values(log, name) == [b"lose_responses"]
+
+
 # ---- stale reads
+
+
+def test_program_gets_the_leaders_address_last(cluster: CuteCluster) -> None:
+    leader = cluster.leader
+    program = cluster.run("sh", "-c", "echo $CUTE_SERVER")
+    program.wait()
+    assert program.output.strip().split(",")[2:] == [cluster.url(leader)]
 
 
 def test_held_followers_stay_behind_and_fit(cluster: CuteCluster, log: Client, name: str) -> None:
@@ -157,7 +172,7 @@ def test_held_followers_stay_behind_and_fit(cluster: CuteCluster, log: Client, n
     receipt = log.produce(name, "new")
     time.sleep(LAG_S + 2)
     assert counts() == [1, 1]
-    reader = cluster.client(*cluster.followers, read_from="followers")
+    reader = cluster.client(read_from="followers")
     assert len(reader.read(name)) == 1
     assert len(reader.read(name, after=receipt.index)) == 2
     cluster.heal()

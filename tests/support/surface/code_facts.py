@@ -19,7 +19,10 @@ from typing import Any, Final
 
 import click
 
-LAZY: Final = {"cute_logger.testing": ("CuteCluster",), "cute_logger.testing.sim": ("Sim",)}
+LAZY: Final = {
+    "cute_logger.testing": ("CuteCluster", "Program"),
+    "cute_logger.testing.sim": ("Sim",),
+}
 """The exports of the modules that have no `__all__`."""
 PROTOCOLS: Final = (
     *("__aenter__", "__aiter__", "__anext__", "__await__", "__call__", "__contains__"),
