@@ -51,9 +51,21 @@ def _append_violations(
             history.operations.append(_operation(number, stream, each))
     history.check(
         lambda kind, text: found.append(Violation(kind, text)),
-        {stream: dict(enumerate(served.marks, served.start))},
+        {stream: dict(enumerate(_comparable_marks(appends, served), served.start))},
     )
     return found
+
+
+def _comparable_marks(appends: Sequence[Append], served: ServedRecords) -> Sequence[bytes]:
+    """Return the served marks, without the key for records that were reported by value alone."""
+    by_value = {mark for each in appends if not each.is_key_known for mark in each.marks}
+    if not by_value:
+        return served.marks
+    with_key = {mark for each in appends if each.is_key_known for mark in each.marks}
+    return [
+        value_mark if value_mark in by_value and mark not in with_key else mark
+        for mark, value_mark in zip(served.marks, served.value_marks, strict=True)
+    ]
 
 
 def _operation(number: int, stream: str, each: Append) -> Operation:

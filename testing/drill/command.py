@@ -92,8 +92,9 @@ def drill(
 
     A workload is an `async def` that takes an AsyncClient, whose appends and reads are checked; or
     a command that finds the nodes in CUTE_SERVER and prints {"stream", "offset", "value"} as a line
-    of JSON for each acknowledged record. Its values must be unique. A workload is restarted when it
-    ends; an exception or a non-zero exit status is a FAIL.
+    of JSON for each acknowledged record. Its values must be unique. The key is compared only if the
+    line has "key". A workload is restarted when it ends; an exception or a non-zero exit status is
+    a FAIL.
     """
     # CUTE_SERVER is not enough: a cluster that gets faults must be named explicitly.
     server = server or click.get_current_context().find_root().obj

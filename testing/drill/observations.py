@@ -39,6 +39,8 @@ class Append:
     ended: float = inf
     first_offset: int = -1
     outcome: Outcome = Outcome.UNKNOWN
+    is_key_known: bool = True
+    """False if the marks are of the values alone, and match records with any key."""
 
     def acknowledged(self, first_offset: int, now: float) -> None:
         self.first_offset, self.ended, self.outcome = first_offset, now, Outcome.ACKED
@@ -67,6 +69,8 @@ class ServedRecords(NamedTuple):
     marks: Sequence[bytes]
     digest: bytes = b""
     """Hash of the records as the node returns them, including timestamps and headers."""
+    value_marks: Sequence[bytes] = ()
+    """The marks that the records would have without their keys."""
 
 
 @dataclass(slots=True)

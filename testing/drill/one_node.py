@@ -56,6 +56,7 @@ async def _read_from(
     session: aiohttp.ClientSession, url: str, stream: str, start: int, end: int
 ) -> ServedRecords:
     marks: list[bytes] = []
+    value_marks: list[bytes] = []
     digest = xxhash.xxh3_128()
     while (offset := start + len(marks)) < end:
         query = {
@@ -77,5 +78,9 @@ async def _read_from(
             break
         for each in records:
             digest.update(msgspec.msgpack.encode(each))
-            marks.append(record_digest(each["value"], each["key"], each["headers"].get(HEADER)))
-    return ServedRecords(start, marks, digest.digest())
+            number = each["headers"].get(HEADER)
+            mark = record_digest(each["value"], each["key"], number)
+            marks.append(mark)
+            has_key = each["key"] is not None
+            value_marks.append(record_digest(each["value"], None, number) if has_key else mark)
+    return ServedRecords(start, marks, digest.digest(), value_marks)

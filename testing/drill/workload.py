@@ -90,7 +90,8 @@ async def _run_command(words: Sequence[str], urls: Sequence[str], seen: Observat
 def _record_ack(line: bytes, seen: Observations) -> None:
     """Record a line `{"stream": …, "offset": …, "value": …}` as an acknowledged append.
 
-    The line may also have a `"key"`. Any other output of the command is not checked.
+    The line may also have a `"key"`; without that field only the value is compared. Any other
+    output of the command is not checked.
     """
     try:
         fields = json.loads(line)
@@ -100,16 +101,17 @@ def _record_ack(line: bytes, seen: Observations) -> None:
         sys.stderr.buffer.write(line)
         return
     # Its start time is unknown.
-    seen.append(stream, Append([record_digest(value, key)], -inf)).acknowledged(offset, seen.now())
+    append = Append([record_digest(value, key)], -inf, is_key_known="key" in fields)
+    seen.append(stream, append).acknowledged(offset, seen.now())
 
 
 async def _terminate(process: asyncio.subprocess.Process) -> None:
     """Terminate the process and its process group; use SIGKILL after `STOP_S` at the latest."""
-    with suppress(ProcessLookupError):
+    with suppress(ProcessLookupError, PermissionError):  # macOS refuses a group of zombies
         os.killpg(process.pid, signal.SIGTERM)
     with suppress(TimeoutError):
         async with asyncio.timeout(STOP_S):
             await process.wait()
-    with suppress(ProcessLookupError):
+    with suppress(ProcessLookupError, PermissionError):
         os.killpg(process.pid, signal.SIGKILL)
     await process.wait()

@@ -53,7 +53,8 @@ def acknowledge(offset_by):
         name = f"orders-{os.getpid()}"
         log.create_stream(name)
         for number in range(20):
-            offset = log.produce(name, str(number)).first_offset + offset_by
+            key = "c7" if number % 2 else None
+            offset = log.produce(name, str(number), key=key).first_offset + offset_by
             print(json.dumps({"stream": name, "offset": offset, "value": str(number)}), flush=True)
 
 if __name__ == "__main__":

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable
 from math import inf
 
@@ -15,6 +16,7 @@ from cute_logger.testing.drill.observations import (
     ServedRecords,
     record_digest,
 )
+from cute_logger.testing.drill.workload import _record_ack
 from cute_logger.testing.sim.engine.checks.history import Outcome
 
 A, B, C, D = (record_digest(value) for value in (b"a", b"b", b"c", b"d"))
@@ -133,3 +135,26 @@ def test_only_the_new_end_of_a_preexisting_stream_is_checked() -> None:
             "old": {"n1": ServedRecords(70, marks)},
         }
         assert {each.kind for each in check_history(past.seen, contents, "orders")} == kinds
+
+
+@pytest.mark.parametrize(
+    ("fields", "values", "kinds"),
+    [
+        ({}, [b"a"], []),
+        ({"key": "c7"}, [b"a"], []),
+        ({"key": "c8"}, [b"a"], ["lost"]),
+        ({"key": None}, [b"a"], ["lost"]),
+        ({}, [b"b"], ["lost"]),
+        ({}, [b"b", b"a"], ["moved"]),
+        ({}, [b"a", b"a"], ["doubled"]),
+    ],
+)
+def test_key_is_compared_only_if_the_command_prints_it(
+    fields: dict[str, str | None], values: list[bytes], kinds: list[str]
+) -> None:
+    seen = Observations()
+    _record_ack(json.dumps({"stream": "orders", "offset": 0, "value": "a"} | fields).encode(), seen)
+    marks = [record_digest(value, b"c7") for value in values]
+    served = ServedRecords(0, marks, value_marks=[record_digest(value) for value in values])
+    contents = {"orders": {"n1": served}, "own": {"n1": ServedRecords(0, [])}}
+    assert [each.kind for each in check_history(seen, contents, "own")] == kinds
