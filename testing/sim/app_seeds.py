@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import sys
-import time
 from contextlib import closing
 from dataclasses import dataclass, field
 from typing import Final
@@ -13,10 +11,10 @@ import xxhash
 from ...commands.cli.output import print_json
 from .campaign import play_seeds, rerun_to_confirm
 from .plan import Outcome, Plan, Verdict
+from .progress import Progress
 
 LINES_SHOWN: Final = 200
 """Number of final lines of a failed seed's history that are printed without `--history`."""
-PROGRESS_S: Final = 10.0
 EXIT_CODES: Final = {Verdict.PASS: 0, Verdict.FAIL: 1, Verdict.VACUOUS: 1, Verdict.ERROR: 2}
 
 
@@ -39,25 +37,26 @@ class Tally:
             self.failed.append(outcome.seed)
 
 
-def run_seeds(plan: Plan, seeds: range, jobs: int, *, keeps_going: bool) -> tuple[Tally, Outcome]:
+def run_seeds(
+    plan: Plan, seeds: range, jobs: int, progress: Progress, *, keeps_going: bool
+) -> tuple[Tally, Outcome]:
     """Run the seeds; return their totals, and the outcome to display.
 
     That outcome is of the first seed that did not pass, or of the first seed if all passed. The
     seed is rerun to check determinism, unless it is the only seed and has passed.
     """
-    tally, shown, reported_at = Tally(), None, time.monotonic()
+    tally = Tally()
+    shown = None
     with closing(play_seeds(plan, seeds, min(jobs, len(seeds)))) as outcomes:
         for outcome in outcomes:
             tally.add(outcome)
+            progress.add(outcome.seed, has_failed=outcome.verdict is not Verdict.PASS)
             if shown is None or tally.failed == [outcome.seed]:
                 shown = outcome
             if outcome.verdict is Verdict.ERROR:
                 return tally, outcome
             if tally.failed and not keeps_going:
                 break
-            if sys.stderr.isatty() and time.monotonic() > reported_at + PROGRESS_S:
-                reported_at = time.monotonic()
-                print(f"{tally.seeds:,} of {len(seeds):,} seeds", file=sys.stderr, flush=True)
     assert shown is not None
     return tally, rerun_to_confirm(plan, shown) if tally.failed or len(seeds) > 1 else shown
 

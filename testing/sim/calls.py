@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import reprlib
 from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
 from functools import wraps
 from typing import Any, Final
 
@@ -27,8 +28,23 @@ TRACED: Final = (
 """The methods of `AsyncClient` whose calls are recorded; polls and renewals would swamp them."""
 _OPTIONS_TRACED: Final = ("key", "idempotency_key", "if_offset", "offset")
 
-in_flight: Final[dict[int, list[str]]] = {}
+
+@dataclass(frozen=True, slots=True, eq=False)
+class TracedCall:
+    """One call of a client's method; it differs from a repetition with the same text."""
+
+    text: str
+
+
+in_flight: Final[dict[int, list[TracedCall]]] = {}
 """Calls that have no outcome yet, by process id."""
+_BATCH: Final = "the producer's batch"
+
+
+def appends_in_flight(pid: int) -> list[TracedCall]:
+    """Return those of a process's calls `in_flight` that append records."""
+    calls = in_flight.get(pid, [])
+    return [call for call in calls if call.text.startswith(("produce(", "transact(", _BATCH))]
 
 
 class _ShortRepr(reprlib.Repr):
@@ -81,14 +97,15 @@ def _with_trace(
     @wraps(method)
     async def call(*args: Any, **options: Any) -> Any:
         text, calls = words(*args, **options), in_flight.setdefault(kernel.process.pid, [])
-        calls.append(text)
+        traced = TracedCall(text)
+        calls.append(traced)
         try:
             result = await method(*args, **options)
         except CuteError as failure:
             _log(f"{text} raises {type(failure).__name__}: {failure.detail}")
             raise
         finally:
-            calls.remove(text)
+            calls.remove(traced)
         _log(f"{text} → {_brief(result) if not isinstance(result, Consumer) else 'its turn'}")
         return result
 
@@ -113,9 +130,23 @@ def _traced_take(
             record = item.record if isinstance(item, Job) else item
             attempt = f", attempt {item.attempt}" if isinstance(item, Job) else ""
             _log(f"gets {source._stream}[{record.offset}] {_brief(record)}{attempt}")
+            kernel.process.before_step("handles a record")
         return item
 
     return traced
+
+
+def _hooked_take_batch(
+    take: Callable[[Consumer, int], list[Record]],
+) -> Callable[[Consumer, int], list[Record]]:
+    @wraps(take)
+    def hooked(consumer: Consumer, size: int) -> list[Record]:
+        records = take(consumer, size)
+        if records:
+            kernel.process.before_step("handles a batch")
+        return records
+
+    return hooked
 
 
 class _LogLines(logging.Formatter):
@@ -137,10 +168,11 @@ def install() -> None:
         (
             SendWindow,
             "_send_with_retries",
-            _with_trace(SendWindow._send_with_retries, lambda *_: "the producer's batch"),
+            _with_trace(SendWindow._send_with_retries, lambda *_: _BATCH),
         ),
         (Consumer, "__aenter__", _with_trace(Consumer.__aenter__, _describe_consumer)),
         (Consumer, "take", _traced_take(Consumer.take)),
+        (Consumer, "_take_batch", _hooked_take_batch(Consumer._take_batch)),
         (Worker, "take", _traced_take(Worker.take)),
     ]
     for owner, name, value in replaced:

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import multiprocessing
 import os
 import shlex
-import sys
+import signal
 import time
-from collections.abc import Iterator
-from concurrent.futures import ProcessPoolExecutor
+from collections import deque
+from collections.abc import Generator
+from concurrent.futures import Future, ProcessPoolExecutor
+from contextlib import closing
 from dataclasses import dataclass, field
 from importlib.util import find_spec
 
@@ -19,14 +22,15 @@ from ...node.setting_values import Number
 from .app_seeds import report, run_seeds
 from .engine.modes import MODES, NAMED_MODES
 from .engine.runner import Result, simulate
-from .plan import FAULTS, USUAL_FAULTS, WHOLE_FAULTS, Plan
+from .plan import FAULTS, PERIOD_S, PERIOD_S_MAX, USUAL_FAULTS, WHOLE_FAULTS, Plan, parse_faults
+from .progress import report_progress
 
 FAILURES_SHOWN = 20
-PROGRESS_SEEDS = 500
+QUEUED_PER_JOB = 32
 WHOLE = "whole"
 WHOLE_SCENARIO = os.path.join(os.path.dirname(__file__), "workload", "whole.py")
-PERIOD = "15s"
-PERIOD_MS = Number(1_000, 3_600_000, parse_period_ms, duration_text)
+PERIOD = f"{PERIOD_S}s"
+PERIOD_MS = Number(1_000, PERIOD_S_MAX * 1_000, parse_period_ms, duration_text)
 _FAULTS = "\n".join(f"  {name:23}{summary}" for name, summary in FAULTS.items())
 
 
@@ -62,7 +66,7 @@ Faults with --app:
 Examples:
   cute sim --seeds 1000
   cute sim --mode evil --seed 42 --trace
-  cute sim --app sim_shop.py --seeds 1000
+  cute sim --app sim_shop.py --faults recommended --seeds 1000
   cute sim --app sim_shop.py --seed 4 --history
 """
 )
@@ -95,7 +99,10 @@ Examples:
 )
 @click.option("--trace", is_flag=True, help="With --seed: print every event.")
 @click.option(
-    "--faults", metavar="all|none|LIST", help="With --app: the faults to draw from.  [default: all]"
+    "--faults",
+    metavar="all|none|LIST",
+    help="With --app: the faults to draw from. The set recommended has all, and the five from "
+    "lose-response to freeze-consumer.  [default: all]",
 )
 @click.option(
     "--for",
@@ -134,7 +141,9 @@ def sim(
                 "--mode and --trace cannot be used with --app: see --faults, --history"
             )
         seeds = range(first, first + count) if seed is None else range(seed, seed + 1)
-        found = run_seeds(_build_plan(app, faults, period), seeds, jobs, keeps_going=keep_going)
+        plan = _build_plan(app, faults, period)
+        with report_progress(len(seeds)) as progress:
+            found = run_seeds(plan, seeds, jobs, progress, keeps_going=keep_going)
         again = ["cute", "sim", *(["--app", app] if app else ["--mode", WHOLE])]
         again += [*(["--faults", faults] if faults else []), *(["--for", period] if period else [])]
         return report(*found, shlex.join(again), history=history, as_json=as_json)
@@ -148,12 +157,12 @@ def sim(
     started = time.monotonic()
     tallies = {name: Tally() for name in modes}
     plays = [(modes[number % len(modes)], first + number // len(modes)) for number in range(count)]
-    for played, (name, result) in enumerate(_run_all(plays, jobs), 1):
-        tallies[name].add(result)
-        if played % PROGRESS_SEEDS == 0:
-            print(f"{played:,} of {count:,} seeds", file=sys.stderr, flush=True)
-        if result.violations and not as_json:
-            print(f"{name} {result.seed}: {result.violations[0]}", flush=True)
+    with report_progress(count) as progress, closing(_run_all(plays, jobs)) as results:
+        for name, result in results:
+            tallies[name].add(result)
+            progress.add(result.seed, has_failed=bool(result.violations))
+            if result.violations and not as_json:
+                print(f"{name} {result.seed}: {result.violations[0]}", flush=True)
     _print_tallies(tallies, time.monotonic() - started, as_json=as_json)
     return int(any(tally.failed for tally in tallies.values()))
 
@@ -166,26 +175,41 @@ def _build_plan(app: str | None, faults: str | None, period: str | None) -> Plan
         seconds = PERIOD_MS(period or PERIOD) / 1000
     except ValueError as error:
         raise click.UsageError(f"--for: {error}") from error
-    names = []
-    for name in map(str.strip, (faults or "all").split(",")):
-        if name not in ("all", "none", *FAULTS):
-            raise click.UsageError(
-                f"--faults: expected one of all, none, {', '.join(FAULTS)}, got {name!r}"
-            )
-        names += {"all": USUAL_FAULTS, "none": []}.get(name, [name])
+    try:
+        names = parse_faults(faults or "all")
+    except ValueError as error:
+        raise click.UsageError(f"--faults: {error}") from error
     if app is None and names == USUAL_FAULTS:
         names = WHOLE_FAULTS  # its clients are made for the lasting faults, too
     return Plan(os.path.abspath(app or WHOLE_SCENARIO), names, seconds)
 
 
-def _run_all(plays: list[tuple[str, int]], jobs: int) -> Iterator[tuple[str, Result]]:
+def _run_all(plays: list[tuple[str, int]], jobs: int) -> Generator[tuple[str, Result], None, None]:
     if jobs == 1:
         for name, seed in plays:
             yield name, simulate(name, seed)
         return
-    names, seeds = zip(*plays, strict=True)
-    with ProcessPoolExecutor(jobs) as pool:
-        yield from zip(names, pool.map(simulate, names, seeds, chunksize=4), strict=True)
+    other_children = set(multiprocessing.active_children())
+    queued: deque[tuple[str, Future[Result]]] = deque()
+    with ProcessPoolExecutor(jobs, initializer=_reset_signals) as pool:
+        try:
+            for name, seed in plays:
+                queued.append((name, pool.submit(simulate, name, seed)))
+                if len(queued) >= QUEUED_PER_JOB * jobs:
+                    mode, future = queued.popleft()
+                    yield mode, future.result()
+            for mode, future in queued:
+                yield mode, future.result()
+        except BaseException:  # the pool would finish its queue first
+            for worker in set(multiprocessing.active_children()) - other_children:
+                worker.kill()
+            raise
+
+
+def _reset_signals() -> None:
+    """Leave Ctrl-C to a worker's parent, and drop the parent's handler of SIGTERM."""
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)
 
 
 def _print_trace(modes: list[str], seed: int) -> int:

@@ -16,14 +16,17 @@ from typing import Final
 
 from ...client.async_client import AsyncClient
 from ...client.errors import CuteError
+from .aimed_faults import AimedFaults
 from .nodes import Cluster, Node
-from .plan import LASTING_FAULTS, SLOW_FAULTS
+from .plan import AIMED_FAULTS, LASTING_FAULTS, SLOW_FAULTS, USUAL_FAULTS
 from .programs import Program
 from .system import tcp
 from .system.kernel import Machine, Process, kernel
 
 KIND_SHARE: Final = 0.5
 """Chance that a seed uses an allowed kind of fault."""
+AIMED_ONLY_SHARE: Final = 0.5
+"""Chance that a seed with aimed faults omits the usual ones, which can hide their effects."""
 SPANS_S: Final = (0.1, 0.5, 2.0, 4.0)
 """Typical lengths of a fault: from a hiccup to several election timeouts."""
 SLOW_SPANS_S: Final = (0.5, 4.0, 12.0)
@@ -45,7 +48,8 @@ class Faults:
     """Injects one seed's faults into the cluster and the programs, at random virtual times."""
 
     def __init__(self, cluster: Cluster, programs: list[Program], chance: Random) -> None:
-        self.count = 0
+        self._count = 0
+        self._aimed = AimedFaults(cluster, chance)
         self._cluster = cluster
         self._programs = programs
         self._chance = chance
@@ -54,14 +58,21 @@ class Faults:
         self._operator = Process(tcp.add_machine("operator", "127.0.3.2"))
 
     @property
+    def count(self) -> int:
+        return self._count + self._aimed.count
+
+    @property
     def have_ended(self) -> bool:
-        return kernel.scheduler.now > max(self._begin_until, self._last_until)
+        return kernel.scheduler.now > max(
+            self._begin_until, self._last_until, self._aimed.last_until
+        )
 
     def begin(self, names: list[str], seconds: float) -> None:
         """Schedule faults of the kinds in `names` for the next `seconds`; some may end later."""
         chance = self._chance
         self._begin_until = kernel.scheduler.now + seconds
         kernel.scheduler.at(self._begin_until, self._cancel_program_faults)
+        names = self._begin_aimed(names)
         of_programs = [kind for kind in names if kind.endswith(("-program", "-clients"))]
         of_nodes = [kind for kind in names if kind not in (*of_programs, *LASTING_FAULTS)]
         if lasting := [kind for kind in names if kind in LASTING_FAULTS]:
@@ -73,6 +84,16 @@ class Faults:
                 kinds = [*kinds, "kill-program", "kill-program"]
             if kinds:
                 self._plan_next(kinds, chance.choice(gaps_s))
+
+    def _begin_aimed(self, names: list[str]) -> list[str]:
+        """Begin this seed's share of the aimed faults; return the other faults that it may use."""
+        allowed = [kind for kind in names if kind in AIMED_FAULTS]
+        if not allowed:
+            return names
+        kinds = [kind for kind in allowed if self._chance.random() < KIND_SHARE] or allowed
+        self._aimed.begin(kinds, self._programs, self._begin_until)
+        omitted = USUAL_FAULTS if self._chance.random() < AIMED_ONLY_SHARE else []
+        return [kind for kind in names if kind not in (*allowed, *omitted)]
 
     def _plan_next(self, kinds: list[str], gap_s: float) -> None:
         def inject_and_continue() -> None:
@@ -225,7 +246,7 @@ class Faults:
             program.process.schedule_fault(strike, effects, int(2 ** chance.uniform(0, 4)) - 1)
 
     def _kill(self, kind: str, program: Program) -> None:
-        self.count += 1
+        self._count += 1
         program.kill(kind, power=kind == "power-program")
 
     def _pause(self, program: Program, span_s: float) -> None:
@@ -248,7 +269,7 @@ class Faults:
                 program.process.schedule_fault(None)
 
     def _log(self, text: str, until: float) -> None:
-        self.count += 1
+        self._count += 1
         self._last_until = max(self._last_until, until)
         kernel.log(text, "FAULT")
 

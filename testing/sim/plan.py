@@ -6,6 +6,17 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Final
 
+PERIOD_S: Final = 15
+"""The default of `Plan.seconds`."""
+PERIOD_S_MAX: Final = 3600
+AIMED_FAULTS: Final = {
+    "lose-response": "an append is stored, and its outcome is unknown",
+    "lose-request": "an append is lost, and its outcome is unknown",
+    "lag-follower": "a follower serves reads, but is behind",
+    "kill-at-commit": "kill -9 a program as it commits",
+    "freeze-consumer": "a consumer hangs in its work, beyond its lease",
+}
+"""Faults that a program's own actions trigger. The set `recommended` adds them to `all`."""
 SLOW_FAULTS: Final = {
     "slow-disk-leader": "the leader's fsyncs are slow",
     "slow-disk-follower": "a follower's fsyncs are slow",
@@ -36,6 +47,7 @@ FAULTS: Final = {
     "power-program": "a program's machine loses power",
     "pause-program": "a program hangs, sometimes for longer than a lease",
     "cut-off-program": "a program cannot reach some nodes",
+    **{name: f"{summary} (not included in all)" for name, summary in AIMED_FAULTS.items()},
     **{name: f"{summary} (not included in all)" for name, summary in SLOW_FAULTS.items()},
     "degrade-node": "a node stays slow, hung or cut off (not included in all)",
     "restore": "a backup replaces the cluster (not included in all)",
@@ -47,9 +59,27 @@ REPLACEMENTS: Final = ("restore", "make-anew")
 """The faults that lose acknowledged records."""
 LASTING_FAULTS: Final = (*REPLACEMENTS, "lose-node", "degrade-node")
 """Faults with permanent effects, which a correct program need not survive; at most one per seed."""
-WHOLE_FAULTS: Final = [name for name in FAULTS if name not in (*SLOW_FAULTS, "degrade-node")]
+WHOLE_FAULTS: Final = [
+    name for name in FAULTS if name not in (*AIMED_FAULTS, *SLOW_FAULTS, "degrade-node")
+]
 """The default faults of `--mode whole`."""
 USUAL_FAULTS: Final = [name for name in WHOLE_FAULTS if name not in LASTING_FAULTS]
+FAULT_SETS: Final[dict[str, list[str]]] = {
+    "all": USUAL_FAULTS,
+    "none": [],
+    "recommended": [*USUAL_FAULTS, *AIMED_FAULTS],
+}
+
+
+def parse_faults(text: str) -> list[str]:
+    """Return the faults in a comma-separated list of faults and sets. Raises ValueError."""
+    known = [*FAULT_SETS, *FAULTS]
+    faults = []
+    for name in map(str.strip, text.split(",")):
+        if name not in known:
+            raise ValueError(f"expected one of {', '.join(known)}, got {name!r}")
+        faults += FAULT_SETS.get(name, [name])
+    return faults
 
 
 @dataclass(frozen=True, slots=True)

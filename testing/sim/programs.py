@@ -99,6 +99,8 @@ class Program:
         self.last_error = ""
         """Description of the last exception that ended one of the program's processes."""
         self.last_error_at = -math.inf
+        self.step_hooks: list[Callable[[ProgramProcess, str], None]] = []
+        """Callbacks for `Process.before_step`."""
         self._lives = 0
 
     def start(self) -> None:
@@ -172,6 +174,10 @@ class ProgramProcess(Process):
         kernel.log(line)
         self.on_effect()
 
+    def before_step(self, step: str) -> None:
+        for hook in self.program.step_hooks:
+            hook(self, step)
+
     def on_effect(self) -> None:
         self._effects_left -= 1
 
@@ -206,7 +212,7 @@ class ProgramProcess(Process):
         )
         at = f" at {', '.join(list(frames)[:4])}" if frames else ""
         calls = in_flight.get(self.pid)
-        return at + (f", during {calls[0]}" if calls else "")
+        return at + (f", during {calls[0].text}" if calls else "")
 
 
 def _run_exit_hooks() -> None:

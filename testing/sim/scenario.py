@@ -186,6 +186,7 @@ class Sim:
 
 
 def _run_action(act: Callable[[], T]) -> T:
+    kernel.process.before_step("calls sim.outside")
     kernel.process.on_effect()
     return act()
 

@@ -72,6 +72,8 @@ class Connection(sqlite3.Connection):
         SQLite's own busy timeout would block the interpreter, so the lock's holder could never run.
         """
         process = kernel.process
+        if not self.in_transaction:  # else its lock would stop a standby too
+            process.before_step("uses SQLite")
         if process is not kernel.outside:
             kernel.sleep(kernel.delay_s(STATEMENT_S))
         deadline = kernel.scheduler.now + self.timeout_s

@@ -148,6 +148,9 @@ class Process:
     def on_output(self, line: str) -> None:
         kernel.log(line)
 
+    def before_step(self, step: str) -> None:
+        """Hook before work that a replaced consumer must not do; it may block. Times freezes."""
+
     def on_effect(self) -> None:
         """Hook for an externally visible change, such as output or a commit; used to time kills."""
 

@@ -20,6 +20,7 @@ from typing import Final, NamedTuple, TypeAlias
 
 import xxhash
 
+from ....common.platforms import tcp_option
 from .kernel import Machine, Process, Signal, kernel
 
 WINDOW_BYTES: Final = 256 << 10
@@ -39,6 +40,8 @@ machines: Final[dict[str, Machine]] = {}
 """Machines by name and by address."""
 last_listener: Final[dict[int, Machine]] = {}
 """The machine that listened last on each port."""
+send_hooks: Final[list[Callable[[Endpoint, bytes], None]]] = []
+"""Callbacks that see each write before it is sent, in the thread that writes."""
 _listeners: Final[dict[tuple[str, int], Endpoint]] = {}
 
 
@@ -100,8 +103,13 @@ class Endpoint:
         self.watchers: dict[int, Callable[[], None]] = {}
         """A callback for each poller that watches this socket."""
         self.descriptors = 0
+        self.target = process.machine
+        """The machine at the other end."""
+        self.held_until = 0.0
+        """The earliest time at which a packet that is sent now can arrive."""
         self._process = process
-        self._machine = self._target = process.machine
+        self._machine = process.machine
+        self._is_muted = False
         self._other: Endpoint | None = None
         self._way: deque[Packet] = deque()
         self._way_bytes = 0
@@ -142,16 +150,16 @@ class Endpoint:
         """
         host, port = self.remote = resolve_host(address[0]), address[1]
         if host != LOCALHOST:
-            self._target = machines[host]
+            self.target = machines[host]
         elif (self._machine.name, port) not in _listeners:
-            self._target = last_listener.get(port, self._machine)
+            self.target = last_listener.get(port, self._machine)
         self.bind((self._machine.address, self.local[1]))
         self.state = State.CONNECTING
         self._emit(Flag.SYN)
 
     def pair_with(self, other: Endpoint) -> None:
         self._other, other._other = other, self
-        self._target, other._target = other._machine, self._machine
+        self.target, other.target = other._machine, self._machine
         self.state = other.state = State.OPEN
 
     def send(self, data: bytes) -> None:
@@ -160,6 +168,8 @@ class Endpoint:
             assert self._other is not None
             self._other._receive(data)
             return
+        for hook in send_hooks:
+            hook(self, data)
         kernel.trace.add_digest(self._machine.name, xxhash.xxh3_64_digest(data), str)
         self._way_bytes += len(data)
         if len(data) > 1 and kernel.chance.random() < SPLIT_SHARE:
@@ -211,12 +221,24 @@ class Endpoint:
 
     # ---- the network
 
+    def sever(self, silence_s: float, *, still_sends: bool) -> None:
+        """Drop all further packets, as a failing proxy does, and reset both ends after `silence_s`.
+
+        With `still_sends`, only the other end's packets are dropped.
+        """
+        assert self._other is not None
+        self._other._is_muted = True
+        if not still_sends:
+            self._is_muted = True
+        for end in self, self._other:
+            kernel.scheduler.after(silence_s, partial(end._break_connection, errno.ECONNRESET))
+
     def _emit(self, content: bytes | Flag) -> None:
-        if not self._machine.has_power:
+        if self._is_muted or not self._machine.has_power:
             return
         now = kernel.scheduler.now
-        delay_s = kernel.delay_s(LATENCY_S) + self._machine.slow_links[self._target.name].delay_s()
-        packet = Packet(content, now, now + delay_s, self._machine.boots)
+        delay_s = kernel.delay_s(LATENCY_S) + self._machine.slow_links[self.target.name].delay_s()
+        packet = Packet(content, now, max(now + delay_s, self.held_until), self._machine.boots)
         self._way.append(packet)
         if len(self._way) == 1:
             kernel.scheduler.at(packet.arrives_at, self._arrive)
@@ -226,7 +248,7 @@ class Endpoint:
         packet = self._way[0]
         if packet.boots != self._machine.boots:
             self._way.popleft()
-        elif self._machine.reaches(self._target):
+        elif self._machine.reaches(self.target):
             self._deliver(packet.content)
             self._way.popleft()
         else:
@@ -248,7 +270,7 @@ class Endpoint:
             self._other._receive(content)
         elif content is Flag.SYN:
             assert self.remote is not None
-            listener = _listeners.get((self._target.name, self.remote[1]))
+            listener = _listeners.get((self.target.name, self.remote[1]))
             if listener is None:
                 refuse = partial(self._break_connection, errno.ECONNREFUSED)
                 kernel.scheduler.after(kernel.delay_s(LATENCY_S), refuse)
@@ -259,7 +281,7 @@ class Endpoint:
         server = Endpoint(self._process)
         assert client.remote is not None
         server.local, server.remote = client.remote, client.local
-        server._other, client._other, server._target = client, server, client._machine
+        server._other, client._other, server.target = client, server, client._machine
         server.state = State.OPEN
         server._emit(Flag.SYN_ACK)
         self.accepted.append(server)
@@ -287,7 +309,7 @@ class Endpoint:
         other = self._other
         if self.state != State.OPEN or other is None:
             return
-        if not self._machine.reaches(self._target):
+        if not self._machine.reaches(self.target):
             if misses >= self._option("TCP_KEEPCNT", 9):
                 self._break_connection(errno.ETIMEDOUT)
             again_s = self._option("TCP_KEEPINTVL", 75)
@@ -298,7 +320,7 @@ class Endpoint:
             kernel.scheduler.after(self._option("TCP_KEEPIDLE", 7200), partial(self._probe, 0))
 
     def _option(self, name: str, default: int) -> int:
-        value = self.options.get((socket.IPPROTO_TCP, getattr(socket, name, -1)))
+        value = self.options.get((socket.IPPROTO_TCP, tcp_option(name) or -1))
         return value if isinstance(value, int) else default
 
     def _notify(self) -> None:
