@@ -1,12 +1,13 @@
-"""The pytest fixture `cute_cluster`.
+"""The pytest fixtures `cute_cluster` and `cute_sim`.
 
 Every pytest run loads this module where the package is installed, so it imports nothing until a
-test uses the fixture.
+test uses a fixture.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import TYPE_CHECKING
 
 import pytest
@@ -68,3 +69,13 @@ def pytest_runtest_call() -> None:
     """After a test has passed, fail it if one of its faults never met a request."""
     for cluster in _in_use:
         cluster.check_faults()
+
+
+@pytest.fixture
+def cute_sim(request: pytest.FixtureRequest) -> Callable[..., None]:
+    """A function that runs a scenario in the simulator: `cute_sim("sim_shop.py", seeds=20)`."""
+    try:
+        from .sim.in_pytest import run_scenario
+    except ModuleNotFoundError as error:
+        pytest.fail(f"missing {error.name}: install the package with its sim extra", pytrace=False)
+    return partial(run_scenario, request.path.parent)

@@ -18,7 +18,7 @@ ORDERS_EACH = 8
 
 def request(method: str, order_id: str, body: str = "", cookie: str = "") -> tuple[int, str]:
     """Ask any web worker; return the status and the cookie. Like a proxy, report silence as 504."""
-    web = HTTPConnection(random.choice(["web-1", "web-2"]), 8000, timeout=5)  # noqa: S311
+    web = HTTPConnection(random.choice(["web-1", "web-2"]), 8000, timeout=5)
     headers = {"Content-Type": "application/json", "Cookie": cookie}
     with closing(web), suppress(OSError, HTTPException):
         web.request(method, f"/orders/{order_id}", body, headers)

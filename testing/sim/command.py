@@ -6,6 +6,7 @@ import multiprocessing
 import os
 import shlex
 import signal
+import tempfile
 import time
 from collections import deque
 from collections.abc import Generator
@@ -191,7 +192,10 @@ def _run_all(plays: list[tuple[str, int]], jobs: int) -> Generator[tuple[str, Re
         return
     other_children = set(multiprocessing.active_children())
     queued: deque[tuple[str, Future[Result]]] = deque()
-    with ProcessPoolExecutor(jobs, initializer=_reset_signals) as pool:
+    with (
+        tempfile.TemporaryDirectory(prefix="cute-sim-") as folder,
+        ProcessPoolExecutor(jobs, initializer=_prepare_worker, initargs=(folder,)) as pool,
+    ):
         try:
             for name, seed in plays:
                 queued.append((name, pool.submit(simulate, name, seed)))
@@ -206,8 +210,9 @@ def _run_all(plays: list[tuple[str, int]], jobs: int) -> Generator[tuple[str, Re
             raise
 
 
-def _reset_signals() -> None:
-    """Leave Ctrl-C to a worker's parent, and drop the parent's handler of SIGTERM."""
+def _prepare_worker(folder: str) -> None:
+    """Leave Ctrl-C to the parent, which kills this worker and removes its temporary `folder`."""
+    tempfile.tempdir = folder
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
 

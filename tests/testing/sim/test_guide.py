@@ -126,3 +126,26 @@ def test_the_recipes_run_unchanged(tmp_path: Path) -> None:
     assert any(line.startswith("4711 ") for line in said(outcomes[0], "names"))
     assert any("refund" in line for line in said(outcomes[0], "audit"))
     assert any(line.startswith("a mail about") for line in said(outcomes[0], "traces"))
+
+
+SCHEDULE = """
+def each_night_is_scheduled_once(log):
+    days = [job.value for job in log.read("nightly", consistency="linearizable")]
+    assert days == [b"2027-01-13", b"2027-01-14", b"2027-01-15"], days
+
+def simulate(sim):
+    sim.program("reporter", "nightly.py", copies=2)
+    sim.eventually(each_night_is_scheduled_once)
+"""
+
+
+@pytest.mark.beyond_sample
+def test_nightly_job_is_scheduled_once_by_two_copies(tmp_path: Path) -> None:
+    recipes = blocks((DOCS / "recipes.md").read_text(), "python")
+    (nightly,) = (recipe for recipe in recipes if '"reporters"' in recipe)
+    (tmp_path / "nightly.py").write_text(nightly)
+    (tmp_path / "sim_nightly.py").write_text(SCHEDULE)
+    faults = ["kill-at-commit", "freeze-consumer", "lose-response"]
+    outcomes = play(tmp_path / "sim_nightly.py", range(4), faults, 3)
+    assert_pass(outcomes)
+    assert any(outcome.faults for outcome in outcomes)
