@@ -198,6 +198,42 @@ def test_relay_repeats_an_unfinished_batch_without_duplicates(
     assert values(cute_cluster.client(), "mails") == [{"n": n} for n in range(605)]
 
 
+DATABASE_IS_RESTORED = """
+import pytest
+from cute_logger import IdempotencyConflict
+add([605, 606])
+backup = list(Outbox.objects.all())
+send_batch(log)
+Outbox.objects.bulk_create(Outbox(id=row.id, stream="mails", body=row.body) for row in backup)
+Outbox.objects.bulk_update(backup, ["created"])
+add([607])
+with pytest.raises(IdempotencyConflict):
+    send_batch(log)
+Outbox.objects.filter(id__in=[row.id for row in backup]).delete()
+Outbox.objects.update(batch=None)
+
+def overtaken_by_another_relay(*args):
+    patch.stop()
+    send_batch(log)
+    add([608])
+    return transaction.atomic(*args)
+
+from django.db import transaction
+patch = mock.patch("django.db.transaction.atomic", overtaken_by_another_relay)
+patch.start()
+while send_batch(log):
+    pass
+"""
+
+
+def test_relay_sends_no_duplicates_after_a_restore_or_beside_another_relay(
+    cute_cluster: CuteCluster, shop: Shop
+) -> None:
+    shop.variables["CUTE_SERVER"] = ",".join(cute_cluster.urls)
+    assert shop.start("-c", RELAY_DIES + DATABASE_IS_RESTORED).wait(DEADLINE_S) == 0
+    assert values(cute_cluster.client(), "mails") == [{"n": n} for n in range(609)]
+
+
 ONE_ORDER = """
 import django; django.setup()
 import downloads
