@@ -85,20 +85,23 @@ class Inodes:
         """Return the counts, allowing for streams and segments begun since they were measured."""
         if (measured := self._measured) is None:
             return None
+        return InodeCounts(self._free_after(measured), measured.reserve)
+
+    def _free_after(self, measured: _Measurement) -> int:
         machine = self._context.machine
         logs = len(machine.streams) + len(machine.staging_streams) + len(machine.backlog.deleted)
         free = measured.free - PER_STREAM * max(0, logs - measured.log_count)
         free -= max(0, machine.backlog.rolls - measured.finished_rolls)
-        return InodeCounts(max(0, free), measured.reserve)
+        return max(0, free)
 
     def is_below(self, share: float = 1) -> bool:
         """Return whether fewer inodes are free than this share of the reserve."""
-        counts = self.counts()
-        return counts is not None and counts.free < counts.reserve * share
+        measured = self._measured
+        return measured is not None and self._free_after(measured) < measured.reserve * share
 
     def is_near_reserve(self) -> bool:
-        counts = self.counts()
-        return counts is not None and counts.free < counts.reserve + NEAR
+        measured = self._measured
+        return measured is not None and self._free_after(measured) < measured.reserve + NEAR
 
     @contextmanager
     def reserve_for_partitions(self, name: str, partitions: int | None) -> Iterator[None]:
