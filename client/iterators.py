@@ -49,6 +49,7 @@ class ResumablePages(_Generator[T]):
         self._resume = resume
         self._pages = resume()
         self._fetch: asyncio.Task[T | None] | None = None
+        self._finalizer: _CancelWhenDropped | None = None
         self._waiters: list[asyncio.Future[None]] = []
         self._on_fetched = partial(_wake, self._waiters)  # no method: the task must not hold `self`
         self._failure: tuple[BaseException, TracebackType | None] | None = None
@@ -61,6 +62,7 @@ class ResumablePages(_Generator[T]):
             if self._fetch is None:
                 self._fetch = asyncio.create_task(_next_page(self._pages))
                 self._fetch.add_done_callback(self._on_fetched)
+                self._finalizer = _CancelWhenDropped(self._fetch)
             if not self._fetch.done():
                 self._waiters.append(waiter := asyncio.get_running_loop().create_future())
                 try:
@@ -69,6 +71,7 @@ class ResumablePages(_Generator[T]):
                     self._waiters.remove(waiter)
                 continue  # `aclose` or another caller may have come first
             fetch, self._fetch = self._fetch, None
+            self._finalizer = None
             try:
                 page = fetch.result()
             except BaseException as error:
@@ -95,10 +98,21 @@ class ResumablePages(_Generator[T]):
             await asyncio.wait([self._fetch])
         await self._pages.aclose()
 
+
+class _CancelWhenDropped:
+    """The finalizer of an iterator that has a task.
+
+    An iterator without one needs none: `fetch_first_page` may run on a calling thread, where a
+    finalizer would swallow the exception of a signal handler.
+    """
+
+    def __init__(self, task: asyncio.Task[Any]) -> None:
+        self._task = task
+
     def __del__(self) -> None:
-        if self._fetch is not None and not self._fetch.done():
+        if not self._task.done():
             with suppress(RuntimeError):  # its loop is closed
-                self._fetch.get_loop().call_soon_threadsafe(self._fetch.cancel)
+                self._task.get_loop().call_soon_threadsafe(self._task.cancel)
 
 
 async def _next_page(pages: AsyncGenerator[T, None]) -> T | None:

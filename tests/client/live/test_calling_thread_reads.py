@@ -9,7 +9,6 @@ import os
 import sys
 from collections.abc import Callable
 from contextlib import suppress
-from importlib.util import find_spec
 from itertools import count
 from pathlib import Path
 from time import monotonic
@@ -210,6 +209,24 @@ async def test_signal_handler_may_raise_or_read_at_any_point(setup: Setup, name:
     gc.collect()
 
 
+async def test_reads_run_no_finalizer_that_could_swallow_an_interrupt(setup: Setup) -> None:
+    log = await reader(setup)
+    called = set()
+
+    def read_all() -> None:
+        gc.disable()
+        sys.setprofile(lambda frame, event, argument: called.add(frame.f_code.co_name))
+        try:
+            for read in READS.values():
+                read(log, b"a")
+        finally:
+            sys.setprofile(None)
+            gc.enable()
+
+    await in_thread(read_all)
+    assert called & {"search_page", "__del__"} == {"search_page"}
+
+
 async def test_signal_handler_may_end_the_wait_with_a_system_error(setup: Setup) -> None:
     log = await reader(setup)
 
@@ -259,8 +276,6 @@ gevent.joinall(others, raise_error=True)
 
 @pytest.mark.parametrize("rest", [FORK, GEVENT], ids=["fork", "gevent"])
 async def test_reads_continue_after_a_change_to_the_process(setup: Setup, rest: str) -> None:
-    if rest is GEVENT and find_spec("gevent") is None:
-        pytest.skip("needs gevent")
     await reader(setup)
     program = await asyncio.create_subprocess_exec(
         sys.executable, "-P", "-c", PROGRAM + rest, setup.url
