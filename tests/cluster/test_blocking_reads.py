@@ -8,7 +8,7 @@ from time import monotonic
 import pytest
 
 from cute_logger.client import Client
-from cute_logger.client.blocking.direct_reads import DirectHttp
+from cute_logger.client.blocking.direct import DirectHttp
 from cute_logger.client.transport import caller, endpoints
 from cute_logger.testing.cluster import ProcessCluster
 

@@ -116,6 +116,7 @@ They run first and in this order, so that no long file starts last and delays a 
 """
 COSTLY: Final = (
     "client/live/test_calling_thread.py",
+    "client/live/test_calling_thread_reads.py",
     "client/live/test_last_attempts.py",
     "client/live/test_lost_leases.py",
     "client/test_suspects.py",
