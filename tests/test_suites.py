@@ -42,7 +42,7 @@ def test_every_test_runs_in_one_suite_and_in_one_part_of_ci() -> None:
 
 
 def test_no_quick_test_is_skipped_for_a_missing_package() -> None:
-    """It would run in no suite. `conftest.py` makes `importorskip` fail for the same reason."""
+    """Such a test would run in no suite. `conftest.py` makes `importorskip` fail, too."""
     skip = re.compile(r"skipif\(\s*.*find_spec\(|(Import|ModuleNotFound)Error.*:\s+pytest\.skip")
     quick = [file for file in TESTS.rglob("test_*.py") if has_tests_in_suite(file, "quick")]
     assert [file for file in quick if skip.search(file.read_text())] == []

@@ -120,6 +120,7 @@ COSTLY: Final = (
     "client/live/test_last_attempts.py",
     "client/live/test_lost_leases.py",
     "client/test_suspects.py",
+    "commands/backup/test_backups.py::test_invalid_backup_location_is_refused",  # needs s3fs
     "commands/backup/test_holds.py",
     "commands/cli/test_certs.py::test_node_check_validates_certificates",
     "commands/cli/test_patterns.py",
