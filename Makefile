@@ -46,10 +46,11 @@ help:
 up: $(BIN)/cute  ## run a local cluster of three nodes; Ctrl-C stops it and keeps its data
 	$(BIN)/cute up
 
+# Each worker imports and collects everything again, so the short suites have fewer.
+test: WORKERS = 3
 test: $(if $(filter quick%,$(SUITE)),$(TEST_STAMP),$(STAMP))  ## test every package and protocol, with real nodes
 	$(PYTEST) --suite $(SUITE)
 
-# In one process: each worker would import and collect everything again.
 test-core: WORKERS = 0
 test-core: $(CORE_STAMP)  ## test only storage, Raft, the state machine and a failover
 	$(PYTEST) --suite quick-core
