@@ -15,6 +15,7 @@ from collections.abc import AsyncIterator, Iterable
 from typing import Final
 
 from cute_logger.client.async_client import AsyncClient
+from cute_logger.client.transport.endpoints import ReadFrom
 
 from ..plan import REPLACEMENTS
 from ..scenario import Sim
@@ -25,11 +26,14 @@ OLD, NEW = b"v", b"w"
 """First letter of the values made before and after the cluster was replaced."""
 PAUSE_S: Final = 0.6
 """Mean pause of a writer between two appends."""
+READ_FROM: Final[tuple[ReadFrom | None, ...]] = (None, "followers", "leader", "followers")
+"""The Python clients' `read_from` in consecutive seeds."""
 
 
 class Ledger:
     def __init__(self, sim: Sim, root_token: str | None) -> None:
         self.urls = sim.urls
+        self.read_from = READ_FROM[sim.seed % len(READ_FROM)]
         self.may_be_replaced = not set(sim.faults).isdisjoint(REPLACEMENTS)
         self.root_token = root_token
         self.token: str | None = None
@@ -64,7 +68,7 @@ class Ledger:
         return NEW if self.is_replaced else OLD
 
     def client(self) -> AsyncClient:
-        return AsyncClient(self.urls, token=self.token)
+        return AsyncClient(self.urls, token=self.token, read_from=self.read_from)
 
     def current_values(self, values: Iterable[bytes | None]) -> set[bytes]:
         """Return the subset of `values` that were generated for the current cluster."""

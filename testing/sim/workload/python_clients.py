@@ -104,7 +104,8 @@ class Subscriber(Reader):
         patience = threading.Timer(FIRST_RECORD_S, os._exit, [1])
         patience.daemon = True
         patience.start()
-        with Client(random.choice(self._ledger.urls), token=self._ledger.token) as log:
+        url = random.choice(self._ledger.urls)
+        with Client(url, token=self._ledger.token, read_from=self._ledger.read_from) as log:
             # An offset means nothing in another cluster.
             start = 0 if self._ledger.may_be_replaced else self.next_offset
             for offset, record in enumerate(log.tail(EVENTS, start), start):
