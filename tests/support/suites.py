@@ -199,6 +199,7 @@ COSTLY: Final = (
     "replication/test_indexer.py",
     "replication/test_inodes.py",
     "replication/test_jobs.py",
+    "replication/test_replay_markers.py",
     "replication/test_replica.py",
     "replication/test_retention.py",
     "replication/test_search_kafka.py",
