@@ -1,4 +1,4 @@
-"""What the client does differently on Linux, macOS and Windows."""
+"""The client's differences between Linux, macOS and Windows."""
 
 from __future__ import annotations
 

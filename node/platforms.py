@@ -1,4 +1,4 @@
-"""What a node does differently on Linux and macOS. It does not run on Windows."""
+"""A node's differences between Linux and macOS. It does not run on Windows."""
 
 from __future__ import annotations
 

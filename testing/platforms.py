@@ -1,4 +1,4 @@
-"""What test clusters do differently on Linux and macOS. They do not run on Windows."""
+"""The test clusters' differences between Linux and macOS. They do not run on Windows."""
 
 from __future__ import annotations
 

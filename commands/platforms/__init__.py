@@ -1,1 +1,1 @@
-"""What commands do differently on Linux, macOS and Windows."""
+"""The commands' differences between Linux, macOS and Windows."""

@@ -1,4 +1,4 @@
-"""What `cute ship` can learn about another program's file, on Linux and macOS."""
+"""The writers and the identity of a file that `cute ship` reads, on Linux and macOS."""
 
 from __future__ import annotations
 

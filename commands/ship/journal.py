@@ -68,7 +68,7 @@ class JournalEntry(NamedTuple):
 
 
 class _LongLine(NamedTuple):
-    """What is kept of an entry that exceeds ENTRY_BYTES_MAX."""
+    """An entry that exceeds ENTRY_BYTES_MAX, of which only the cursor is kept."""
 
     cursor: str
 
