@@ -169,13 +169,13 @@ $(STAMP):      INCLUDED = $(CORE_STAMP) $(TEST_STAMP)
 CHECK_PYTHON = import sys; sys.version_info >= (3, 11) or sys.exit("expected Python 3.11 or newer, \
 	got %d.%d: name another, as in `make PYTHON=python3.13 $(MAKECMDGOALS)`" % sys.version_info[:2])
 
-# A recent pip resolves the many dependencies of dev in half the time.
+# A recent pip resolves the dependencies of the tests in half the time.
 # The tests import a small part of the libraries, so Python compiles only that, at its first use.
 # The editable install links file by file: a module that was added or removed needs it again.
 $(BIN)/cute $(CORE_STAMP) $(TEST_STAMP) $(STAMP): pyproject.toml $(wildcard $(CONSTRAINTS)) \
 		$(shell find client commands common node replication storage testing -type d ! -name __pycache__)
 	@$(BIN)/pip --version >/dev/null 2>&1 || { $(PYTHON) -c '$(CHECK_PYTHON)' && $(PYTHON) -m venv $(VENV); }
-	$(if $(filter dev,$(EXTRA)),$(INSTALL) 'pip>=25')
+	$(if $(filter-out node,$(EXTRA)),$(INSTALL) --no-compile 'pip>=25')
 	$(INSTALL) --no-compile --editable '.[$(EXTRA)]'
 	$(if $(wildcard tools),$(BIN)/python -m tools.editor_stubs)
 	touch $@ $(INCLUDED) $(BIN)/cute
