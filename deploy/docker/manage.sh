@@ -61,6 +61,7 @@ restore() {
         trial=$(mktemp -d)
         trap "rm -r $trial" EXIT
         cute backup restore "$@" --id n1 --data "$trial"' sh "$@" --cluster "$members"
+    echo "That was the trial. This script starts the nodes itself."
     echo "Delete all nodes' volumes, and restore the state above? Type yes:"
     read -r answer || true
     [ "$answer" = yes ] || fail "nothing was changed"

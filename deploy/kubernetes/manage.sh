@@ -129,6 +129,7 @@ restore() {
     # A whole restore checks every file that it needs, and also the options.
     echo "Verifying the backup by a trial restore. The cluster is not changed."
     restore_job | with_field volumes/0 '{"name": "data", "emptyDir": {}}' | run_job "${command[@]}"
+    echo "That was the trial. This script starts the nodes itself."
     echo "Delete all nodes' volumes, and restore the state above? Type yes:"
     read -r answer || true
     [ "$answer" = yes ] || fail "nothing was changed"
