@@ -53,8 +53,8 @@ claims() {
     done
     # Pruning deletes only objects that have one of these marks.
     existing=$(kubectl get pvc cute-backups cute-history --ignore-not-found --output name)
-    kubectl annotate $existing kubectl.kubernetes.io/last-applied-configuration-
-    kubectl label $existing applyset.kubernetes.io/part-of-
+    kubectl annotate $existing kubectl.kubernetes.io/last-applied-configuration- >/dev/null
+    kubectl label $existing applyset.kubernetes.io/part-of- >/dev/null
 }
 
 # kubectl prefers a ready pod. Those of 0.8.0 lack the variables.
@@ -93,13 +93,22 @@ job() {
         run_job --token-file /secrets/root-token "$@"
 }
 
-update() {
+is_safe_to_update() {
     local replicas ready number
     replicas=$(statefulset .spec.replicas)
     ready=$(statefulset .status.readyReplicas)
-    [ "$ready" = "$replicas" ] || fail "nothing was applied: ${ready:-0} of $replicas pods are ready"
+    echo "${ready:-0} of $replicas pods are ready"
+    [ "${ready:-0}" = "$replicas" ] || return
     for ((number = 0; number < replicas; number++)); do
-        cute_in_pod cluster can-stop "cute-$number" || fail "nothing was applied"
+        cute_in_pod cluster can-stop "cute-$number" || return
+    done
+}
+
+update() {
+    local deadline=$((SECONDS + ${WAIT_S:-120}))
+    until is_safe_to_update; do
+        ((SECONDS < deadline)) || fail "nothing was applied, because a node is down or cannot be stopped"
+        sleep 5
     done
     kubectl apply --kustomize . "$@"
     kubectl rollout status statefulset/cute --timeout 30m

@@ -6,14 +6,15 @@ import json
 import secrets
 import ssl
 import subprocess
-import urllib.request
 from pathlib import Path
 from typing import Any, Final
+
+import httpx
 
 from cute_logger.commands.certs.authority import Authority, write_files
 
 from .network import HOST, SERVICES
-from .terminal import in_background, wait_for
+from .terminal import NICE, in_background, wait_for
 
 PROGRAMS: Final = ("etcd", "kube-apiserver", "kube-controller-manager", "kube-scheduler", "coredns")
 NAMESPACE: Final = "logs"
@@ -37,7 +38,8 @@ class ControlPlane:
         self._folder.mkdir()
         self._token = secrets.token_hex()
         self._write_files()
-        self._tls = ssl.create_default_context(cafile=self._folder / "ca.pem")
+        tls = ssl.create_default_context(cafile=self._folder / "ca.pem")
+        self._client = httpx.Client(base_url=_URL, verify=tls, timeout=120)
         gates = f"--feature-gates={feature_gates}"
         self._start("etcd --data-dir etcd")
         self._start(f"""
@@ -58,13 +60,11 @@ class ControlPlane:
         wait_for(lambda: self.objects("serviceaccounts"), "the controllers")
 
     def call(self, method: str, path: str, body: object = None) -> Any:
-        """Raises OSError, also for an error's status."""
+        """Raises httpx.HTTPError, also for an error's status."""
         kind = "merge-patch+json" if method == "PATCH" else "json"
         headers = {"Authorization": f"Bearer {self._token}", "Content-Type": f"application/{kind}"}
-        data = None if body is None else json.dumps(body).encode()
-        request = urllib.request.Request(f"{_URL}/{path}", data, headers, method=method)
-        with urllib.request.urlopen(request, context=self._tls, timeout=120) as response:
-            return json.load(response)
+        response = self._client.request(method, path, json=body, headers=headers)
+        return response.raise_for_status().json()
 
     def objects(self, kind: str, group: str = "api/v1") -> dict[str, Any]:
         """Return the namespace's objects of this kind, by name."""
@@ -74,7 +74,7 @@ class ControlPlane:
     def _is_ready(self) -> bool:
         try:
             return bool(self.call("GET", "api/v1/namespaces/default/services/kubernetes"))
-        except OSError:
+        except httpx.HTTPError:
             return False
 
     def _write_files(self) -> None:
@@ -97,6 +97,8 @@ class ControlPlane:
 
         def run() -> None:
             with (self._folder / f"{words[0]}.log").open("wb") as log:
-                subprocess.run(words, cwd=self._folder, stdout=log, stderr=log, check=True)
+                subprocess.run(
+                    [*NICE, *words], cwd=self._folder, stdout=log, stderr=log, check=True
+                )
 
         in_background(run)

@@ -8,7 +8,8 @@ from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
-from urllib.error import HTTPError
+
+from httpx import HTTPStatusError
 
 from support.pods import environment_of, probe
 
@@ -157,7 +158,7 @@ class Pod:
             self.container.stop(deadline - time.monotonic())
             self._kubelet.network.detach(self.container.address)
         options = {"gracePeriodSeconds": 0, "preconditions": {"uid": self._uid}}
-        with suppress(HTTPError):  # a finished pod is deleted without the kubelet
+        with suppress(HTTPStatusError):  # a finished pod is deleted without the kubelet
             self._kubelet.api.call("DELETE", self._path, options)
 
     def _is_deleted(self) -> bool:

@@ -116,7 +116,7 @@ class Kubernetes(Deployment):
         _, *others = self.nodes()
         self._power_off("cute-0")
         self._change_setting("SECOND")
-        assert "nothing was applied" in self.terminal.attempt("./manage.sh update").stderr
+        assert "nothing was applied" in self.terminal.attempt("WAIT_S=0 ./manage.sh update").stderr
         self.terminal.run("kubectl apply --kustomize .")
         time.sleep(60 if self._has_gate else 8)
         assert all(node.is_running for node in others)

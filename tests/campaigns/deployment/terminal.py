@@ -21,6 +21,8 @@ from support.machines import ROOT
 from .containers import Result
 
 DEADLINE_S: Final = 900
+NICE: Final = ("nice", "-n", "5")
+"""The prefix of programs that would not share the nodes' processors in a real deployment."""
 _FORWARD: Final = r"""
 exec 3<>/dev/tcp/127.0.0.1/%d
 printf '%%s\0' "$PWD" "$@" | base64 -w0 >&3; echo >&3
@@ -81,7 +83,7 @@ class Terminal:
         strict = script.replace("&&\n", "\n")  # -e ignores a failure before &&
         self._record(f"{time.strftime('%X')} $ {script}\n")
         result = subprocess.run(
-            ["bash", "-eo", "pipefail", "-c", preamble + strict],
+            [*NICE, "bash", "-eo", "pipefail", "-c", preamble + strict],
             cwd=self.clone,
             env=self._environment,
             input=typed,

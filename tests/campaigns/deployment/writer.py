@@ -90,7 +90,7 @@ def write(name: str, append: Append) -> None:
         except Exception as error:
             result = repr(error)
         os.write(1, f"outcome {name} {number} {time.monotonic()} {result}\n".encode())
-        time.sleep(0.2)
+        time.sleep(0.5)
 
 
 if __name__ == "__main__":
