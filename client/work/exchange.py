@@ -66,6 +66,7 @@ class _Response(msgspec.Struct):
     lost: list[int]
     suspects: list[int] | None = None
     removed: list[RemovedJobs] = []
+    index: int | None = None
 
 
 class Exchange:
@@ -81,6 +82,8 @@ class Exchange:
         self._timeout_s = timeout_s
         self.knows_ahead: bool | None = None
         """True if the cluster distinguishes begun from prefetched jobs; None until it responds."""
+        self._taken_index: int | None = None
+        """Raft index at which this worker last got jobs."""
 
     async def send_reports(
         self,
@@ -131,6 +134,8 @@ class Exchange:
     def _parse_response(self, shape: Any) -> WorkResponse:
         response = convert_response(_Response, shape)
         self.knows_ahead = response.suspects is not None
+        if response.jobs:
+            self._taken_index = response.index
         jobs = [(job.attempt, wire.decode_record(job.record)) for job in response.jobs]
         return WorkResponse(
             response.lease or 0, jobs, response.lost, response.suspects or [], response.removed
@@ -146,7 +151,9 @@ class Exchange:
             receipt = await self._caller.call(call, attempts, tx_receipt_from)
         except CuteError:
             return False  # the worker's next request reports a lasting failure
-        return not receipt.duplicate
+        # After a lost response, the claim is a duplicate of its own first attempt.
+        is_own = self._taken_index is not None and receipt.index > self._taken_index
+        return is_own or not receipt.duplicate
 
     async def pause(self, seconds: float) -> None:
         """Wait. Raises ClientUnusable as soon as the client is closed."""

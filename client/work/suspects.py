@@ -12,6 +12,7 @@ import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator, Set
 from contextlib import contextmanager
+from time import monotonic
 
 from ..record import Record
 from ..uptime import uptime_s
@@ -106,6 +107,7 @@ class SuspectQueue:
     async def _claim(self, job: Job) -> None:
         with self._keeping_first():
             job._is_first_rerun = await self._claim_first_rerun(job.record)
+        job.taken_at = monotonic()  # given back as idle, it would have used up its first rerun
 
     @contextmanager
     def _keeping_first(self) -> Iterator[None]:

@@ -5,11 +5,16 @@ from __future__ import annotations
 import asyncio
 from contextlib import asynccontextmanager
 from datetime import UTC, datetime, timedelta
+from time import monotonic
 
 import pytest
 
 from cute_logger.client import AsyncClient
+from cute_logger.client.transport.http import HttpPool, NoResponse
+from cute_logger.client.work import job as job_module
 from cute_logger.client.work import turns
+from cute_logger.client.work import worker as worker_module
+from cute_logger.client.work.exchange import Exchange
 from support.waiting import DEADLINE_S, until
 
 HISTORIES = [(attempts, failures) for attempts in (1, 2, 3) for failures in range(attempts)]
@@ -121,3 +126,40 @@ async def test_job_runs_alone_if_the_cluster_may_have_forgotten_its_rerun(log, w
     async with process(log, 1) as (reports, pages):
         await anext(reports)
         assert pages._turns.must_wait() != was_delayed
+
+
+@pytest.mark.parametrize("lost_leases", [1, 2])
+async def test_lost_response_to_a_claim_changes_nothing(log, monkeypatch, lost_leases):
+    await log.produce("reports", "May")
+    for _ in range(lost_leases):
+        await fail_then_lose_lease(log, 1, 0)
+    request, losses = HttpPool.request, [NoResponse("the connection was closed")]
+
+    async def lose_response(pool, method, node, target, **options):
+        response = await request(pool, method, node, target, **options)
+        if target.startswith("/v1/tx") and losses:
+            raise losses.pop()
+        return response
+
+    monkeypatch.setattr(HttpPool, "request", lose_response)
+    async with process(log, 1) as (reports, pages):
+        await anext(reports)
+        assert not losses
+        assert pages._turns.must_wait() == (lost_leases == 2)
+
+
+async def test_claimed_job_is_not_given_back_before_its_loop_takes_it(log, monkeypatch):
+    """Its next claim would be a duplicate, as after a second lost lease."""
+    await log.produce("reports", "May")
+    await fail_then_lose_lease(log, 1, 0)
+    monkeypatch.setattr(worker_module, "IDLE_S", 3600.0)
+    monkeypatch.setattr(job_module, "monotonic", lambda: monotonic() - 7200)  # fetched long ago
+    idle_checks = asyncio.Queue()
+    monkeypatch.setattr(Exchange, "pause", lambda *_: idle_checks.get())
+    async with process(log, 1) as (reports, pages):
+        await reports.fetch()
+        for _ in (reports, pages):
+            idle_checks.put_nowait(None)
+            await until(idle_checks.empty)
+        await anext(reports)
+        assert not pages._turns.must_wait()
