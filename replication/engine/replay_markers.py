@@ -84,9 +84,7 @@ class ReplayMarkers:
 
     def marker_for(self, commands: list[Command], index: int) -> RaiseLevel | None:
         """Record the entry that is proposed at Raft index `index`; return its marker, if any."""
-        in_flight = self._in_flight
-        while in_flight and in_flight[0].raft_index <= self._machine.applied_index:
-            self._parts -= in_flight.popleft().parts
+        self.drop_applied()
         entry = _Proposed(index, commands, [], len(commands))
         for command in commands:
             if type(command) is AppendBatch:
@@ -99,12 +97,18 @@ class ReplayMarkers:
                 entry.others.append(command)
                 if type(command) is Transact:
                     entry.parts += len(command.appends) + len(command.commits)
-        in_flight.append(entry)
+        self._in_flight.append(entry)
         self._parts += entry.parts
         self._safe_appends -= entry.parts
         is_safe = self._safe_appends >= 0 and index == self._last_index + 1 and not entry.others
         self._last_index = index
         return None if is_safe else self._check(entry)
+
+    def drop_applied(self) -> None:
+        """Release the entries that are applied, with their records."""
+        in_flight = self._in_flight
+        while in_flight and in_flight[0].raft_index <= self._machine.applied_index:
+            self._parts -= in_flight.popleft().parts
 
     def _check(self, entry: _Proposed) -> RaiseLevel | None:
         """Return the entry's marker by all rules, and renew `_safe_appends`."""

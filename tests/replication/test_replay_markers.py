@@ -379,3 +379,11 @@ def test_marker_changes_no_state() -> None:
         machine.apply(machine.applied_index + 1, 1, memoryview(encode_commands(commands)))
         states.append(checkpoint_of(machine))
     assert states[0] == states[1]
+
+
+async def test_applied_commands_are_not_kept(make_cluster: MakeCluster) -> None:
+    """An idle or former leader would hold the records of its last burst."""
+    leader = await (await make_cluster(1)).leader()
+    engine, append = leader.writes._engine, Applied().batch(b"x")
+    await leader.writes.call(append, DEADLINE_S)
+    assert all(append not in entry.commands for entry in engine._markers._in_flight)
