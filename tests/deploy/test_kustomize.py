@@ -1,4 +1,4 @@
-"""What Kustomize builds, with and without the options. Needs kubectl, but no cluster."""
+"""The output of Kustomize, with and without the options. Needs kubectl, but no cluster."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a kubelet derives from a container's specification: its variables and its probes."""
+"""The variables and probes of a container, as a kubelet derives them from its specification."""
 
 from __future__ import annotations
 
