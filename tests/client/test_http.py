@@ -10,6 +10,7 @@ import tracemalloc
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, closing, suppress
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -223,6 +224,27 @@ async def test_timer_of_an_earlier_request_does_not_end_a_later_one() -> None:
         with pytest.raises(NoResponse, match=r"within 0\.6 s"):
             await ask("POST", timeout_s=0.6)
         assert now() - began > 0.5
+
+
+async def test_event_loop_whose_timers_can_only_be_cancelled(monkeypatch) -> None:
+    """For a time that has passed, uvloop returns a handle without the method `when`."""
+
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        for _ in range(3):
+            await reader.readuntil(b"\r\n\r\n")
+            writer.write(HEAD + b"content-length: 0\r\n\r\n")
+
+    def call_at(*arguments, **options) -> SimpleNamespace:
+        return SimpleNamespace(cancel=original(*arguments, **options).cancel)
+
+    loop = asyncio.get_running_loop()
+    original = loop.call_at
+    async with asking(serve) as ask:
+        await ask(timeout_s=60)
+        with monkeypatch.context() as patch:
+            patch.setattr(loop, "call_at", call_at)
+            await ask(timeout_s=10)
+        assert (await ask()).status == 200
 
 
 async def test_response_header_size_is_limited() -> None:
