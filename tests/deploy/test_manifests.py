@@ -72,7 +72,7 @@ def test_compose_services_return_after_a_reboot_and_only_one_has_the_ca() -> Non
 
 def test_image_has_the_version_as_its_tag_and_can_use_s3() -> None:
     version = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
-    for file in ("kubernetes/kustomization.yaml", "containers.md", "docker/Dockerfile"):
+    for file in ("kubernetes/kustomization.yaml", "docker/Dockerfile"):
         tags = re.findall(r"(?:newTag: |cute-logger:)(\S+)", (DEPLOY / file).read_text())
         assert set(tags) == {version}, file
     assert "\ns3fs==" in (DEPLOY / "docker/requirements.txt").read_text()

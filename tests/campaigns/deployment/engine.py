@@ -79,10 +79,10 @@ class Engine:
         changed = [
             name
             for name in names or services
-            if name != "secrets" and not self._is_current(name, services[name])
+            if name in services and name != "secrets" and not self._is_current(name, services[name])
         ]
         self._remove(changed)
-        if "--no-deps" not in words:
+        if "secrets" in names or "--no-deps" not in words:
             result = self._run(folder, ["secrets"])
             assert result.returncode == 0, result.stderr
         for name in changed:
