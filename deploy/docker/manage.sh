@@ -30,27 +30,33 @@ certs() {
 }
 
 wait_until_can_stop() {
-    local deadline=$((SECONDS + ${WAIT_S:-300}))
-    until run cute cluster can-stop "$1"; do
+    local deadline=$((SECONDS + ${WAIT_S:-300})) verdict
+    until verdict=$(run cute cluster can-stop "$1"); do
+        [[ $verdict != "no: there is no $1,"* ]] || return 0  # not a member yet
+        echo "$verdict"
         ((SECONDS < deadline)) || fail "the update ends here, because $1 cannot be stopped"
         sleep 2
     done
 }
 
 update() {
-    local names node running
+    local names node running others
     names=$(nodes)
     for node in $names; do
         running=$(docker compose ps --quiet "$node")
         [ -z "$running" ] || wait_until_can_stop "$node"
         docker compose up --detach --no-deps --wait "$node"
     done
-    docker compose up --detach
+    # A plain `up` can replace all nodes again, together, because they depend on `secrets`.
+    others=$(docker compose config --services | grep -Fvx "$names")
+    docker compose up --detach --no-deps $others
     wait_until_can_stop n1  # the last node has caught up
 }
 
 restore() {
     local names members project node answer
+    # With these options the trial would succeed without reading the backup.
+    case " $* " in *" -h "* | *" --help "*) fail "$usage" ;; esac
     names=$(nodes)
     members=$(sed 's/.*/&=&:9101/' <<<"$names" | paste -s -d , -)
     project=$(docker compose config | sed -n 's/^name: //p')
@@ -60,6 +66,7 @@ restore() {
     run --entrypoint sh cute -ec '
         trial=$(mktemp -d)
         trap "rm -r $trial" EXIT
+        trap "exit 1" HUP INT TERM
         cute backup restore "$@" --id n1 --data "$trial"' sh "$@" --cluster "$members"
     echo "That was the trial. This script starts the nodes itself."
     echo "Delete all nodes' volumes, and restore the state above? Type yes:"

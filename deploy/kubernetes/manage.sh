@@ -128,8 +128,23 @@ offline() {
         with_field volumes/1 '{"name": "backups", "emptyDir": {}}' | run_job "${@:2}"
 }
 
+# Enlarging a claim does not change the template from which its replacement is made.
+warn_of_resized_claims() {
+    local field=spec.resources.requests.storage new sizes size
+    new=$(statefulset ".spec.volumeClaimTemplates[0].$field")
+    sizes=$(kubectl get pvc --selector app=cute --output "jsonpath={.items[*].$field}")
+    for size in $sizes; do
+        if [ "$size" != "$new" ]; then
+            echo "warning: a volume of $size will be replaced by one of $new." \
+                "If the data does not fit, see \"Restore everything\" in deploy/kubernetes.md." >&2
+        fi
+    done
+}
+
 restore() {
     local members replicas claim claims answer
+    # With these options the trial would succeed without reading the backup.
+    case " $* " in *" -h "* | *" --help "*) fail "$usage" ;; esac
     members=$(statefulset '.spec.template.spec.containers[0].env[?(@.name=="CUTE_CLUSTER")].value')
     replicas=$(tr , '\n' <<<"$members" | grep -c .)
     claim=$(statefulset '.spec.volumeClaimTemplates[0].spec')
@@ -139,6 +154,9 @@ restore() {
     echo "Verifying the backup by a trial restore. The cluster is not changed."
     restore_job | with_field volumes/0 '{"name": "data", "emptyDir": {}}' | run_job "${command[@]}"
     echo "That was the trial. This script starts the nodes itself."
+    warn_of_resized_claims
+    echo "This is the namespace $(statefulset .metadata.namespace)" \
+        "of the context $(kubectl config current-context)."
     echo "Delete all nodes' volumes, and restore the state above? Type yes:"
     read -r answer || true
     [ "$answer" = yes ] || fail "nothing was changed"

@@ -1,0 +1,82 @@
+"""The commands that the two `manage.sh` scripts give to Docker and kubectl."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from support.machines import ROOT
+
+PROGRAM = """#!/bin/sh
+echo "$*" >> "$CALLS"
+case "$*" in
+"compose config --services") printf '%s\\n' secrets n2 n1 n3 n4 backup grafana ;;
+"compose ps"*) echo container ;;
+*"can-stop n4") echo "$VERDICT"; [ "$VERDICT" = yes ] ;;
+*CUTE_CLUSTER*) echo cute-0=cute-0.cute-nodes:9101 ;;
+*metadata.namespace*) echo logs ;;
+"config current-context") echo production ;;
+"get statefulset"*requests.storage*) echo 20Gi ;;
+"get pvc"*requests.storage*) echo "$SIZES" ;;
+*status.conditions*) echo Complete ;;
+*"--filename -"*) cat ;;
+esac
+"""
+
+
+def manage(
+    folder: Path, platform: str, *arguments: str, typed: str = "", **answers: str
+) -> tuple[subprocess.CompletedProcess[str], list[str]]:
+    """Run a script with programs that only record their calls; return its result and the calls."""
+    for name in ("docker", "kubectl", "sleep"):
+        (folder / name).write_text(PROGRAM)
+        (folder / name).chmod(0o755)
+    calls = folder / "calls"
+    calls.touch()
+    path = f"{folder}:{os.environ['PATH']}"
+    result = subprocess.run(
+        [ROOT / "deploy" / platform / "manage.sh", *arguments],
+        env={"PATH": path, "CALLS": str(calls), "WAIT_S": "0", **answers},
+        input=typed,
+        capture_output=True,
+        text=True,
+    )
+    return result, calls.read_text().splitlines()
+
+
+def test_an_update_never_lets_compose_replace_several_nodes(tmp_path: Path) -> None:
+    result, calls = manage(tmp_path, "docker", "update", VERDICT="yes")
+    assert result.returncode == 0, result.stderr
+    assert [call for call in calls if call.startswith("compose up")] == [
+        *(f"compose up --detach --no-deps --wait n{number}" for number in range(1, 5)),
+        "compose up --detach --no-deps secrets backup grafana",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("verdict", "is_replaced"),
+    [("no: there is no n4, only n1, n2, n3", True), ("no: n2 is down", False)],
+)
+def test_an_update_waits_only_for_members(tmp_path: Path, verdict: str, is_replaced: bool) -> None:
+    result, calls = manage(tmp_path, "docker", "update", VERDICT=verdict)
+    assert (result.returncode == 0) == is_replaced
+    assert ("compose up --detach --no-deps --wait n4" in calls) == is_replaced
+
+
+@pytest.mark.parametrize("platform", ["docker", "kubernetes"])
+@pytest.mark.parametrize("option", ["-h", "--help"])
+def test_help_does_not_count_as_a_trial_restore(tmp_path: Path, platform: str, option: str) -> None:
+    result, calls = manage(tmp_path, platform, "restore", "/backups", option, typed="yes\n")
+    assert calls == []
+    assert "usage:" in result.stderr
+
+
+@pytest.mark.parametrize("sizes", ["", "20Gi 20Gi", "20Gi 100Gi"])
+def test_a_restore_names_its_target_and_warns_of_resized_claims(tmp_path: Path, sizes: str) -> None:
+    result, _ = manage(tmp_path, "kubernetes", "restore", "/backups", SIZES=sizes)
+    assert "nothing was changed" in result.stderr
+    assert "namespace logs of the context production" in result.stdout
+    assert ("warning:" in result.stderr) == ("100Gi" in sizes)
