@@ -91,7 +91,7 @@ class Kubernetes(Deployment):
 
     def adopt_options(self) -> None:
         backups = self.backups()
-        self.terminal.follow("Upgrade from 0.8.0")
+        self.terminal.follow("Options for an older installation")
         self.terminal.run("kubectl apply --kustomize . --prune --all")
         assert self.backups() == backups
         self._has_full_names = True
