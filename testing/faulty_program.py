@@ -30,9 +30,7 @@ def install_hooks(fault: RequestFault) -> None:
 
 
 def _reach_moment(fault: RequestFault) -> None:
-    if fault.count_moment():
-        fault.mark_met()
-        fault.interrupt_program()
+    if fault.reach_moment():
         while fault.is_active:  # the signal may reach another thread first
             time.sleep(POLL_S)
 

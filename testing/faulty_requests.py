@@ -113,8 +113,7 @@ def _admit_vector(
 def _submit(engine: Engine, pending: PendingCommand) -> None:
     effects = _effects_of(engine, pending.commands[0])
     for fault in filter(effects.concern, _active(BEFORE_COMMIT)):
-        if fault.count_moment():
-            fault.interrupt_program()
+        if fault.reach_moment():
             _drop(fault, pending)
             return
     if fault_of_stream := next(filter(effects.concern, _active(LOSE_APPENDS)), None):
@@ -123,9 +122,7 @@ def _submit(engine: Engine, pending: PendingCommand) -> None:
     for fault in filter(effects.concern, _active(LOSE_RESPONSES)):
         pending = _intercept(pending, partial(_hide_outcome, fault))
     for fault in filter(effects.concern, _active(COMMIT, APPEND)):
-        if fault.count_moment():
-            fault.interrupt_program()
-            pending = _intercept(pending, partial(_pass_outcome, fault))
+        pending = _intercept(pending, partial(_interrupt_if_stored, fault))
     _true_submit(engine, pending)
 
 
@@ -145,16 +142,21 @@ def _intercept(pending: PendingCommand, convert: Callable[[Any], Any]) -> Pendin
 
 def _hide_outcome(fault: RequestFault, outcome: Any) -> Any:
     """Replace the outcome of the first append that is stored, and all later outcomes."""
-    result = outcome[0] if isinstance(outcome, list) and outcome else outcome
-    if result is Verdict.RECHECK or (isinstance(result, Exception) and not fault.was_met):
+    if outcome is Verdict.RECHECK or not (_is_stored(outcome) or fault.was_met):
         return outcome
     fault.mark_met()
     return _unknown_outcome(fault)
 
 
-def _pass_outcome(fault: RequestFault, outcome: Any) -> Any:
-    fault.mark_met()
+def _interrupt_if_stored(fault: RequestFault, outcome: Any) -> Any:
+    if _is_stored(outcome):
+        fault.reach_moment()
     return outcome
+
+
+def _is_stored(outcome: Any) -> bool:
+    result = outcome[0] if isinstance(outcome, list) and outcome else outcome
+    return result is not Verdict.RECHECK and not isinstance(result, Exception)
 
 
 def _unknown_outcome(fault: RequestFault) -> OutcomeUnknown:

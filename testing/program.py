@@ -147,8 +147,7 @@ class Program:
         elif fault.was_met and not fault.is_active:
             return  # it has been woken since
         elif self.exit_code is None:
-            if fault.kind not in (BEFORE_COMMIT, COMMIT, APPEND):
-                wait_until_stopped(self._guard.pid)  # a program reports before it signals itself
+            wait_until_stopped(self._guard.pid)  # a fault is marked as met before its signal
             self._wait_until_stopped()
         if has_exited_by_itself():
             self._end_fault()

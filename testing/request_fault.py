@@ -63,17 +63,18 @@ class RequestFault:
         with suppress(FileNotFoundError):  # the cluster's folder was removed
             Path(self.folder, "ended").touch()
 
-    def count_moment(self) -> bool:
-        """Count a moment; return True for the chosen one, in exactly one process."""
+    def reach_moment(self) -> bool:
+        """Count a moment. At the chosen one, signal the program and return True."""
         if self.was_met or not self.is_active:
             return False
         with Path(self.folder, "count").open("ab", buffering=0) as count:
             count.write(b".")
-            return count.tell() == self.skip + 1
-
-    def interrupt_program(self) -> None:
+            if count.tell() != self.skip + 1:
+                return False
+        self.mark_met()  # first: the test may end as soon as the program has died
         assert self.process_group is not None
         signal_group(self.process_group, self.signal)
+        return True
 
 
 def signal_group(process_group: int, number: int) -> None:

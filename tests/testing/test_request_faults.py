@@ -189,6 +189,13 @@ def test_only_the_named_follower_is_held(cluster: CuteCluster, log: Client, name
     assert not http("GET", cluster.url(held), name).json()["records"]
 
 
+def test_held_follower_is_stale_after_a_write_through_it(cluster: CuteCluster, name: str) -> None:
+    url = cluster.url(cluster.followers[0])
+    cluster.hold_back()
+    assert http("POST", url, name, json={"records": [{"value": "a"}]}).is_success
+    assert http("GET", url, name).json()["records"] == []
+
+
 # ---- programs
 
 PRELUDE = """
@@ -300,6 +307,13 @@ def test_program_freezes_at_its_append(cluster: CuteCluster, log: Client, name: 
     program.resume()
     assert program.wait() == 0
     assert values(log, name)[3:] == [b"d", b"e"]
+
+
+def test_refused_append_is_no_moment(cluster: CuteCluster, log: Client, name: str) -> None:
+    source = "Client().produce(f'{name}-new', 'd', create=True); effect(b'd')"
+    program = start(cluster, source, name, kill_at="append", stream=f"{name}-new")
+    assert values(log, f"{name}-new") == [b"d"]
+    assert effects(program) == []
 
 
 def test_child_of_a_shell_is_killed_at_a_function(cluster: CuteCluster, tmp_path: Path) -> None:
