@@ -12,7 +12,7 @@ from functools import partial
 from random import Random
 from typing import Final
 
-from .calls import TracedCall, appends_in_flight
+from .calls import AFTER_JOB, TracedCall, appends_in_flight
 from .nodes import RAFT_PORT, Cluster, Node
 from .programs import Program, ProgramProcess
 from .system import tcp
@@ -28,6 +28,8 @@ LAGS_S: Final = (0.3, 1.0, 3.0)
 LAG_SPAN_S: Final = 5.0
 DELIVERY_S: Final = 0.1
 """Time in which a commit that was sent is usually stored."""
+REPORT_S: Final = 0.03
+"""Time in which a worker's client usually sends the commit of a finished job."""
 TAKEOVER_S: Final = 4.0
 """Time that a standby gets to work after a frozen program's lease has expired."""
 REACTION_S: Final = 3.0
@@ -106,19 +108,29 @@ class AimedFaults:
         self._begin_until = until
         tcp.send_hooks.append(self._before_send)
         for program in programs:
-            program.step_hooks.append(self._maybe_freeze)
+            program.step_hooks.append(self._before_step)
+
+    def _is_active(self, kind: str) -> bool:
+        return kind in self._kinds and kernel.scheduler.now < self._begin_until
 
     def _is_due(self, kind: str, process: ProgramProcess, occasion: str) -> bool:
         """Count an occasion for a fault, and return whether to inject it now.
 
         Each program and type of occasion has its own count, so rare ones get their share.
         """
-        if kind not in self._kinds or kernel.scheduler.now >= self._begin_until:
+        if not self._is_active(kind):
             return False
         key = kind, process.program.name, occasion
         left = self._countdowns.get(key) or round(COUNTDOWN_MAX ** self._chance.random())
         self._countdowns[key] = left - 1
         return left == 1
+
+    def _before_step(self, process: ProgramProcess, step: str) -> None:
+        if step != AFTER_JOB:
+            self._maybe_freeze(process, step)
+        elif process.program.crashes and self._is_active("kill-at-commit"):
+            # Computing takes no time, so a side effect here would always overtake the commit.
+            kernel.sleep(REPORT_S)
 
     def _before_send(self, endpoint: tcp.Endpoint, data: bytes) -> None:
         process = kernel.process

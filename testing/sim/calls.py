@@ -10,6 +10,7 @@ from functools import wraps
 from typing import Any, Final
 
 from ...client.async_client import AsyncClient
+from ...client.blocking.guarded_exit import guarded_exit
 from ...client.consumer.consumer import Consumer
 from ...client.errors import CuteError
 from ...client.models.groups import TxAppend, TxCommit, TxJob, TxReceipt
@@ -27,6 +28,8 @@ TRACED: Final = (
 )
 """The methods of `AsyncClient` whose calls are recorded; polls and renewals would swamp them."""
 _OPTIONS_TRACED: Final = ("key", "idempotency_key", "if_offset", "offset")
+AFTER_JOB: Final = "continues after a job"
+"""The step that follows `with job`, while another thread sends the job's commit."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -149,6 +152,17 @@ def _hooked_take_batch(
     return hooked
 
 
+def _hooked_job_exit(exit_job: Callable[..., bool]) -> Callable[..., bool]:
+    @wraps(exit_job)
+    def hooked(job: Job, kind: object, error: object, trace: object) -> bool:
+        is_handled = exit_job(job, kind, error, trace)
+        if error is None and job._taker is None:  # else this thread has to send the commit
+            kernel.process.before_step(AFTER_JOB)
+        return is_handled
+
+    return guarded_exit(hooked)
+
+
 class _LogLines(logging.Formatter):
     """The format for a program that has not set up logging."""
 
@@ -174,6 +188,7 @@ def install() -> None:
         (Consumer, "take", _traced_take(Consumer.take)),
         (Consumer, "_take_batch", _hooked_take_batch(Consumer._take_batch)),
         (Worker, "take", _traced_take(Worker.take)),
+        (Job, "__exit__", _hooked_job_exit(Job.__exit__)),
     ]
     for owner, name, value in replaced:
         setattr(owner, name, value)

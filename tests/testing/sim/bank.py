@@ -122,6 +122,18 @@ def early_commit(sim):
     run_booker(sim, book)
 
 
+def effect_after_job(sim):
+    def book(booked):
+        with Client(sim.urls) as log, log.work("payments", group="books", ttl=2) as jobs:
+            for job in jobs:
+                with job:
+                    if not HAS_BUG:
+                        booked.add(job.record.value)
+                booked.add(job.record.value)
+
+    run_booker(sim, book)
+
+
 def kafka_early_commit(sim):
     from aiokafka import AIOKafkaConsumer
 

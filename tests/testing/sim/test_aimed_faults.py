@@ -18,6 +18,7 @@ CASES = {
     "assumed_success": ("lose-request", "not stored"),
     "stale_read": ("lag-follower", "stale read"),
     "early_commit": ("kill-at-commit", "not booked"),
+    "effect_after_job": ("kill-at-commit", "not booked"),
     "kafka_early_commit": ("kill-at-commit", "not booked"),
     "replaced_consumer": ("freeze-consumer", "booked twice"),
 }
