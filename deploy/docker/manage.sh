@@ -80,7 +80,11 @@ restore() {
     done
     run restore "$@" --cluster "$members"
     docker compose up --detach
-    until run cute cluster can-stop n1; do sleep 2; done
+    local deadline=$((SECONDS + ${WAIT_S:-21600}))
+    until run cute cluster can-stop n1; do
+        ((SECONDS < deadline)) || fail "the backup is restored, but the other nodes have not joined"
+        sleep 2
+    done
 }
 
 case ${1:-}:$# in

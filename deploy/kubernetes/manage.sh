@@ -72,7 +72,7 @@ with_field() {
 
 # Run the Job on stdin once with these arguments, print its log, and delete it.
 run_job() {
-    local arguments job conditions=
+    local arguments job conditions= deadline=$((SECONDS + ${WAIT_S:-21600}))
     arguments=$(printf '%s\n' "$@" | sed 's/[\\"]/\\&/g; s/.*/"&"/' | paste -s -d , -)
     job=$(with_field containers/0/args "[$arguments]" |
         kubectl patch --local --filename - --output json --patch '{"spec": {"backoffLimit": 0}}' |
@@ -80,6 +80,7 @@ run_job() {
         kubectl create --filename - --output name)
     echo "waiting for $job; if it does not start, see \`kubectl describe pods\`" >&2
     until [[ $conditions == *Complete* || $conditions == *Failed* ]]; do
+        ((SECONDS < deadline)) || fail "timed out waiting for $job, which may still run"
         sleep 2
         conditions=$(kubectl get "$job" --output 'jsonpath={.status.conditions[*].type}')
     done
@@ -174,8 +175,12 @@ spec: $claim
 END
     restore_job | run_job "${command[@]}"
     kubectl scale statefulset cute --replicas "$replicas"
-    kubectl rollout status statefulset/cute
-    until cute_in_pod cluster can-stop cute-0; do sleep 2; done
+    kubectl rollout status statefulset/cute --timeout "${WAIT_S:-21600}s"
+    local deadline=$((SECONDS + ${WAIT_S:-21600}))
+    until cute_in_pod cluster can-stop cute-0; do
+        ((SECONDS < deadline)) || fail "the backup is restored, but the other nodes have not joined"
+        sleep 2
+    done
 }
 
 case ${1:-}:$# in

@@ -15,7 +15,12 @@ from support.pods import environment_of
 
 pytestmark = pytest.mark.skipif(shutil.which("kubectl") is None, reason="there is no kubectl")
 MANIFESTS = ROOT / "deploy/kubernetes"
-OPTIONS = ["archive", "history", *(path.name for path in (MANIFESTS / "components").iterdir())]
+OPTIONS = [
+    "version-tag",
+    "archive",
+    "history",
+    *(path.name for path in (MANIFESTS / "components").iterdir()),
+]
 
 
 @pytest.fixture
@@ -63,6 +68,8 @@ def test_defaults_suit_the_certificates_and_claim_of_0_8_0(folder: Path) -> None
     assert settings["CUTE_HTTP_ADVERTISE"] == "https://cute-1.cute-nodes:8101"
     assert settings["CUTE_SERVER"] == "https://cute-1.cute-nodes:8101"
     assert "PersistentVolumeClaim/cute-backups" in built, "pruning would delete it"
+    (container,) = built["StatefulSet/cute"]["spec"]["template"]["spec"]["containers"]
+    assert container["image"] == "cute-logger:latest"
 
 
 def test_a_new_token_replaces_the_pods_but_a_renewal_does_not(folder: Path) -> None:
@@ -84,6 +91,7 @@ def test_all_options_work_together(folder: Path) -> None:
     assert settings["CUTE_HTTP"] == "[::]:8101"
     nodes = built["StatefulSet/cute"]["spec"]
     assert settings["CUTE_CLUSTER"].count("=") == nodes["replicas"] == 5
+    assert not nodes["template"]["spec"]["containers"][0]["image"].endswith(":latest")
     assert "affinity" not in nodes["template"]["spec"]
     assert "cute-4-key.pem" in built["Secret/cute-certificates"]["data"]
     assert not any(name.startswith("PersistentVolumeClaim/") for name in built)

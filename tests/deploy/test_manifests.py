@@ -74,7 +74,7 @@ def test_image_has_the_version_as_its_tag_and_can_use_s3() -> None:
     version = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
     for file in ("kubernetes/kustomization.yaml", "docker/Dockerfile"):
         tags = re.findall(r"(?:newTag: |cute-logger:)(\S+)", (DEPLOY / file).read_text())
-        assert set(tags) == {version}, file
+        assert set(tags) - {"latest"} == {version}, file
     assert "\ns3fs==" in (DEPLOY / "docker/requirements.txt").read_text()
 
 

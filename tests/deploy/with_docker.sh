@@ -43,7 +43,7 @@ check_procedures compose.md docker compose run --rm -T cute
 docker volume inspect cute_backups
 
 cd "$root"
-version=$(sed -n 's/.*newTag: //p' deploy/kubernetes/kustomization.yaml) follow containers.md Kubernetes
+version=$(grep '^version' pyproject.toml | cut -d '"' -f 2) follow containers.md Kubernetes
 cd deploy/kubernetes
 export ns=default
 check_procedures kubernetes.md ./manage.sh cute

@@ -84,6 +84,7 @@ class Kubernetes(Deployment):
     def upgrade(self) -> None:
         """Take the new files without any preparation, and with pruning."""
         backups = self.backups()
+        self._images["cute-logger:latest"] = ROOT
         self.terminal.check_out(ROOT)
         self.terminal.run("./manage.sh update --prune --all")
         assert all(node.image == ROOT for node in self.nodes())
