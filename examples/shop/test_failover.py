@@ -92,14 +92,15 @@ def test_crash_of_the_mailer_loses_no_mail(cute_cluster: CuteCluster, log: Clien
 
 
 def test_replaced_projection_counts_nothing_twice(cute_cluster: CuteCluster, log: Client) -> None:
-    log.produce("orders", json=ORDER, key="a")
-    first = cute_cluster.run(SHOP / "projection.py", pause_at="record")
+    for order_id in "ab":
+        log.produce("orders", json=ORDER, key=order_id)
+    first = cute_cluster.run(SHOP / "projection.py", pause_at="record", skip=1)
     first.wait_for_fault()
     standby = cute_cluster.run(SHOP / "projection.py")
-    cute_cluster.wait_until(lambda: log.committed_offset("totals", "orders") == 1)
+    cute_cluster.wait_until(lambda: log.committed_offset("totals", "orders") == 2)
     standby.kill()
     first.resume()
-    log.produce("orders", json=ORDER, key="b")  # once this is done, `first` has surely acted
-    cute_cluster.wait_until(lambda: log.committed_offset("totals", "orders") == 2)
+    log.produce("orders", json=ORDER, key="c")  # once this is done, `first` has surely acted
+    cute_cluster.wait_until(lambda: log.committed_offset("totals", "orders") == 3)
     with closing(sqlite3.connect("shop.db")) as db:
-        assert db.execute("SELECT cents FROM totals").fetchone() == (200,), "an order counted twice"
+        assert db.execute("SELECT cents FROM totals").fetchone() == (300,), "an order counted twice"

@@ -167,8 +167,12 @@ class AimedFaults:
             return None
         kind = self._chance.choice(due)
         loss = Loss(kind, process, self._chance)
-        appends = "append" if loss.tries_left == 1 else f"{loss.tries_left} appends"
-        self._log(f"{kind}: the next {appends} of {process.program.name}", 0.0)
+        name = process.program.name
+        if loss.tries_left == 1:
+            appends = f"the next append of {name}"
+        else:
+            appends = f"up to {loss.tries_left} appends of {name}, until it exits or idles"
+        self._log(f"{kind}: {appends}", 0.0)
         return loss
 
     def _maybe_lag(self, process: ProgramProcess, request: Request) -> None:

@@ -5,9 +5,11 @@ from __future__ import annotations
 import logging
 import reprlib
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, is_dataclass
 from functools import wraps
 from typing import Any, Final
+
+from msgspec import UNSET
 
 from ...client.async_client import AsyncClient
 from ...client.blocking.guarded_exit import guarded_exit
@@ -27,7 +29,10 @@ TRACED: Final = (
     *("create_stream", "alter_stream", "trim", "delete_stream", "delete_group"),
 )
 """The methods of `AsyncClient` whose calls are recorded; polls and renewals would swamp them."""
-_OPTIONS_TRACED: Final = ("key", "idempotency_key", "if_offset", "offset")
+_OPTIONS_TRACED: Final = (
+    *("stream", "value", "json", "key", "idempotency_key", "if_offset"),
+    *("offset", "limit", "after", "consistency", "max_lag_ms"),
+)
 AFTER_JOB: Final = "continues after a job"
 """The step that follows `with job`, while another thread sends the job's commit."""
 
@@ -55,6 +60,7 @@ class _ShortRepr(reprlib.Repr):
         super().__init__()
         self.maxstring = self.maxother = 50
         self.maxlist = 3
+        self.maxdict = 8
 
     def repr_instance(self, value: object, level: int) -> str:
         match value:
@@ -72,19 +78,28 @@ class _ShortRepr(reprlib.Repr):
                 return f"{value.group} at {value.stream}[{value.offset}]"
             case bytes():
                 return super().repr_instance(value[:100], level)
-        return (
-            "done"
-            if value is None or hasattr(value, "__dataclass_fields__")
-            else _describe_value(value)
-        )
+        return _describe_value(value)
 
 
 def _describe_value(value: object) -> str:
     """Return a description of a value without memory addresses, which differ between runs."""
-    return repr(value) if isinstance(value, float | bool) else type(value).__name__
+    return repr(value) if isinstance(value, float | bool | None) else type(value).__name__
 
 
 _brief: Final = _ShortRepr().repr
+
+
+def _describe_result(result: object) -> str:
+    match result:
+        case Consumer():
+            return "its turn"
+        case [Record()]:
+            return f"{_brief(result)}, 1 record"
+        case [Record(), *_]:
+            return f"{_brief(result)}, {len(result)} records"
+        case Record() | Receipt() | TxReceipt():
+            return _brief(result)
+    return "done" if result is None or is_dataclass(result) else _brief(result)
 
 
 def _log(text: str) -> None:
@@ -109,15 +124,21 @@ def _with_trace(
             raise
         finally:
             calls.remove(traced)
-        _log(f"{text} → {_brief(result) if not isinstance(result, Consumer) else 'its turn'}")
+        _log(f"{text} → {_describe_result(result)}")
         return result
 
     return call
 
 
+def _is_given(option: str, value: object) -> bool:
+    """Return whether an option has a value; None is one only as the content of a record."""
+    return value is not UNSET and (value is not None or option in ("value", "json"))
+
+
 def _call_formatter(name: str) -> Callable[..., str]:
     def format_call(_: object, *args: object, **options: object) -> str:
-        named = [f"{each}={_brief(options[each])}" for each in _OPTIONS_TRACED if options.get(each)]
+        given = [each for each in _OPTIONS_TRACED if _is_given(each, options.get(each, UNSET))]
+        named = [f"{each}={_brief(options[each])}" for each in given]
         return f"{name}({', '.join([*map(_brief, args), *named])})"
 
     return format_call

@@ -18,7 +18,7 @@ from .checker import Checker, describe_error, failure_reason
 from .faults import Faults
 from .nodes import Cluster
 from .plan import FAULTS, Outcome, Plan, Verdict
-from .programs import RESTART_S, is_user_code, user_code_line, user_modules
+from .programs import is_user_code, user_code_line, user_modules
 from .scenario import Check, Sim
 from .system import tcp
 from .system.kernel import CannotWait, NotSimulated, Process, kernel
@@ -122,11 +122,8 @@ class SeedRun:
             failure = checker.run(lambda: self._faults.have_ended)
         except NotSimulated as refusal:
             self._end(Verdict.ERROR, f"a check{user_code_line(refusal)}: {refusal}")
-        errors = "".join(
-            f"\n{each.name} keeps ending with {each.last_error}"
-            for each in sim._programs
-            if each.last_error_at > kernel.scheduler.now - 3 * RESTART_S
-        )
+        notes = [program.describe_recent_error() for program in sim._programs]
+        errors = "".join(f"\n{note}" for note in notes if note)
         if failure is not None:
             self._end(Verdict.FAIL, failure + errors)
         if not max(self._records, self._cluster.records()):

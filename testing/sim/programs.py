@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 import os
+import signal
 import sys
 import sysconfig
 import traceback
@@ -22,6 +23,7 @@ from .system.process_state import run_exit_hooks
 
 RESTART_S: Final = 1.0
 """Time after which a program that ended with an error is started again."""
+_SIGNAL_NAMES: Final = {each.value: each.name for each in signal.Signals}
 _PACKAGE: Final = os.path.dirname(os.path.dirname(sync_client.__file__))
 _PARTS: Final = (
     "__init__",
@@ -99,6 +101,7 @@ class Program:
         self.last_error = ""
         """Description of the last exception that ended one of the program's processes."""
         self.last_error_at = -math.inf
+        self._is_error_repeated = False
         self.step_hooks: list[Callable[[ProgramProcess, str], None]] = []
         """Callbacks for `Process.before_step`."""
         self._lives = 0
@@ -120,6 +123,21 @@ class Program:
             process.end(power=power)
             kernel.scheduler.after(kernel.chance.choice((0.1, 0.5, 2.0)), self.start)
 
+    def record_error(self, error: BaseException) -> None:
+        """Log an exception that ends the program's process, and keep it for the verdict."""
+        origin = f"{type(error).__name__}{user_code_line(error)}: "
+        self._is_error_repeated = self.last_error.startswith(origin)
+        self.last_error = f"{origin}{error}"
+        self.last_error_at = kernel.scheduler.now
+        kernel.log(f"raises {self.last_error}")
+
+    def describe_recent_error(self) -> str:
+        """Describe an exception that may explain a failed check; empty if there is none."""
+        if self.is_done or self.last_error_at <= kernel.scheduler.now - 3 * RESTART_S:
+            return ""
+        verb = "keeps ending with" if self._is_error_repeated else "recently raised"
+        return f"{self.name} {verb} {self.last_error}"
+
 
 class ProgramProcess(Process):
     counts_turns = True
@@ -127,6 +145,7 @@ class ProgramProcess(Process):
     def __init__(self, program: Program) -> None:
         super().__init__(program.machine)
         self.program = program
+        self._has_raised = False
         self._doom: Callable[[], None] | None = None
         self._effects_left = self._turns_left = 0
         shared = program.observer.scenario_modules
@@ -152,11 +171,11 @@ class ProgramProcess(Process):
             except SystemExit as leaving:
                 if isinstance(leaving.code, str):
                     kernel.log(leaving.code)
-                status = int(bool(leaving.code))
+                code = leaving.code
+                status = code % 256 if isinstance(code, int) else int(bool(code))
             except BaseException as error:
-                self.program.last_error = f"{type(error).__name__}{user_code_line(error)}: {error}"
-                self.program.last_error_at = kernel.scheduler.now
-                kernel.log(f"raises {self.program.last_error}")
+                self._has_raised = True
+                self.program.record_error(error)
                 if isinstance(error, AssertionError | NotSimulated):
                     self.program.observer.on_error(self.program.name, error)
                 status = 1
@@ -165,10 +184,15 @@ class ProgramProcess(Process):
     def on_exit(self, status: int) -> None:
         program = self.program
         program.process, program.is_done = None, not status
-        if status:
-            kernel.scheduler.after(RESTART_S, program.start)
-        else:
+        if not status:
             kernel.log("ends")
+            return
+        if status < 0:
+            name = _SIGNAL_NAMES.get(-status, f"signal {-status}")
+            kernel.log(f"{program.name} is killed by its own {name}", "EXIT")
+        elif not self._has_raised:
+            kernel.log(f"{program.name} exits with status {status}", "EXIT")
+        kernel.scheduler.after(RESTART_S, program.start)
 
     def on_output(self, line: str) -> None:
         kernel.log(line)

@@ -127,7 +127,7 @@ def install() -> None:
     logging.root.setLevel(logging.INFO)
     vars(logging).update(shutdown=_close_handlers)
     vars(atexit).update(register=_at_exit)
-    vars(os).update(_exit=lambda status: kernel.process.exit(status), kill=_kill)
+    vars(os).update(_exit=lambda status: kernel.process.exit(status % 256), kill=_kill)
     vars(signal).update(
         signal=lambda number, handler: _swap_value(("signal", number), signal.SIG_DFL, handler),
         getsignal=lambda number: kernel.process.own.get(("signal", number), signal.SIG_DFL),
