@@ -1,7 +1,7 @@
 """Faults that are triggered by what a program does: an append, a commit, or work on a record.
 
 A client hides most faults that come at a random time. These reach the program's own error handling.
-They only delay packets, break connections, and pause or kill processes, as real failures do.
+They only stall disks, break connections, and pause or kill processes, as real failures do.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from random import Random
 from typing import Final
 
 from .calls import AFTER_JOB, TracedCall, appends_in_flight
-from .nodes import RAFT_PORT, Cluster, Node
+from .nodes import Cluster, Node
 from .programs import Program, ProgramProcess
 from .system import tcp
 from .system.kernel import kernel
@@ -24,8 +24,8 @@ LOST_TRIES: Final = (1, 1, 1, 2, 4, 8)
 """Numbers of consecutive tries that are lost; the larger ones outlast a program's own retries."""
 SILENCES_S: Final = (0.5, 2.0, 12.0)
 """Times after which a connection that has lost an append is reset."""
-LAGS_S: Final = (0.3, 1.0, 3.0)
-LAG_SPAN_S: Final = 5.0
+LAG_S: Final = 2.0
+"""Time for which a follower stays behind: longer than it waits before it reports a missing key."""
 DELIVERY_S: Final = 0.1
 """Time in which a commit that was sent is usually stored."""
 REPORT_S: Final = 0.03
@@ -74,10 +74,9 @@ class Loss:
 
 @dataclass(frozen=True, slots=True)
 class Lag:
-    """A follower that gets the log late."""
+    """A follower whose disk stalls. If its messages were late instead, clients would leave it."""
 
     node: Node
-    delay_s: float
     until: float
     gets_all_reads: bool
     """True if the programs' reads at other nodes fail, so that their clients move to this one."""
@@ -138,8 +137,8 @@ class AimedFaults:
         if self._lag is not None and kernel.scheduler.now >= self._lag.until:
             self._lag = None
         if not isinstance(process, ProgramProcess):
-            self._delay_replication(endpoint, node)
-        elif node is None:
+            return
+        if node is None:
             self._maybe_freeze(process, f"sends to {endpoint.target.name}")
         elif request := self._parsers[endpoint].parse(data):
             if request.lease_s is not None:
@@ -182,20 +181,13 @@ class AimedFaults:
         followers = [node for node in self._cluster.nodes if node is not leader]
         read_at = [node for node in followers if node is self._last_read_at]
         node = self._chance.choice(read_at or followers)
-        delay_s = self._chance.choice(LAGS_S)
+        until = kernel.scheduler.now + LAG_S
+        node.machine.slow_writes.add(LAG_S, until)
+        node.machine.slow_syncs.add(LAG_S, until)
         gets_all_reads = self._chance.random() < 0.5
-        self._lag = Lag(node, delay_s, kernel.scheduler.now + LAG_SPAN_S, gets_all_reads)
+        self._lag = Lag(node, until, gets_all_reads)
         reads = ", and reads at other nodes fail" if gets_all_reads else ""
-        self._log(f"lag-follower: {node.id} by {delay_s} s for {LAG_SPAN_S} s{reads}", LAG_SPAN_S)
-
-    def _delay_replication(self, endpoint: tcp.Endpoint, receiver: Node | None) -> None:
-        """Delay only Raft's messages: a slow forwarded append would hide the lag."""
-        lag = self._lag
-        if lag is None or lag.node is not receiver or endpoint.remote is None:
-            return
-        raft_ports = range(RAFT_PORT + 1, RAFT_PORT + 1 + len(self._nodes))
-        if endpoint.local[1] in raft_ports or endpoint.remote[1] in raft_ports:
-            endpoint.held_until = min(kernel.scheduler.now + lag.delay_s, lag.until)
+        self._log(f"lag-follower: {node.id} for {LAG_S} s{reads}", LAG_S)
 
     def _steer_read(self, endpoint: tcp.Endpoint, node: Node) -> None:
         self._last_read_at = node

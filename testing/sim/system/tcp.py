@@ -105,8 +105,6 @@ class Endpoint:
         self.descriptors = 0
         self.target = process.machine
         """The machine at the other end."""
-        self.held_until = 0.0
-        """The earliest time at which a packet that is sent now can arrive."""
         self._process = process
         self._machine = process.machine
         self._is_muted = False
@@ -238,7 +236,7 @@ class Endpoint:
             return
         now = kernel.scheduler.now
         delay_s = kernel.delay_s(LATENCY_S) + self._machine.slow_links[self.target.name].delay_s()
-        packet = Packet(content, now, max(now + delay_s, self.held_until), self._machine.boots)
+        packet = Packet(content, now, now + delay_s, self._machine.boots)
         self._way.append(packet)
         if len(self._way) == 1:
             kernel.scheduler.at(packet.arrives_at, self._arrive)
