@@ -135,7 +135,7 @@ def _(patch: pytest.MonkeyPatch) -> None:
 
 @mutation("a transaction's key is not looked at", "TransactionTable.find_duplicate", CONSUMERS)
 def _(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(TransactionTable, "find_duplicate", lambda self, command, log_time: None)
+    patch.setattr(TransactionTable, "find_duplicate", lambda self, command, streams, now: None)
 
 
 @mutation(
