@@ -116,9 +116,7 @@ class LeaderRole(FollowerRole):
             self._kick = self._kick or self._next[node] <= self._wal.last_index
         elif reply.sequence > progress.rewound_at:
             self._rewind(node, progress, reply)
-        if self._reads.waiting:
-            self._kick = True
-        return self.has_work()
+        return bool(self._reads.waiting) or self.has_work()
 
     def _on_alive(self, node: Node, message: Alive) -> bool:
         if self.is_leader and node in self._progress and message.term == self._term:

@@ -25,7 +25,7 @@ from support.replicas import append_of
 
 APPENDS = 100
 MODULES = ("cute_logger.replication.", "cute_logger.storage.", "pysyncobj.")
-BOUNDS = {"Engine._iterate": 5.5, "Flush.run": 3.1, "Gate.post": 4.3}
+BOUNDS = {"Engine._iterate": 5.5, "Flush.run": 3.1, "Gate.post": 4.3, "Engine._on_timer": 1.2}
 CALLS_MAX = 695
 
 
