@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import re
-from functools import partial
+from functools import lru_cache, partial
 from io import BytesIO
+from itertools import starmap
 from types import SimpleNamespace
 from typing import Final
 
@@ -120,10 +121,7 @@ class ResponseParser:
         if (status := parser.get_status_code()) < 200:
             return
         self.status = status
-        self.headers = {
-            name.title().decode("latin-1"): value.strip().decode("latin-1")
-            for name, value in fields.items()
-        }
+        self.headers = dict(starmap(_decode_field, fields.items()))
         options = self.headers.get("Connection", "").lower()
         self.is_persistent = head.startswith(b"HTTP/1.1") and "close" not in options
 
@@ -172,6 +170,11 @@ class ResponseParser:
         self.is_complete = True
         if has_excess:  # which would pass for the next response
             self.is_persistent = False
+
+
+@lru_cache(maxsize=32)  # most fields repeat in every response
+def _decode_field(name: bytes, value: bytes) -> tuple[str, str]:
+    return name.title().decode("latin-1"), value.strip().decode("latin-1")
 
 
 def _with_one_length(head: bytearray) -> bytes:
