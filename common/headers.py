@@ -20,6 +20,8 @@ import json
 from collections.abc import Mapping, Sequence
 from typing import Final, TypeAlias, TypeVar
 
+from .signals import has_handler_arguments
+
 M = TypeVar("M", bound=Mapping[str, str])
 
 HEADER_LIST: Final = "cute-header-list"
@@ -108,7 +110,9 @@ def from_stored(headers: Mapping[str, str]) -> Mapping[str, str]:
         return headers
     try:
         found = to_mapping(_from_json(text))
-    except (TypeError, ValueError, RecursionError):
+    except (TypeError, ValueError, RecursionError) as error:
+        if has_handler_arguments(error):
+            raise
         return headers
     is_list = isinstance(found, HeadersView) and {**found, HEADER_LIST: text} == headers
     return found if is_list else headers

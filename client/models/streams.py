@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from ...common.signals import reraise_if_from_handler
 from ..protocol.batches import Cut, decode_batches
 from ..protocol.wire import (
     INDEX_HEADER,
@@ -120,6 +121,7 @@ class StoredBatches:
         try:
             return int(self.headers[name])
         except (KeyError, ValueError) as error:
+            reraise_if_from_handler(error)
             raise MalformedResponse(
                 f"malformed response: missing or invalid header {name}"
             ) from error

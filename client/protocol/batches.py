@@ -25,6 +25,7 @@ from typing import Any, TypeAlias, cast
 import msgspec
 
 from ...common.headers import from_stored, to_stored
+from ...common.signals import reraise_if_from_handler
 from ..lazy import importing
 from ..record import NO_HEADERS, Record
 from .wire import MalformedResponse
@@ -264,6 +265,7 @@ def _select_records(
             sparse = _sparse_decoder.decode(body)
             rows, offsets = [row[:4] for row in sparse], [base + row[4] for row in sparse]
     except (msgspec.MsgspecError, ValueError) as error:
+        reraise_if_from_handler(error)
         raise MalformedResponse(f"cannot decode the batch's records: {error}") from error
     if len(rows) != count:
         raise MalformedResponse(f"expected {count} records in the batch, got {len(rows)}")
@@ -306,6 +308,7 @@ def _decompress_body(codec: int, body: memoryview, count: int) -> bytes | memory
         decompressor = make()
         plain: bytes = decompressor.decompress(body, plain_max)
     except failures as error:
+        reraise_if_from_handler(error)
         raise MalformedResponse(f"cannot decompress the batch: {error}") from error
     if not decompressor.eof and len(plain) == BODY_BYTES_MAX and count <= _COUNT_MAX:
         placeholders = _encoder.encode([_TOO_LARGE] * count)

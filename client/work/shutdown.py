@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import signal
-from itertools import pairwise
-from traceback import walk_tb
+
+from ...common.signals import is_from_handler
 
 _STOP_SIGNALS = [
     getattr(signal, name)
@@ -27,15 +27,4 @@ def is_from_stop_signal(error: BaseException | None) -> bool:
     """
     if error is None:
         return False
-    if isinstance(error, KeyboardInterrupt):
-        return True
-    handlers = [getattr(signal.getsignal(each), "__code__", None) for each in _STOP_SIGNALS]
-    for (caller, _), (frame, _) in pairwise(walk_tb(error.__traceback__)):
-        if frame.f_code in handlers:
-            return True
-        # A handler may have uninstalled itself. It still has its arguments: signal and frame.
-        values = [*frame.f_locals.values()]
-        values += [item for each in values if type(each) is tuple for item in each]
-        if any(each is caller for each in values):
-            return any(isinstance(each, int) and each in _STOP_SIGNALS for each in values)
-    return False
+    return isinstance(error, KeyboardInterrupt) or is_from_handler(error, _STOP_SIGNALS)

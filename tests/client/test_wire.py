@@ -3,6 +3,7 @@ from __future__ import annotations
 import base64
 import copy
 import json
+import signal
 
 import msgpack
 import pytest
@@ -56,6 +57,20 @@ def test_malformed_record_raises_an_error(shape: object) -> None:
 def test_malformed_body_raises_an_error(content_type: str, body: bytes) -> None:
     with pytest.raises(wire.MalformedResponse):
         wire.decode_body(content_type, body)
+
+
+def test_error_of_a_signal_handler_passes_through(monkeypatch: pytest.MonkeyPatch) -> None:
+    def handler(number: int, frame: object) -> None:
+        del number, frame
+        raise TypeError("from the handler")
+
+    monkeypatch.setattr(wire, "_from_msgpack", lambda body: signal.raise_signal(signal.SIGTERM))
+    before = signal.signal(signal.SIGTERM, handler)
+    try:
+        with pytest.raises(TypeError, match=r"^from the handler"):
+            wire.decode_body(wire.MSGPACK, b"\x90")
+    finally:
+        signal.signal(signal.SIGTERM, before)
 
 
 def test_segments_and_parameters_are_percent_encoded() -> None:

@@ -6,9 +6,11 @@ import asyncio
 import errno
 import gc
 import os
+import signal
 import sys
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from itertools import count
 from pathlib import Path
 from time import monotonic
@@ -25,6 +27,7 @@ from cute_logger.client import (
     UnknownKey,
 )
 from cute_logger.client.transport import caller
+from cute_logger.common.headers import to_mapping
 from support.certificates import certified, settings_of
 from support.extent import extent
 from support.waiting import until
@@ -206,6 +209,59 @@ async def test_signal_handler_may_raise_or_read_at_any_point(setup: Setup, name:
 
     for number, kind in enumerate([KeyboardInterrupt, TimeoutError, None]):
         await in_thread(sweep, number * extent(7, 0), kind)
+    gc.collect()
+
+
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+@pytest.mark.parametrize("kind", [ValueError, TypeError, AttributeError])
+async def test_error_of_a_signal_handler_is_not_taken_for_a_malformed_response(
+    setup: Setup, kind: type[Exception]
+) -> None:
+    log = await reader(setup)
+    await in_thread(log.produce, "s", b"", headers=to_mapping([("a", "1"), ("a", "2")]))
+    decoders = {
+        "decode_body",
+        "decode_record",
+        "decode_record_list",
+        "_select_records",
+        "from_stored",
+    }
+    reached = set()
+
+    def is_interrupted(step: int, read: Callable[[], object]) -> bool:
+        steps, raised, caught = count(), None, None
+
+        def handler(number: int, frame: Any, event: str, argument: object) -> None:
+            nonlocal raised
+            name = (frame.f_back if event == "call" else frame).f_code.co_name
+            if event in ("call", "c_return") and name in decoders and next(steps) == step:
+                reached.add(name)
+                raised = kind("from the handler")
+                raise raised
+
+        connect_directly(log)
+        gc.disable()
+        sys.setprofile(partial(handler, signal.SIGALRM))
+        try:
+            with suppress(UnknownKey):
+                read()
+        except kind as error:
+            caught = error
+        finally:
+            sys.setprofile(None)
+            gc.enable()
+        assert caught is raised
+        return raised is not None
+
+    def sweep(read: Callable[[], object]) -> None:
+        step = 0
+        while is_interrupted(step, read):
+            step += 1
+
+    await in_thread(sweep, lambda: log.read("s", len(KEYS), limit=1))
+    await in_thread(sweep, lambda: log.read("s", len(KEYS)))
+    await in_thread(sweep, lambda: log.get("s", "missing"))
+    assert reached == decoders
     gc.collect()
 
 
