@@ -35,6 +35,7 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument(
         "--schemas", type=Path, help="also try the components, with the CRDs in this folder"
     )
+    parser.add_argument("--dns-cache-s", type=int, default=30, help="default: 30, as with kubeadm")
     parser.add_argument("--keep", action="store_true", help="keep the logs of a run that passes")
     options = parser.parse_args()
     needed = ["bwrap", "ip", "iptables", "nsenter", "openssl", "setpriv", "unshare"]
@@ -67,7 +68,9 @@ def install(options: argparse.Namespace, folder: Path) -> Deployment:
         deployment = Compose(folder)
     else:
         schemas = options.schemas and options.schemas.resolve()
-        deployment = Kubernetes(folder, has_gate=options.gate, schemas=schemas)
+        deployment = Kubernetes(
+            folder, has_gate=options.gate, dns_cache_s=options.dns_cache_s, schemas=schemas
+        )
     if options.release:
         deployment.install_release(options.release.resolve())
     elif options.platform == "trial":

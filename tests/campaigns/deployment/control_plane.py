@@ -22,22 +22,21 @@ _URL: Final = f"https://{HOST}:6443"
 _COREFILE: Final = """\
 . {
     kubernetes cluster.local {
-        kubeconfig %s campaign
-        ttl 30
+        kubeconfig %(config)s campaign
+        ttl %(cache_s)d
     }
-    cache 30
+    cache %(cache_s)d
 }
 """
-"""With the times that kubeadm sets."""
 
 
 class ControlPlane:
-    def __init__(self, home: Path, feature_gates: str) -> None:
+    def __init__(self, home: Path, feature_gates: str, dns_cache_s: int) -> None:
         """Start the programs, and write kubectl's settings into `home`."""
         self._folder = home / ".kube"
         self._folder.mkdir()
         self._token = secrets.token_hex()
-        self._write_files()
+        self._write_files(dns_cache_s)
         tls = ssl.create_default_context(cafile=self._folder / "ca.pem")
         self._client = httpx.Client(base_url=_URL, verify=tls, timeout=120)
         gates = f"--feature-gates={feature_gates}"
@@ -77,7 +76,7 @@ class ControlPlane:
         except httpx.HTTPError:
             return False
 
-    def _write_files(self) -> None:
+    def _write_files(self, dns_cache_s: int) -> None:
         authority = Authority.new()
         write_files(self._folder, authority.files | authority.issue_certificate("api", [HOST], 1))
         cluster = {"server": _URL, "certificate-authority": "ca.pem"}
@@ -90,7 +89,8 @@ class ControlPlane:
         }
         (self._folder / "config").write_text(json.dumps(config))
         (self._folder / "tokens").write_text(f"{self._token},admin,admin,system:masters\n")
-        (self._folder / "Corefile").write_text(_COREFILE % (self._folder / "config"))
+        corefile = _COREFILE % {"config": self._folder / "config", "cache_s": dns_cache_s}
+        (self._folder / "Corefile").write_text(corefile)
 
     def _start(self, command: str) -> None:
         words = command.split()

@@ -26,11 +26,13 @@ class Kubernetes(Deployment):
     cute_with_backups = "./manage.sh job"
     start_again = f"kubectl apply --kustomize .; {ROLLOUT}"
 
-    def __init__(self, folder: Path, *, has_gate: bool, schemas: Path | None) -> None:
+    def __init__(
+        self, folder: Path, *, has_gate: bool, dns_cache_s: int, schemas: Path | None
+    ) -> None:
         super().__init__(folder)
         self._has_gate = has_gate
         self._schemas = schemas
-        self._api = ControlPlane(folder, f"MaxUnavailableStatefulSet={has_gate}")
+        self._api = ControlPlane(folder, f"MaxUnavailableStatefulSet={has_gate}", dns_cache_s)
         self._images = {f"cute-logger:{version('cute-logger-cluster')}": ROOT}
         self._kubelet = Kubelet(self._api, self.network, folder, self._images)
         self._secrets = self.terminal.clone / "deploy/kubernetes/secrets"
