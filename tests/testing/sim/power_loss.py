@@ -23,9 +23,9 @@ def simulate(sim: Sim) -> None:
     followed: list[str] = []
     next_page = ClusterCaller.next_page
 
-    def noting(caller: ClusterCaller, subscription: Subscription) -> object:
+    def noting(caller: ClusterCaller, subscription: Subscription, *more: object) -> object:
         followed.append(subscription.node)
-        return next_page(caller, subscription)
+        return next_page(caller, subscription, *more)
 
     ClusterCaller.next_page = noting  # type: ignore[method-assign,assignment]
 
