@@ -44,6 +44,8 @@ def test_every_module_of_the_commands_is_the_same_under_node() -> None:
     names = [
         each.name for each in pkgutil.walk_packages(commands.__path__, "cute_logger.commands.")
     ]
+    # This package was never part of `node`, which has its own module of that name.
+    names = [name for name in names if not name.startswith("cute_logger.commands.platforms")]
     assert len(names) > 100
     for name in names:
         assert import_module(name.replace(".commands.", ".node.", 1)) is import_module(name)
