@@ -72,17 +72,18 @@ with_field() {
 
 # Run the Job on stdin once with these arguments, print its log, and delete it.
 run_job() {
-    local arguments job conditions= deadline=$((SECONDS + ${WAIT_S:-21600}))
+    local arguments job conditions deadline=$((SECONDS + ${WAIT_S:-21600}))
     arguments=$(printf '%s\n' "$@" | sed 's/[\\"]/\\&/g; s/.*/"&"/' | paste -s -d , -)
     job=$(with_field containers/0/args "[$arguments]" |
         kubectl patch --local --filename - --output json --patch '{"spec": {"backoffLimit": 0}}' |
         kubectl label --local --filename - --output json app=cute-job |
         kubectl create --filename - --output name)
     echo "waiting for $job; if it does not start, see \`kubectl describe pods\`" >&2
-    until [[ $conditions == *Complete* || $conditions == *Failed* ]]; do
+    while true; do
+        conditions=$(kubectl get "$job" --output 'jsonpath={.status.conditions[*].type}')
+        case $conditions in *Complete* | *Failed*) break ;; esac
         ((SECONDS < deadline)) || fail "timed out waiting for $job, which may still run"
         sleep 2
-        conditions=$(kubectl get "$job" --output 'jsonpath={.status.conditions[*].type}')
     done
     kubectl logs "$job"
     kubectl delete "$job" --cascade=foreground >&2
