@@ -177,16 +177,21 @@ class ReadQuery(StreamQuery, frozen=True, kw_only=True, dict=True):
     """If 1, each record has `append_time`. Unlike `timestamp`, a writer cannot set it."""
 
     def __post_init__(self) -> None:
-        wanted = parse_filter(self)
-        if self.from_time is self.to_time is UNSET:
-            self.__dict__["filter"] = wanted  # the value of the cached property
+        record_filter = parse_filter(self)
+        if self.from_time is UNSET and self.to_time is UNSET:
+            # Fill the cached properties, which saves a small read their calls.
+            self.__dict__.update(has_time_range=False, filter=record_filter)
         if self.until is not UNSET and is_time_not_offset(self.until, self.offset or None):
             raise invalid("until", f"{OFFSET_HINTS['until']}; got {self.until}")
 
     @cached_property
+    def has_time_range(self) -> bool:
+        return self.from_time is not UNSET or self.to_time is not UNSET
+
+    @cached_property
     def filter(self) -> Filter:
         """The records to return. Valid after `pages.with_times_in_ms`."""
-        if self.from_time is self.to_time is UNSET:
+        if not self.has_time_range:
             return parse_filter(self)
         assert not isinstance(self.from_time, str)
         assert not isinstance(self.to_time, str)
