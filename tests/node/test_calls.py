@@ -7,6 +7,7 @@ import itertools
 import json
 import sys
 import time
+from collections.abc import AsyncIterator
 from types import FrameType
 from typing import Any
 
@@ -19,6 +20,7 @@ from cute_logger.node.frames.codec import FrameReader
 from cute_logger.node.requests.queries import ReadQuery
 from cute_logger.node.requests.reads import pages
 from cute_logger.replication.model.types import Append
+from cute_logger.replication.runtime import clock
 from cute_logger.storage.batches.record import Record, encode_records
 
 ALONE_MAX = 230
@@ -59,6 +61,16 @@ class Calls:
     def _look(self, frame: FrameType, event: str, _: object) -> None:
         if event == "call" and any(place in frame.f_code.co_filename for place in self._places):
             self.count += 1
+
+
+@pytest.fixture(autouse=True)
+async def _stopped_clocks(node) -> AsyncIterator[None]:
+    """Stop the node's timers, or a count would include more periodic work on a slower machine."""
+    now = clock.now()
+    with pytest.MonkeyPatch.context() as patches:
+        patches.setattr(clock, "now", lambda: now)
+        patches.setattr(asyncio.get_running_loop(), "time", lambda: now)
+        yield
 
 
 @pytest.mark.parametrize(("together", "calls_max"), [(1, ALONE_MAX), (100, TOGETHER_MAX)])
