@@ -22,6 +22,7 @@ from cute_logger.client import (
     UnknownIdempotencyKey,
 )
 from cute_logger.client.api.backups import BackupCalls
+from cute_logger.client.internal import mark_dead_letters
 from cute_logger.common.dead_letters import ORIGIN
 from cute_logger.common.headers import from_stored
 from cute_logger.node.stream_settings import whole_stream_config
@@ -169,7 +170,7 @@ class StreamRestorer:
         for target, saved in self._partitions.items():
             if saved.marks is None:
                 continue
-            await self._client._mark_letters(target, [])  # the nodes then count its letters
+            await mark_dead_letters(self._client, target, [])  # the nodes then count its letters
             at, left = 0, split_into_batches(saved.records())
             while batch := await asyncio.to_thread(next, left, None):
                 by_state = defaultdict[str, list[int]](list)
@@ -178,7 +179,8 @@ class StreamRestorer:
                         by_state[saved.marks.state_of(record.offset)].append(offset)
                 open_count += len(by_state.pop("open", ()))
                 for state, offsets in by_state.items():
-                    await self._client._mark_letters(target, offsets, as_resent=state == "resent")
+                    is_resent = state == "resent"
+                    await mark_dead_letters(self._client, target, offsets, as_resent=is_resent)
                 at += len(batch)
         return open_count
 

@@ -13,6 +13,7 @@ import click
 
 from ...client.api.dead_letters import DeadLetterCalls, Selection
 from ...client.errors import InvalidRequest, Refused
+from ...client.internal import dead_letter_pages, resend_dead_letters
 from ...client.protocol.wire import json_shape
 from ...common.dead_letters import WantedState
 from .connect import async_command, connected_client, json_option, server_option, stream_argument
@@ -176,7 +177,7 @@ async def _resend_open(client: DeadLetterCalls, selection: Selection, *, as_json
     stream, is_empty = selection.stream, True
     refusal: Refused | None = None
     shown = Selection(stream, state="all") if selection == Selection(stream) else selection
-    async for offset, outcome in client._resend_each(shown):
+    async for offset, outcome in resend_dead_letters(client, shown):
         is_empty = False
         if isinstance(outcome, Refused):
             refusal = refusal or outcome
@@ -208,7 +209,7 @@ async def _dry_run(
 async def _list(client: DeadLetterCalls, selection: Selection, limit: int, *, as_json: bool) -> int:
     """Print up to `limit` letters, a page at a time; return their number."""
     count = 0
-    async with aclosing(client._letter_pages(selection, limit=limit)) as pages:
+    async with aclosing(dead_letter_pages(client, selection, limit)) as pages:
         async for page in pages:
             letters = page.letters[: limit - count]
             _print_letters(letters, as_json=as_json)

@@ -15,6 +15,7 @@ import click
 from ...client import partitions
 from ...client.api.jobs import JobCalls
 from ...client.errors import CuteError, InvalidRequest, LeaseLost, UnknownGroup
+from ...client.internal import partial_results
 from ...common.moments import END_MS
 from ..health.diagnosis import group_gap_findings
 from .connect import (
@@ -226,14 +227,15 @@ async def _resolve_offset(client: AsyncClient, stream: str, position: Position) 
 async def _warn_of_skipped_history(client: AsyncClient, stream: str, since: int) -> None:
     """Warn if a group that was moved to a time misses records of that time that were removed."""
     advice = "commit the offset 0 instead, and consume with HistoryClient"
+    results = partial_results(client)
     with suppress(CuteError):  # the commit has succeeded
         if stream.startswith("@"):
             page = await client.read_log_page(stream[1:], limit=1)
-            await client._partial.check(stream[1:], page.trimmed, (since, None), advice)
-            await client._partial.check_emptied(stream[1:], page.emptied, since)
+            await results.check(stream[1:], page.trimmed, (since, None), advice)
+            await results.check_emptied(stream[1:], page.emptied, since)
         else:
             starts = {stream: (await client.stream(stream)).log_start_offset}
-            await client._partial.check(stream, starts, (since, None), advice)
+            await results.check(stream, starts, (since, None), advice)
 
 
 def _progress_text(position: GroupPosition) -> str:

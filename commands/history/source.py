@@ -14,6 +14,7 @@ import msgspec
 import xxhash
 
 from cute_logger.client import AsyncClient, LeaseLost, OffsetTrimmed, Page, Record, StreamInfo
+from cute_logger.client.internal import caller_of, default_timeout_s
 
 from .catalog import Catalog, Commit, DataFile, LastRecord, MissingFile
 from .cluster import Cluster
@@ -65,7 +66,7 @@ class Source:
 
     @property
     def cluster(self) -> Cluster:
-        return Cluster(self.client._caller, self.client._timeout)
+        return Cluster(caller_of(self.client), default_timeout_s(self.client))
 
     @property
     def name(self) -> str:

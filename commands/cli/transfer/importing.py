@@ -13,6 +13,7 @@ import msgspec
 import xxhash
 
 from cute_logger.client import AsyncClient, IdempotencyConflict, Record, UnknownIdempotencyKey
+from cute_logger.client.internal import treat_trace_headers_as_data
 from cute_logger.client.protocol.wire import MalformedResponse, decode_record
 from cute_logger.client.record import build_record
 from cute_logger.common.moments import is_ambiguous_number, moment_text, parse_moment
@@ -51,7 +52,7 @@ class ImportRun:
         """
         self._is_again = is_again
         self._client = client
-        client._trace_headers = frozenset()  # in a file they are data, and tell records apart
+        treat_trace_headers_as_data(client)  # in a file they tell records apart
         self._stream = stream
         self._count_more = count_more
         self._targets: dict[str, _Target] = {}

@@ -21,6 +21,7 @@ from typing import NamedTuple
 
 from cute_logger.client import LogGap, LogPage, Record
 from cute_logger.client.global_order.options import LogOptions
+from cute_logger.client.internal import batches_of
 from cute_logger.client.models.log import TRIMMED_ENTRY, TRIMMED_PART, position_after, stream_number
 from cute_logger.storage.errors import StorageError
 
@@ -113,7 +114,7 @@ class Merge:
         if self._is_down:
             self._after, self._until = page.next, page.until
         self._ends = {each.gap.stream_id: each.end for each in trims}
-        pairs = zip(page.records, page._batches, strict=True)
+        pairs = zip(page.records, batches_of(page), strict=True)
         self._kept = [(r, batch) for r, batch in pairs if r.offset >= self._ends.get(batch[1], 0)]
         """The page's records that are not taken from the location, with their `_batches`."""
         self._kept_entries = {r.index for r, _ in self._kept} | {_Within.parse(page.within).entry}

@@ -1,0 +1,81 @@
+"""The client's operations for `commands/` that are not part of its public API.
+
+A public name of a client or a page has to be kept once it is released. These functions may change
+in any release. Commands call them instead of using private attributes, which `make lint` checks.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:  # a command imports only the parts of the client that it uses
+    from collections.abc import AsyncGenerator
+
+    from .api.base import Calls
+    from .api.counts import CountCalls
+    from .api.dead_letters import DeadLetterCalls, Selection
+    from .api.groups import GroupCalls
+    from .api.partial_results import PartialResults
+    from .errors import Refused
+    from .models.dead_letters import LetterPage
+    from .models.log import LogGap, LogPage
+    from .models.streams import Receipt
+    from .transport.caller import ClusterCaller
+
+
+def caller_of(client: Calls) -> ClusterCaller:
+    """Return the client's connections and session, for requests that it has no method for."""
+    return client._caller
+
+
+def default_timeout_s(client: Calls) -> float:
+    """Return the time limit of a call that has no `timeout` of its own."""
+    return client._timeout
+
+
+def partial_results(client: Calls) -> PartialResults:
+    """Return the client's check for results that lack removed records."""
+    return client._partial
+
+
+def treat_trace_headers_as_data(client: GroupCalls) -> None:
+    """Make a reused idempotency key a conflict even if only the records' trace headers differ."""
+    client._trace_headers = frozenset()
+
+
+async def no_record_has_field(
+    client: CountCalls, stream: str, name: str, **times: int | None
+) -> bool:
+    """Return whether there are records from `from_time` to `to_time`, and none has the field."""
+    return await client._no_record_has_field(stream, name, **times)
+
+
+def dead_letter_pages(
+    client: DeadLetterCalls, selection: Selection, limit: int
+) -> AsyncGenerator[LetterPage, None]:
+    """Yield the selected dead letters, in pages of at most `limit`."""
+    return client._letter_pages(selection, limit=limit)
+
+
+def resend_dead_letters(
+    client: DeadLetterCalls, selection: Selection
+) -> AsyncGenerator[tuple[int, Receipt | Refused], None]:
+    """Resend the selected dead letters that are open; yield each offset with its outcome."""
+    return client._resend_each(selection)
+
+
+async def mark_dead_letters(
+    client: DeadLetterCalls, stream: str, offsets: list[int], *, as_resent: bool = False
+) -> None:
+    """Mark the dead letters at `offsets` as dismissed, or as resent without resending them."""
+    await client._mark_letters(stream, offsets, as_resent=as_resent)
+
+
+def all_gaps(page: LogPage) -> list[LogGap]:
+    """Return the page's gaps, including the removals from before the read began."""
+    return [*page.gaps, *page._earlier_gaps]
+
+
+def batches_of(page: LogPage) -> list[tuple[int, str]]:
+    """Return for each record the number of its batch within its Raft entry, and its stream's id."""
+    return page._batches
