@@ -37,12 +37,12 @@ def assess_survey(survey: Survey) -> Assessment:
 
     addresses = [*_address_findings(survey, info)]
     # The outsider's findings about these are more exact.
-    wrong = {each.address for each in addresses if each.code == "wrong_address"}
+    wrong = {finding.address for finding in addresses if finding.code == "wrong_address"}
     findings = [
-        each
-        for each in inside.findings
-        if each.code != "other_cluster"
-        and not (each.code == "wrong_address" and each.address in wrong)
+        finding
+        for finding in inside.findings
+        if finding.code != "other_cluster"
+        and not (finding.code == "wrong_address" and finding.address in wrong)
     ]
     findings += [*clusters, *addresses, *_unknown(view.findings for view in views)]
     notes = [*inside.notes, *group_gap_findings(survey.groups), *_retention_notes(survey)]

@@ -53,12 +53,12 @@ async def import_history(
         found = _read_history(
             url, stream, Wanted(times, offset, generations, is_lost_only, skip_gaps)
         )
-        while some := await asyncio.to_thread(next, found, None):
-            source, records = some
+        while batch := await asyncio.to_thread(next, found, None):
+            source, records = batch
             for record in records:
                 if record.timestamp in times and record.offset >= offset:
-                    said = msgspec.msgpack.encode(content_of(record))
-                    await importing.add_record(record, said, source, len(said))
+                    encoded = msgspec.msgpack.encode(content_of(record))
+                    await importing.add_record(record, encoded, source, len(encoded))
         await importing.send()
 
 

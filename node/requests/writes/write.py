@@ -84,7 +84,10 @@ class Write(msgspec.Struct, kw_only=True, eq=False):
             caller.charge(size)
 
     async def wait_for_quota(self, *, is_control: bool) -> None:
-        """Like `admit` on arrival for `caller`, but wait instead of refusing. Raises Problem."""
+        """Wait until the caller's quota has room, then charge this request to it.
+
+        Raises Problem `unauthenticated` if the token is no longer valid by then.
+        """
         caller = self.caller
         while pause_s := caller.delay_s(is_control=is_control):
             await asyncio.sleep(pause_s)
@@ -96,7 +99,7 @@ class Write(msgspec.Struct, kw_only=True, eq=False):
         self.quota_bytes = max(self.quota_bytes, size)
 
     def charge_expansion(self, size: int) -> None:
-        """Like `note_expansion`, but charge the bytes beyond those that it holds at once."""
+        """Charge the quota now for the bytes by which `size` exceeds the body that is held."""
         self.caller.charge(max(0, size - self.held_bytes))
 
     def check_token(self) -> None:
