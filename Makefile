@@ -27,14 +27,8 @@ export PYTHONDONTWRITEBYTECODE =
 
 # Loads that compare with other systems, and so run in an environment that has their clients.
 PEER_LOADS := figures paths calls peers small many
-# Short for `make load NAME=…`. New loads get no alias.
-ALIASES := memory catchup backup archive disaster compaction millions streams order indexes \
-	contains conditions aggregates jobs otlp handler sends restarts tls builds counts floods \
-	neighbour far-learner second-site simulation kafka-clients kafka-transactions demo failovers \
-	applications copies logs ship log-view filters scans many kafka-speed event-stores bench-small \
-	bench bench-peers growth profile
 
-.PHONY: help up test test-core test-slow test-fast test-all lint docs site dist load $(ALIASES) figures \
+.PHONY: help up test test-core test-slow test-fast test-all lint docs site dist load figures \
 	peers-installed screenshots hours model chaos mutations \
 	contract fuzz kafka takeover properties saturation overload senders deployment constraints clean
 
@@ -105,8 +99,8 @@ endif
 load:  ## run a benchmark: make load NAME=catchup BENCH=--quick; without NAME, list them
 	$(MODULE) benchmarks $(NAME) $(if $(RECORDS),--records $(RECORDS)) $(BENCH)
 
-$(ALIASES):
-	@$(MAKE) --no-print-directory load NAME=$(@:bench-%=%)
+# Optional, because `make up` also works in a copy without the tests.
+-include tests/benchmarks/aliases.mk
 
 figures:  ## measure and rewrite the tables of docs/figures.md; needs an idle machine
 	@$(MAKE) --no-print-directory load NAME=$@

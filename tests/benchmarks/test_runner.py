@@ -46,7 +46,8 @@ def test_a_name_without_a_load_says_where_to_look(name: str, capsys: pytest.Capt
 
 
 def test_every_short_target_of_make_is_known_to_the_runner() -> None:
-    targets = re.search(r"^ALIASES := ((?:.*\\\n)*.*)", (ROOT / "Makefile").read_text(), re.M)[1]
+    aliases = (ROOT / "tests/benchmarks/aliases.mk").read_text()
+    targets = re.search(r"^ALIASES := ((?:.*\\\n)*.*)", aliases, re.M)[1]
     names = {each.removeprefix("bench-") for each in targets.split()} - {"\\"}
     assert {"memory", "profile"} <= names <= {*LOADS, *former.ALIASES, *former.DESCRIBED}
 
