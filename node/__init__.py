@@ -1,7 +1,5 @@
 """One node: its settings, its server for clients, and its life cycle."""
 
-import sys
+from ..common.compat.importer import install_import_hook
 
-from .released_names import MovedModules
-
-sys.meta_path.insert(0, MovedModules())
+install_import_hook()

@@ -11,6 +11,7 @@ import pytest
 
 from cute_logger import commands
 from cute_logger.commands import ship
+from cute_logger.common.compat import paths
 
 BENCH = ("case", "histogram", "loads", "results", "runner", "target", "worker")
 MOVED = {
@@ -24,6 +25,21 @@ MOVED = {
 @pytest.mark.parametrize(("old", "new"), MOVED.items())
 def test_released_name_is_the_same_module(old: str, new: str) -> None:
     assert import_module(f"cute_logger.node.cli.{old}") is import_module(f"cute_logger.node.{new}")
+
+
+@pytest.mark.parametrize("package", ["node", "commands"])
+@pytest.mark.parametrize("shim", paths.SHIMS)
+def test_shim_exports_the_current_objects(package: str, shim: str) -> None:
+    module = import_module(f"cute_logger.{shim.replace('commands', package)}")
+    for source, names in paths.SHIMS[shim].items():
+        for name in names:
+            assert getattr(module, name) is getattr(import_module(f"cute_logger.{source}"), name)
+            assert name in module.__all__
+
+
+@pytest.mark.parametrize("module", ["commands.cli.transfer.kcat", "node.cli.local_cluster"])
+def test_module_that_moved_to_another_depth_runs_by_its_old_name(module: str) -> None:
+    subprocess.run([sys.executable, "-W", "error", "-P", "-m", f"cute_logger.{module}"], check=True)
 
 
 SPLIT = {
