@@ -161,9 +161,7 @@ async def figures(
     for name, why in missing.items():
         trial.remark(f"Not measured: {name}, {why}.")
     if is_published and not trial.has_failed:
-        blocks = {name: table_of(table) for name, table in tables.items()}
-        blocks["machine"] = f"{_measured_on()}; an fsync takes {shown([fsync_ms], 2)} ms.\n"
-        _publish(blocks, trial.rounds)
+        _publish(tables, trial.rounds, fsync_ms)
 
 
 def is_selected(only: str, *names: str) -> bool:
@@ -348,36 +346,38 @@ def with_headlines(readme: str, figures: Mapping[str, str]) -> str:
     return readme
 
 
+def with_table(page: str, name: str, table: str, date: str, hardware: str) -> str:
+    """Return the page with a table and its date; `hardware` is named unless it is the page's."""
+    suffix = "" if hardware == _hardware_of(page) else f": {hardware}"
+    return with_blocks(page, {name: f"{table}\nMeasured on {date}{suffix}.\n"})
+
+
+def with_machine(page: str, hardware: str, fsync_ms: float) -> str:
+    """Return the page with a new machine; tables from the previous one then name theirs."""
+    previous = _hardware_of(page)
+    page = re.sub(r"(?m)^(Measured on [^:\n]+)\.$", lambda date: f"{date[1]}: {previous}.", page)
+    page = page.replace(f": {hardware}.\n", ".\n")
+    line = f"Machine: {hardware}; an fsync takes {shown([fsync_ms])} ms.\n"
+    return with_blocks(page, {"machine": line})
+
+
+def _hardware_of(page: str) -> str:
+    return page.partition("\nMachine: ")[2].partition("; an fsync takes")[0]
+
+
 def publish_table(name: str, table: str) -> None:
-    """Write the table of a separate run to docs/figures.md, with its date and machine."""
+    """Replace a whole table of docs/figures.md, and its date."""
     page = ROOT / "docs/figures.md"
-    page.write_text(with_blocks(page.read_text(), {name: f"{table}\n{_measured_on()}.\n"}))
+    hardware = report.described(machine.description())
+    page.write_text(with_table(page.read_text(), name, table, time.strftime("%Y-%m-%d"), hardware))
 
 
-def publish_rows(name: str, table: str, subject: str) -> None:
-    """Like `publish_table`, but keep the other rows; `subject` names the new ones."""
+def _publish(tables: Mapping[str, Rounds], rounds: Rounds, fsync_ms: float) -> None:
     page = ROOT / "docs/figures.md"
-    page.write_text(with_rows(page.read_text(), name, table, subject, _measured_on()))
-
-
-def with_rows(page: str, name: str, table: str, subject: str, measured: str) -> str:
-    """Return the page with the rows of `table` in its block `name`, and their own date."""
-    block = page.partition(f"<!-- {name} -->\n")[2].partition("<!-- end -->")[0]
-    rows = {row.split("|")[1]: row for row in table.splitlines()}
-    lines = [
-        rows.get(line.split("|")[1], line) if line.startswith("|") else line
-        for line in block.strip().splitlines()
-        if not line.startswith(f"{subject}: ")
-    ]
-    return with_blocks(page, {name: "\n".join([*lines, f"{subject}: {measured}.\n"])})
-
-
-def _measured_on() -> str:
-    return f"Measured on {time.strftime('%Y-%m-%d')}: {report.described(machine.description())}"
-
-
-def _publish(blocks: Mapping[str, str], rounds: Rounds) -> None:
-    page, readme = ROOT / "docs/figures.md", ROOT / "README.md"
-    page.write_text(with_blocks(page.read_text(), blocks))
+    hardware = report.described(machine.description())
+    page.write_text(with_machine(page.read_text(), hardware, fsync_ms))
+    for name, table in tables.items():
+        publish_table(name, table_of(table))
+    readme = ROOT / "README.md"
     figures = {row: shown(rounds[row][column]) for row, (column, _) in HEADLINES.items()}
     readme.write_text(with_headlines(readme.read_text(), figures))

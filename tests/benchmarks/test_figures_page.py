@@ -8,7 +8,15 @@ from pathlib import Path
 import pytest
 
 from benchmarks import figures as benchmark
-from benchmarks.figures import HEADLINES, ROOT, shown, with_blocks, with_headlines, with_rows
+from benchmarks.figures import (
+    HEADLINES,
+    ROOT,
+    shown,
+    with_blocks,
+    with_headlines,
+    with_machine,
+    with_table,
+)
 from benchmarks.tools.trial import Trial
 
 
@@ -25,13 +33,14 @@ def test_run_replaces_only_the_marked_blocks() -> None:
     )
 
 
-def test_run_of_some_rows_keeps_the_others_and_their_date() -> None:
-    page = "| b | 0 |\n<!-- t -->\n\n| a | 1 |\n| b | 2 |\n\nMonday.\n\n<!-- end -->\n"
-    for figure, day in (3, "Tuesday"), (4, "Friday"):
-        page = with_rows(page, "t", f"| b | {figure} |\n", "B", day)
-    assert page == (
-        "| b | 0 |\n<!-- t -->\n\n| a | 1 |\n| b | 4 |\n\nMonday.\nB: Friday.\n\n<!-- end -->\n"
-    )
+def test_table_names_its_machine_only_if_that_is_not_the_pages() -> None:
+    page = "".join(f"<!-- {name} -->\n<!-- end -->\n" for name in ("machine", "a", "b"))
+    page = with_machine(page, "2 cores", 0.2)
+    page = with_table(page, "a", "| 1 |\n", "Monday", "2 cores")
+    page = with_table(page, "b", "| 2 |\n", "Friday", "8 cores")
+    assert re.findall("Measured on (.*)", page) == ["Monday.", "Friday: 8 cores."]
+    page = with_machine(page, "8 cores", 0.1)
+    assert re.findall("Measured on (.*)", page) == ["Monday: 2 cores.", "Friday."]
 
 
 def test_readme_repeats_the_headline_figures_of_the_page() -> None:

@@ -21,7 +21,7 @@ from confluent_kafka.admin import (
     NewTopic,
 )
 
-from benchmarks.figures import OURS, check_idle, publish_rows, publish_table, table_of
+from benchmarks.figures import OURS, check_idle, publish_table, table_of
 from benchmarks.tools.processes import rss_mib_of
 from benchmarks.tools.trial import Trial
 from campaigns.kafka import java
@@ -142,15 +142,16 @@ def kafka_brokers(
     """Compare three nodes with three Kafka brokers, with and without `flush.messages=1`.
 
     The systems take each load in random order, after `warm_ups` rounds that do not count. With
-    `--write 1`, docs/figures.md is updated; that needs an idle machine. `--only read` measures and
-    updates only the rows that begin with that word.
+    `--write 1`, docs/figures.md is updated; that needs an idle machine. `--only read` measures only
+    the rows that begin with that word, and leaves the page unchanged.
     """
     rows = {row: load for row, load in ROWS.items() if row.startswith(only)}
     if not rows:
         raise SystemExit(f"no row begins with {only!r}")
     if not java.is_installed():
         raise SystemExit("this benchmark needs Java 17 and Maven")
-    if write:
+    is_published = write and not only
+    if is_published:
         check_idle()
     with ExitStack() as stack:
         systems = dict.fromkeys(FLUSH_MESSAGES, Kafka(stack, trial.folder / "kafka"))
@@ -178,9 +179,7 @@ def kafka_brokers(
                 results.note(row, {name: rates[name] for name in systems})
         if not only:
             note_memory_and_pauses(trial, client, systems, kills)
-    if write and only:
-        publish_rows("kafka", table_of(trial.rounds), f"Rows that begin with *{only}*")
-    elif write:
+    if is_published:
         publish_table("kafka", table_of(trial.rounds))
 
 
