@@ -58,7 +58,7 @@ async def run_node(config: NodeConfig, read: Callable[[], NodeConfig]) -> int:
     """Run one node until SIGTERM or SIGINT; return the exit status of the process.
 
     SIGHUP reloads the settings by calling `read`. Ends the process itself, with status 70, if the
-    replica fails. Raises ConfigError.
+    replica fails or does not stop in time. Raises ConfigError.
     """
     stop, changed, log_files = asyncio.Event(), asyncio.Event(), LogFiles()
     _install_signal_handlers(stop, changed)

@@ -76,8 +76,9 @@ def node(check: bool, running: int | None, **flags: Any) -> None:
 
     Every setting is available as a flag, a CUTE_… environment variable and a key in the
     configuration file, in that order of precedence. Exit status: 0 after a clean stop, 1 if the
-    node cannot start, 2 for invalid settings, 70 if its disk or log failed. With --check: 0 if all
-    checks pass, 1 if something needs attention, 2 if the node could not start.
+    node cannot start, 2 for invalid settings, 70 after a disk error, an internal error or a stop
+    that timed out. With --check: 0 if all checks pass, 1 if something needs attention, 2 if the
+    node could not start.
     """
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGHUP})  # until the node can act on it
     read = partial(load_config, flags, os.environ)
