@@ -32,6 +32,11 @@ SparseRow: TypeAlias = tuple[
     bytes | None, bytes | None, dict[str, str] | None, _Timestamp | None, _Delta
 ]
 
+# The first byte of a msgpack array or map says where its length is.
+_LENGTH_IN_MARKER = range(0x80, 0xA0)
+_LENGTH_IN_2_BYTES = (0xDC, 0xDE)
+_LENGTH_IN_4_BYTES = (0xDD, 0xDF)
+
 _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(list[Row])
 _sparse_decoder = msgspec.msgpack.Decoder(list[SparseRow])
@@ -43,8 +48,8 @@ _raw_decoder = msgspec.msgpack.Decoder(
 class Record(msgspec.Struct, frozen=True, gc=False):
     """A record as a client appends it.
 
-    Like `StoredRecord` a msgspec struct: millions are made, and a frozen dataclass takes ten times
-    as long to make.
+    It is a msgspec struct because millions are made, and a frozen dataclass takes ten times as long
+    to make.
     """
 
     value: bytes | None
@@ -74,7 +79,7 @@ def encode_records(records: Sequence[Record]) -> bytes:
 
 
 def encode_rows(rows: Sequence[Row]) -> bytes:
-    """Return the body that `encode_records` makes of these records."""
+    """Return the body of a batch, for records that are given as rows."""
     return _encoder.encode(
         [(key, value, headers or None, timestamp) for key, value, headers, timestamp in rows]
     )
@@ -82,7 +87,12 @@ def encode_rows(rows: Sequence[Row]) -> bytes:
 
 def encode_sparse_rows(rows: Sequence[SparseRow]) -> bytes:
     """Return the body of a batch with holes between its offsets."""
-    return _encoder.encode([(row[0], row[1], row[2] or None, row[3], row[4]) for row in rows])
+    return _encoder.encode(
+        [
+            (key, value, headers or None, timestamp, delta)
+            for key, value, headers, timestamp, delta in rows
+        ]
+    )
 
 
 def decode_rows(body: Buffer) -> list[Row]:
@@ -105,19 +115,19 @@ def decode_sparse_rows(body: Buffer, span: int) -> list[SparseRow]:
         rows = _sparse_decoder.decode(body)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
         raise CorruptBatch(None, 0, f"invalid records: {error}") from error
-    before = -1
-    for row in rows:
-        if not before < row[4] < span:
-            reason = f"invalid offset delta {row[4]} after {before} in a span of {span}"
+    previous = -1
+    for _key, _value, _headers, _timestamp, delta in rows:
+        if not previous < delta < span:
+            reason = f"invalid offset delta {delta} after {previous} in a span of {span}"
             raise CorruptBatch(None, 0, reason)
-        before = row[4]
+        previous = delta
     return rows
 
 
 def header_counts(body: Buffer) -> list[int]:
     """Return each record's number of headers, without decoding them. Raises CorruptBatch."""
     try:
-        return [packed_length(row[2]) for row in _raw_decoder.decode(body)]
+        return [packed_length(headers) for _, _, headers, _ in _raw_decoder.decode(body)]
     except (msgspec.MsgspecError, RecursionError) as error:
         raise CorruptBatch(None, 0, f"invalid records: {error}") from error
 
@@ -127,9 +137,14 @@ def packed_length(item: msgspec.Raw) -> int:
     if len(item) <= 1:
         return 0
     view = memoryview(item)
-    if 0xDC <= view[0] <= 0xDF:
-        return int.from_bytes(view[1 : 5 if view[0] & 1 else 3], "big")
-    return view[0] & 0x0F if 0x80 <= view[0] <= 0x9F else 0
+    marker = view[0]
+    if marker in _LENGTH_IN_MARKER:
+        return marker & 0x0F
+    if marker in _LENGTH_IN_2_BYTES:
+        return int.from_bytes(view[1:3], "big")
+    if marker in _LENGTH_IN_4_BYTES:
+        return int.from_bytes(view[1:5], "big")
+    return 0
 
 
 def decode_records(body: Buffer) -> list[Record]:
@@ -146,7 +161,7 @@ def record_size(record: Record) -> int:
 
 
 def row_size(row: tuple[bytes | None, bytes | None, Mapping[str, str] | None, int | None]) -> int:
-    """Return the `record_size` of a record given as a row."""
+    """Return the bytes of a row's key, value and headers (as UTF-8)."""
     key, value, headers, _ = row
     size = len(key or b"") + len(value or b"")
     if headers:

@@ -138,7 +138,7 @@ class BatchFinder:
             self._index.replace(walk.entries)
         else:
             reason = "missing or empty" if not found else "does not match the segment"
-            self._replace_index(walk, self._index.doubt or reason)
+            self._replace_index(walk, self._index.invalid_reason or reason)
 
     def _with_index_hint(
         self, find: Callable[[], IndexEntry], step: Callable[[IndexEntry], T]

@@ -12,7 +12,7 @@ An open index is in memory and holds no descriptor; `save` appends the new entri
 
 The index is derived. It is never synced before its segment is sealed, and an entry is a hint that
 the reader checks: the batch at its position must begin at its offset. An index found wrong at open
-(`doubt`) or in use is rebuilt from the store.
+(`invalid_reason`) or in use is rebuilt from the store.
 """
 
 from __future__ import annotations
@@ -32,13 +32,14 @@ from ..filesystem import FileSystem, read_around_bad_blocks
 assert sys.byteorder == "little", "the index is read as native little-endian integers"
 
 _ENTRY_SIZE = 8
-_ROOM_BYTES_MIN = 4096
-_LOW = 2**32 - 1
+_SPARE_ENTRIES = 4096
+"""An allowance for preallocated zeros, in the check of a file's size."""
+_LOW_BITS = 2**32 - 1
 _FILE_BYTES_MAX = 64 * 1024 * 1024
 """The size limit of an index file; no real one is as large."""
 
-RELATIVE_OFFSET_MAX = _LOW
-POSITION_MAX = _LOW
+RELATIVE_OFFSET_MAX = _LOW_BITS
+POSITION_MAX = _LOW_BITS
 
 
 class IndexEntry(NamedTuple):
@@ -60,14 +61,14 @@ class OffsetIndex:
     def __init__(self, files: FileSystem, path: str, interval_bytes: int) -> None:
         """Begin an index that has no file yet."""
         self.path = path
-        self.doubt: str | None = None
+        self.invalid_reason: str | None = None
         """The reason why the entries found at open were dropped, if they were."""
         self._files = files
         self._interval_bytes = interval_bytes
         self._entries = array("Q")
-        self._saved = 0
+        self._saved_count = 0
         """The number of entries already written to the file."""
-        self._has_excess = False
+        self._has_stale_tail = False
         """True if the file may contain stale bytes after the saved entries."""
 
     @classmethod
@@ -76,11 +77,11 @@ class OffsetIndex:
     ) -> OffsetIndex:
         """Load the entries with positions below `store_size`.
 
-        If the file is invalid, the index starts empty and `doubt` gives the reason.
+        If the file is invalid, the index starts empty and `invalid_reason` gives the reason.
         """
         index = cls(files, path, interval_bytes)
         if files.exists(path):
-            index.doubt = index._load(store_size)
+            index.invalid_reason = index._load(store_size)
             index.save()
         return index
 
@@ -96,18 +97,19 @@ class OffsetIndex:
 
     def find(self, relative_offset: int) -> IndexEntry:
         """Return the newest entry at or below `relative_offset`, or START."""
-        number = bisect_right(self._entries, relative_offset << 32 | _LOW)
+        number = bisect_right(self._entries, relative_offset << 32 | _LOW_BITS)
         return unpack_entry(self._entries[number - 1]) if number else START
 
     def around(self, relative_offset: int) -> tuple[int, int, int | None]:
-        """Return the relative offset and position that `find` gives, and the next position.
+        """Return the newest entry at or below `relative_offset`, and where the next one points.
 
-        The next position is that of the following entry, or None if there is none.
+        The result is (relative offset, position, next position); the last is None at the end.
         """
         entries = self._entries
-        number = bisect_right(entries, relative_offset << 32 | _LOW)
+        number = bisect_right(entries, relative_offset << 32 | _LOW_BITS)
         entry = entries[number - 1] if number else 0
-        return entry >> 32, entry & _LOW, entries[number] & _LOW if number < len(entries) else None
+        next_position = entries[number] & _LOW_BITS if number < len(entries) else None
+        return entry >> 32, entry & _LOW_BITS, next_position
 
     def after(self, entry: IndexEntry) -> IndexEntry | None:
         """Return the entry after `entry`, which may be START; None after the last."""
@@ -116,7 +118,7 @@ class OffsetIndex:
 
     def find_position(self, position: int) -> IndexEntry:
         """Return the newest entry at or below `position`, or START."""
-        number = bisect_right(self._entries, position, key=lambda each: each & _LOW)
+        number = bisect_right(self._entries, position, key=_position_of)
         return unpack_entry(self._entries[number - 1]) if number else START
 
     def add(self, relative_offset: int, position: int) -> None:
@@ -124,30 +126,37 @@ class OffsetIndex:
 
         Batches must be added in file order.
         """
-        if position - (self._entries[-1] & _LOW if self._entries else 0) >= self._interval_bytes:
+        last_position = self._entries[-1] & _LOW_BITS if self._entries else 0
+        if position - last_position >= self._interval_bytes:
             self._entries.append(pack_entry(relative_offset, position))
 
     def replace(self, entries: Iterable[IndexEntry]) -> None:
         """Replace all entries, also in the file."""
-        self._has_excess |= self._saved > 0
-        self._entries, self._saved = array("Q"), 0
+        if self._saved_count > 0:
+            self._has_stale_tail = True
+        self._entries = array("Q")
+        self._saved_count = 0
         for entry in entries:
             self.add(*entry)
         self.save()
 
     def save(self, *, syncs: bool = False) -> None:
         """Bring the file up to date, unless the disk is full: a short index only slows reads."""
-        if not (self._has_excess or self._saved < len(self) or (syncs and self._saved)):
+        has_unsaved = self._saved_count < len(self)
+        needs_sync = syncs and self._saved_count > 0
+        if not (self._has_stale_tail or has_unsaved or needs_sync):
             return
-        files, position = self._files, self._saved * _ENTRY_SIZE
+        position = self._saved_count * _ENTRY_SIZE
         try:
-            with closing(files.open(self.path, create=not files.exists(self.path))) as file:
-                if self._has_excess:
+            is_new = not self._files.exists(self.path)
+            with closing(self._files.open(self.path, create=is_new)) as file:
+                if self._has_stale_tail:
                     file.truncate(position)
-                self._has_excess = True  # until the write has succeeded
-                if self._saved < len(self):
-                    file.write_at(position, [self._entries[self._saved :].tobytes()])
-                self._saved, self._has_excess = len(self), False
+                self._has_stale_tail = True  # until the write has succeeded
+                if has_unsaved:
+                    file.write_at(position, [self._entries[self._saved_count :].tobytes()])
+                self._saved_count = len(self)
+                self._has_stale_tail = False
                 if syncs:
                     file.sync()
         except OSError as error:
@@ -163,20 +172,23 @@ class OffsetIndex:
 
     def _load(self, store_size: int) -> str | None:
         """Read the entries below `store_size`; return why the file is invalid, if it is."""
-        self._has_excess = True
+        self._has_stale_tail = True
         with closing(self._files.open(self.path)) as file:
             size = file.size()
             if size % _ENTRY_SIZE:
                 return f"size of {size} bytes is not a multiple of the entry size"
-            if size // _ENTRY_SIZE > 2 * POSITION_MAX // self._interval_bytes + _ROOM_BYTES_MIN:
+            entries_max = 2 * POSITION_MAX // self._interval_bytes + _SPARE_ENTRIES
+            if size // _ENTRY_SIZE > entries_max:
                 return f"size of {size} bytes exceeds the maximum for an offset index"
-            found = array("Q", read_around_bad_blocks(file.read_at, 0, size))
-        entries = found.tolist()
-        if (doubt := why_invalid(entries)) is not None:
-            return doubt
+            stored = array("Q", read_around_bad_blocks(file.read_at, 0, size))
+        entries = stored.tolist()
+        invalid_reason = why_invalid(entries)
+        if invalid_reason is not None:
+            return invalid_reason
         count = count_entries(entries)
-        self._saved = bisect_left(entries, store_size, 0, count, key=lambda each: each & _LOW)
-        self._entries, self._has_excess = found[: self._saved], self._saved < len(found)
+        self._saved_count = bisect_left(entries, store_size, 0, count, key=_position_of)
+        self._entries = stored[: self._saved_count]
+        self._has_stale_tail = self._saved_count < len(stored)
         return None
 
 
@@ -192,8 +204,9 @@ def why_invalid(entries: list[int]) -> str | None:
         return "unexpected entry after the end of the index"
     # No Python loop: a segment may have half a million entries, and this runs at every open.
     halves = memoryview(array("Q", entries[:count])).cast("B").cast("I").tolist()
-    positions, offsets = halves[::2], halves[1::2]
-    if not all(_ascends(each) for each in (offsets, positions)):
+    positions = halves[::2]
+    offsets = halves[1::2]
+    if not (_ascends(offsets) and _ascends(positions)):
         return "entries are out of order"
     return None
 
@@ -209,10 +222,14 @@ def read_entries(files: FileSystem, path: str) -> list[IndexEntry]:
         if size % _ENTRY_SIZE or size > _FILE_BYTES_MAX:
             raise ValueError(f"invalid offset index size: {size} bytes")
         entries = memoryview(file.read_at(0, size)).cast("Q").tolist()
-    doubt = why_invalid(entries)
-    if doubt is not None:
-        raise ValueError(doubt)
+    invalid_reason = why_invalid(entries)
+    if invalid_reason is not None:
+        raise ValueError(invalid_reason)
     return [unpack_entry(entry) for entry in entries[: count_entries(entries)]]
+
+
+def _position_of(entry: int) -> int:
+    return entry & _LOW_BITS
 
 
 def pack_entry(relative_offset: int, position: int) -> int:
@@ -220,4 +237,4 @@ def pack_entry(relative_offset: int, position: int) -> int:
 
 
 def unpack_entry(entry: int) -> IndexEntry:
-    return IndexEntry(entry >> 32, entry & _LOW)
+    return IndexEntry(entry >> 32, entry & _LOW_BITS)

@@ -36,6 +36,7 @@ from .term_runs import TermRuns
 __all__ = ["Entry", "Flush", "Wal"]
 
 MiB = 1024 * 1024
+_NO_TERM = -1
 
 
 class Wal:
@@ -82,10 +83,11 @@ class Wal:
         self._base_index = image.base_index
         self._runs = TermRuns(image.runs.runs())
         self._changes: list[Change] = []
-        self._rolls = False
+        self._is_roll_requested = False
         self._buffer_bytes = 0
         self._appending: list[Entry] = []
-        self._appending_term = -1
+        """The entries of the newest change, which more entries of `_appending_term` may join."""
+        self._appending_term = _NO_TERM
         self._in_flight: Flush | None = None
         self._untouched_index = self.last_index
         """The Raft index up to which nothing was truncated since the flush in flight began."""
@@ -112,15 +114,16 @@ class Wal:
         """
         files.make_folder(folder)
         files.sync_folder(posixpath.dirname(folder) or ".")
-        locations, cache = Locations(), EntryCache(after + 1)
-        found = Recovery(files, folder, locations, cache, cache_bytes_max).run(after)
-        if found is None:
+        locations = Locations()
+        cache = EntryCache(after + 1)
+        recovered = Recovery(files, folder, locations, cache, cache_bytes_max).run(after)
+        if recovered is None:
             header = first_header(after, after_term)
             writer = WalWriter.create(files, folder, header)
             image = Image(header, locations)
             image.begin_segment(writer.sequence, writer.position)
         else:
-            image, writer = found
+            image, writer = recovered
         wal = cls(
             files,
             folder,
@@ -149,7 +152,9 @@ class Wal:
         """Drop all entries and continue after the checkpointed entry `index` of `term`."""
         self._cache.reset(index + 1)
         self._runs = TermRuns([(index, term)])
-        self._base_index = self.last_index = self.durable_index = index
+        self._base_index = index
+        self.last_index = index
+        self.durable_index = index
         self._queue_change(Reset(index, term))
         flush = self.begin_flush()
         assert flush is not None
@@ -193,7 +198,8 @@ class Wal:
 
     def _begin_entries(self, index: int, term: int) -> None:
         self._runs.append(index, term)
-        self._appending, self._appending_term = [], term
+        self._appending = []
+        self._appending_term = term
         self._changes.append(Entries(self._appending))
 
     def truncate(self, from_index: int) -> None:
@@ -215,7 +221,8 @@ class Wal:
         """Set the current term and the vote cast in it; a vote is not the empty string."""
         if vote == "":
             raise ValueError("vote: expected a node id or None, got an empty string")
-        self.term, self.vote = term, vote
+        self.term = term
+        self.vote = vote
         self._queue_change(HardState(term, vote), len(encode_vote(vote)))
 
     def vouch(self) -> None:
@@ -228,7 +235,7 @@ class Wal:
 
     def roll(self) -> None:
         """Make the next flush start a new segment, unless the current one is empty."""
-        self._rolls = True
+        self._is_roll_requested = True
 
     def forget_through(self, index: int) -> None:
         """Make the entries up to `index` unreadable, though their files stay for now.
@@ -243,7 +250,7 @@ class Wal:
 
     def _queue_change(self, change: Change, payload_bytes: int = 0) -> None:
         self._changes.append(change)
-        self._appending_term = -1
+        self._appending_term = _NO_TERM
         self._buffer_bytes += frame_size(payload_bytes)
         self.pending_bytes += frame_size(payload_bytes)
         self.lsn += 1
@@ -262,13 +269,17 @@ class Wal:
         if self._in_flight is not None or not self._changes:
             return None
         image = self._image
-        ends = self._rolls or image.position + self._buffer_bytes > self.segment_bytes_max
-        header = image.next_header() if ends and not image.segment_is_empty else None
-        self._rolls = False
+        is_full = image.position + self._buffer_bytes > self.segment_bytes_max
+        header = None
+        if (self._is_roll_requested or is_full) and not image.segment_is_empty:
+            header = image.next_header()
+        self._is_roll_requested = False
         flush = Flush(
             self.lsn, self.last_index, self._buffer_bytes, self._writer, self._changes, header
         )
-        self._changes, self._buffer_bytes, self._appending_term = [], 0, -1
+        self._changes = []
+        self._buffer_bytes = 0
+        self._appending_term = _NO_TERM
         self._untouched_index = self.last_index
         self._in_flight = flush
         return flush
@@ -280,7 +291,8 @@ class Wal:
         flush.apply_to(self._image)
         self._in_flight = None
         self.durable_lsn = flush.lsn
-        self.durable_index = max(self.durable_index, min(flush.last_index, self._untouched_index))
+        flushed_index = min(flush.last_index, self._untouched_index)
+        self.durable_index = max(self.durable_index, flushed_index)
         self.pending_bytes -= flush.size_bytes
         self._cache.evict(self._cache_bytes_max, self.durable_index + 1)
 
@@ -302,7 +314,7 @@ class Wal:
         return self._cache.read(start, bytes_max, end)
 
     def load(self, start: int, bytes_max: int, end: int | None = None) -> Callable[[], list[Entry]]:
-        """Return a blocking callable, for any thread, that does a `read` from disk if needed.
+        """Return a blocking callable, for any thread, that reads entries, from disk if needed.
 
         The callable returns the entries as they are now: a caller that truncates meanwhile must not
         use them. It may return fewer than asked for, and none if `drop_before` removed them before
@@ -323,16 +335,17 @@ class Wal:
 
         Exact in memory; on disk an estimate between known positions.
         """
-        low, high = max(low, self._base_index), min(high, self.last_index)
+        low = max(low, self._base_index)
+        high = min(high, self.last_index)
         if low >= high:
             return 0
-        hot = self._cache.first - 1
+        last_uncached = self._cache.first - 1
         total = 0
-        if low < hot:
-            cold_end = min(high, hot) + 1
+        if low < last_uncached:
+            cold_end = min(high, last_uncached) + 1
             total = self._image.extents.bytes_between(low + 1, cold_end, self._locations)
-        if high > hot:
-            total += self._cache.bytes_between(max(low, hot), high)
+        if high > last_uncached:
+            total += self._cache.bytes_between(max(low, last_uncached), high)
         return total
 
     def _check_range(self, start: int, end: int | None) -> int:
@@ -355,15 +368,16 @@ class Wal:
             raise ValueError(f"index {index} is past the log's end {self.last_index + 1}")
         image = self._image
         oldest = image.oldest
-        keep = image.extents.sequence_holding(index)
-        if keep is None:
-            keep = image.sequence
-        image.forget_before(keep)
+        first_kept = image.extents.sequence_holding(index)
+        if first_kept is None:
+            first_kept = image.sequence
+        image.forget_before(first_kept)
         if self._base_index < image.base_index:
             self._base_index = image.base_index
             self._runs.forget_before(self._base_index)
         spares_max = SPARES_MAX if reuses else 0
-        return partial(drop_segments, self._files, self._folder, range(oldest, keep), spares_max)
+        dropped = range(oldest, first_kept)
+        return partial(drop_segments, self._files, self._folder, dropped, spares_max)
 
     def close(self) -> None:
         """Close the files; changes that wait for a flush are lost."""

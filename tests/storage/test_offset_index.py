@@ -79,7 +79,7 @@ def test_an_index_grows_and_comes_back(path: Path) -> None:
     index.close()
     assert entries_in(path) == written
     index = opened(path)
-    assert index.doubt is None
+    assert index.invalid_reason is None
     assert index.entries() == written
     index.add(3000, 3000 * INTERVAL)
     assert index.last() == (3000, 3000 * INTERVAL)
@@ -90,7 +90,7 @@ def test_an_index_grows_and_comes_back(path: Path) -> None:
 def test_zero_padding_from_a_released_build_is_ignored(path: Path) -> None:
     path.write_bytes((1 << 32 | 100).to_bytes(8, "little") + bytes(4088))
     index = opened(path)
-    assert index.doubt is None
+    assert index.invalid_reason is None
     assert index.entries() == entries_in(path) == [(1, 100)]
 
 
@@ -121,7 +121,7 @@ def test_entries_past_the_end_of_the_store_are_dropped(path: Path) -> None:
         index.add(number, number * INTERVAL)
     index.close()
     index = opened(path, store_size=300)
-    assert index.doubt is None
+    assert index.invalid_reason is None
     assert index.entries() == [(1, 100), (2, 200)]
     index.close()
     assert entries_in(path) == [(1, 100), (2, 200)]
@@ -151,7 +151,7 @@ def test_entries_past_the_end_of_the_store_are_dropped(path: Path) -> None:
 def test_invalid_index_file_is_flagged_and_emptied(path: Path, garbage: bytes) -> None:
     path.write_bytes(garbage)
     index = opened(path)
-    assert index.doubt is not None
+    assert index.invalid_reason is not None
     assert index.entries() == []
     index.add(1, 100)
     index.close()
@@ -162,7 +162,7 @@ def test_a_file_of_absurd_length_is_not_read(path: Path) -> None:
     with path.open("wb") as file:
         file.truncate(2**40)
     index = opened(path)
-    assert index.doubt is not None
+    assert index.invalid_reason is not None
     index.close()
     assert path.stat().st_size == 0
 

@@ -28,7 +28,7 @@ def target(data: bytes) -> None:
     entries = index.entries()
     assert all(low.position < high.position for low, high in itertools.pairwise(entries))
     assert all(entry.position < store_size for entry in entries)
-    assert not (index.doubt and entries)
+    assert not (index.invalid_reason and entries)
     for offset in [choices.below(1 << 32), *(entry.relative_offset for entry in entries)]:
         below = [entry for entry in entries if entry.relative_offset <= offset]
         assert index.find(offset) == (below[-1] if below else START)
@@ -39,7 +39,7 @@ def target(data: bytes) -> None:
     wanted = index.entries()
     index.close()
     again = OffsetIndex.open(disk, _PATH, _INTERVAL, store_size=1 << 33)
-    assert again.doubt is None
+    assert again.invalid_reason is None
     assert again.entries() == wanted
     again.close()
 
