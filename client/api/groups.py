@@ -283,19 +283,12 @@ class GroupCalls(TermCalls):
         attempts.cluster = _lease_cluster_id(*(commit.lease for commit in commits))
 
         async def send(appends: Sequence[TxAppend], conditions: Iterable[Conditions]) -> TxReceipt:
-            call = Call(
-                "POST",
-                wire.build_path("v1", "tx"),
-                headers={wire.IDEMPOTENCY_KEY_HEADER: key},
-                body=wire.pack_transaction(
-                    [*map(_pack_append, appends, conditions)],
-                    [_encode_commit(commit) for commit in commits],
-                    [_encode_job(job) for job in jobs],
-                ),
-                content_type=wire.MSGPACK,
-                writes=True,
-                tells_timeout=True,
+            body = wire.pack_transaction(
+                [*map(_pack_append, appends, conditions)],
+                [_encode_commit(commit) for commit in commits],
+                [_encode_job(job) for job in jobs],
             )
+            call = transaction_call(key, body)
             return await self._caller.call(call, attempts, tx_receipt_from)
 
         try:
@@ -391,6 +384,19 @@ def _lease_number(lease: Lease | int | None) -> int | None:
 def _lease_cluster_id(*leases: Lease | int | None) -> str | None:
     """Return the id of the cluster that granted the leases; None if none is a `Lease` object."""
     return next((lease.cluster for lease in leases if isinstance(lease, Lease)), None)
+
+
+def transaction_call(idempotency_key: str, body: bytes) -> Call:
+    """Return the request for a transaction that `wire.pack_transaction` has encoded."""
+    return Call(
+        "POST",
+        wire.build_path("v1", "tx"),
+        headers={wire.IDEMPOTENCY_KEY_HEADER: idempotency_key},
+        body=body,
+        content_type=wire.MSGPACK,
+        writes=True,
+        tells_timeout=True,
+    )
 
 
 def _pack_append(append: TxAppend, conditions: Conditions) -> bytes:

@@ -13,12 +13,11 @@ import time
 from contextlib import suppress
 
 from ...common.moments import due_header, due_ms
+from ...common.transactions import WINDOW_MS
+from ..api.groups import transaction_call
 from ..protocol import wire
 from ..record import Record
 from ..transport.call import Call
-
-REMEMBERED_S = 24 * 3600
-"""Time for which the cluster keeps a transaction's idempotency key."""
 
 
 def is_remembered(record: Record) -> bool:
@@ -26,7 +25,7 @@ def is_remembered(record: Record) -> bool:
 
     Otherwise, in a program that runs once a day, every crash of a job would pass for its first.
     """
-    return _due_for_s(record) < REMEMBERED_S
+    return _due_for_s(record) < WINDOW_MS / 1000
 
 
 def build_claim(group: str, stream: str, record: Record) -> Call:
@@ -35,15 +34,7 @@ def build_claim(group: str, stream: str, record: Record) -> Call:
     identity = f"{group}\n{stream}\n{record.offset}\n{record.timestamp}"
     key = f"rerun-{hashlib.sha256(identity.encode()).hexdigest()[:32]}"
     no_jobs = {"group": group, "stream": stream, "lease": 0, "offsets": []}
-    return Call(
-        "POST",
-        wire.build_path("v1", "tx"),
-        headers={wire.IDEMPOTENCY_KEY_HEADER: key},
-        body=wire.pack_transaction([], [], [no_jobs]),
-        content_type=wire.MSGPACK,
-        writes=True,
-        tells_timeout=True,
-    )
+    return transaction_call(key, wire.pack_transaction([], [], [no_jobs]))
 
 
 def _due_for_s(record: Record) -> float:
