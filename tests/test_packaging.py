@@ -90,6 +90,16 @@ def test_creating_a_client_imports_no_slow_modules() -> None:
     assert told.stdout == b"set()\n"
 
 
+def test_build_context_of_the_image_has_the_target_of_every_link() -> None:
+    """The wheel is built without a dangling link, and without an error."""
+    rules = (ROOT / "deploy/docker/Dockerfile.dockerignore").read_text().split()
+    included = [ROOT.resolve() / rule[1:] for rule in rules if rule.startswith("!")]
+    links = [path for folder in included for path in folder.rglob("*") if path.is_symlink()]
+    assert links
+    for link in links:
+        assert any(link.resolve().is_relative_to(path) for path in included), link
+
+
 def test_the_image_has_every_dependency() -> None:
     locked = (ROOT / "deploy/docker/requirements.txt").read_text()
     wanted = NEEDED | names_of(PROJECT["optional-dependencies"]["node"])
