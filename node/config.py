@@ -259,6 +259,12 @@ class NodeConfig:
         duration(50, 60_000),
         "Heartbeat interval of those consumers, capped at a third of `kafka_session_timeout`.",
     )
+    kafka_transaction_timeout_max: int = _setting(
+        900_000,
+        duration(1000, 7 * 24 * 3_600_000),  # a producer that is idle for longer is evicted
+        "Longest transaction timeout that a Kafka producer may ask for, as Kafka's"
+        " `transaction.max.timeout.ms`; the leader's value applies. Flink asks for `1h`.",
+    )
     append_period: int = _setting(
         100, duration(5, 10_000), "Heartbeat interval of an idle leader.", replica="append_period_s"
     )

@@ -4,6 +4,8 @@
     replica.reads              a committed prefix of every stream, on any node
     replica.producers          idempotent appends, and their transactions
     replica.open_transactions  the uncommitted writes of Kafka transactions
+    replica.lost_transactions  the counts of those that were lost
+    replica.producer_listings  Kafka producers and their transactions, for admin clients
     replica.groups             consumers' offsets, leases, transactions
     replica.group_metadata     the members of Kafka consumer groups
     replica.jobs               records that a group's workers share
@@ -36,9 +38,11 @@ from .api.groups import Groups
 from .api.indexes import Indexes
 from .api.jobs import Jobs
 from .api.letter_counts import LetterCounts
+from .api.lost_transactions import LostTransactions
 from .api.members import TRANSFER_TIMEOUT_S, Members
 from .api.open_transactions import OpenTransactions
 from .api.probe import WriteProbe
+from .api.producer_listings import ProducerListings
 from .api.producers import Producers
 from .api.reads import Reads
 from .api.status import Status
@@ -101,6 +105,8 @@ class Replica:
         self.producers = Producers(self.writes)
         self.groups = Groups(self.writes, self.reads)
         self.open_transactions = OpenTransactions(self.writes, self.groups)
+        self.lost_transactions = LostTransactions(self.writes)
+        self.producer_listings = ProducerListings()
         self.group_metadata = GroupMetadataStore(self.writes)
         self.jobs = Jobs(self.writes, self.reads, self.groups)
         self.dead_letters = DeadLetters(self.writes, self.reads)
@@ -172,6 +178,8 @@ class Replica:
             self.producers,
             self.groups,
             self.open_transactions,
+            self.lost_transactions,
+            self.producer_listings,
             self.group_metadata,
             self.jobs,
             self.dead_letters,

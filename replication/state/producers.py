@@ -21,7 +21,7 @@ our own clients have to register again, since any of their batches could be a du
 from __future__ import annotations
 
 from collections import OrderedDict, deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
 from typing import Final, TypeAlias
 
@@ -205,6 +205,14 @@ class ProducerTable:
     def oldest_ids(self, count: int) -> Iterator[int]:
         """Yield the ids of the `count` least recently used producers."""
         return islice(self._producers, count)
+
+    def names(self) -> Iterable[tuple[str, int]]:
+        """Return the name and id of each named producer that has not been evicted."""
+        return self._ids_by_name.items()
+
+    def ids_in(self, stream_id: int) -> Iterable[int]:
+        """Return the ids of the producers that have batches in a stream."""
+        return self._ids_by_stream.get(stream_id, ())
 
     def most_streams(self) -> tuple[int, int]:
         """Return the most streams that any one producer appends to, and that producer's id.

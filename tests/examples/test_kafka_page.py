@@ -148,5 +148,6 @@ def test_tested_clients_are_those_of_the_campaign() -> None:
     assert listed == {name: pins[name.lower()] for name in libraries} | {
         "tools": maven["kafka"],
         "spring-kafka": maven["spring-kafka"],
+        "Flink": maven["flink"],
         "Debezium": maven["debezium"],
     }

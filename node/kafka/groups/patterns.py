@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -54,22 +54,28 @@ class Patterns:
         """Return the matching topics that the caller may read. Raises Refusal."""
         if not pattern:
             return ()
-        if len(pattern) > PATTERN_CHARS_MAX:
-            raise _invalid_pattern_refusal(
-                f"expected at most {PATTERN_CHARS_MAX} characters, got {len(pattern)}"
-            )
+        _check_length(pattern)
         store, key = self._context.live_replica().group_metadata, (pattern, caller)
         result = self._cache.get(key) or _Result()
         self._cache_result(key, result)
         async with result.updating:
             if result.version != (version := store.topics_version):
-                new = await self._match(pattern, store.topic_names(result.version), caller)
+                new = await self._match(
+                    pattern,
+                    store.topic_names(result.version),
+                    lambda name: name not in SYSTEMS and caller.may("read", stream=name),
+                )
                 topics = store.existing_topics(result.topics)
                 if new or len(topics) != len(result.topics):
                     result.topics = tuple(dict.fromkeys(sorted(topics + new)))
                 result.version = version
                 self._cache_result(key, result)
         return result.topics
+
+    async def match(self, pattern: str, names: Iterable[str]) -> list[str]:
+        """Return those of `names` that match, in any order and uncached. Raises Refusal."""
+        _check_length(pattern)
+        return await self._match(pattern, list(names), lambda name: True)
 
     def _cache_result(self, key: tuple[str, Caller], result: _Result) -> None:
         if (former := self._cache.pop(key, None)) is not None:
@@ -80,7 +86,9 @@ class Patterns:
         while self._cache_bytes > _CACHE_BYTES_MAX:
             self._cache_bytes -= self._cache.popitem(last=False)[1].size
 
-    async def _match(self, pattern: str, names: list[str], caller: Caller) -> list[str]:
+    async def _match(
+        self, pattern: str, names: list[str], is_visible: Callable[[str], bool]
+    ) -> list[str]:
         matched, spent_s = [], 0.0
         async with self._slice:
             await asyncio.sleep(0)
@@ -95,10 +103,17 @@ class Patterns:
                 began = time.thread_time()
                 while names and time.thread_time() - began < _SLICE_S:
                     name = names.pop()
-                    if name not in SYSTEMS and matches(name) and caller.may("read", stream=name):
+                    if matches(name) and is_visible(name):
                         matched.append(name)
                 spent_s += time.thread_time() - began
         return matched
+
+
+def _check_length(pattern: str) -> None:
+    if len(pattern) > PATTERN_CHARS_MAX:
+        raise _invalid_pattern_refusal(
+            f"expected at most {PATTERN_CHARS_MAX} characters, got {len(pattern)}"
+        )
 
 
 def _compile(pattern: str) -> Callable[[str], object]:

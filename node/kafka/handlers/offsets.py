@@ -28,7 +28,7 @@ _FOLLOWER_S: Final = 0.5
 
 
 async def list_offsets(call: Call) -> Values:
-    refused = await _catch_up_error(call, on_follower=call.version < _EPOCHS_SINCE)
+    refused = await catch_up_error(call, on_follower=call.version < _EPOCHS_SINCE)
     if refused is not None and call.quirks.repeats_list_offsets:
         call.broker.check_leading()  # closes the connection
     return {"topics": await for_each_partition(call, "read", _offset_of, refused)}
@@ -44,7 +44,7 @@ async def end_of_epoch(call: Call) -> Values:
         end = found.epochs.end_of(partition["leader_epoch"], replica.status.term, offsets)
         return {} if end is None else {"leader_epoch": end[0], "offset": end[1]}
 
-    return {"topics": await for_each_partition(call, "read", end_of, await _catch_up_error(call))}
+    return {"topics": await for_each_partition(call, "read", end_of, await catch_up_error(call))}
 
 
 async def delete_records(call: Call) -> Values:
@@ -82,7 +82,7 @@ async def for_each_partition(
     ]
 
 
-async def _catch_up_error(call: Call, *, on_follower: bool = False) -> Exception | None:
+async def catch_up_error(call: Call, *, on_follower: bool = False) -> Exception | None:
     """Wait until this node has applied all acknowledged writes; return the error if that fails."""
     try:
         replica = call.broker.context.live_replica()

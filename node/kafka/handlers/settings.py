@@ -14,6 +14,7 @@ from typing import Final
 from cute_logger.replication.model.types import StreamConfig
 from cute_logger.replication.state.settings import POLICY
 
+from ...config import NodeConfig
 from ...setting_values import Number
 from ...stream_settings import (
     STREAM_SETTINGS,
@@ -97,14 +98,15 @@ def _fixed_settings(voters: int) -> dict[str, str]:
     }
 
 
-def _broker_settings(voters: int, partitions: int) -> dict[str, str]:
+def _broker_settings(voters: int, config: NodeConfig) -> dict[str, str]:
     return _fixed_settings(voters) | {
         "auto.create.topics.enable": "true",
         "default.replication.factor": str(voters),
         "delete.topic.enable": "true",
-        "num.partitions": str(partitions),
+        "num.partitions": str(config.kafka_partitions),
         "offsets.topic.replication.factor": str(voters),
         "replica.selector.class": "org.apache.kafka.common.replica.RackAwareReplicaSelector",
+        "transaction.max.timeout.ms": str(config.kafka_transaction_timeout_max),
     }
 
 
@@ -219,7 +221,7 @@ def _settings_of(call: Call, resource: Values) -> list[Values]:
         call.caller.check("read")
         racks = {str(node.id): node.rack for node in cluster.nodes}
         own = {"broker.rack": rack} if (rack := racks.get(resource["name"])) else {}
-        return _describe_fixed(_broker_settings(voters, call.broker.partition_count) | own)
+        return _describe_fixed(_broker_settings(voters, call.broker.context.config) | own)
     name = _topic_of(resource)
     call.check("read", stream=name)
     return describe_settings(call.broker.topics.config(name), voters)

@@ -42,8 +42,6 @@ from ..transactions import Holder
 from .offsets import for_each_partition
 from .positions import build_commit
 
-_MS_MAX: Final = 900_000
-"""Longest timeout of a transaction."""
 _FENCED_SINCE: Final = 2
 """First request version for which the error PRODUCER_FENCED is returned."""
 _ABORTABLE: Final[Mapping[int, int]] = MappingProxyType(
@@ -65,7 +63,7 @@ async def init_producer_id(call: Call) -> Values:
     """Give a producer its id and epoch. A transactional id fences its previous holder."""
     fields, broker = call.fields, call.broker
     name, held = fields["transactional_id"], None
-    if name is not None and not 0 < fields["transaction_ms"] <= _MS_MAX:
+    if name is not None and fields["transaction_ms"] <= 0:
         return {"error": INVALID_TRANSACTION_TIMEOUT}
     if name is not None and fields["producer_id"] >= 0:
         held = fields["producer_id"], fields["producer_epoch"]
@@ -77,6 +75,7 @@ async def init_producer_id(call: Call) -> Values:
             )
         producers = broker.context.live_replica().producers
         timeout_ms = 0 if name is None else fields["transaction_ms"]
+        _check_timeout(call, timeout_ms)
         holder = await producers.register(
             name, held=held, is_kafka=True, transaction_ms=timeout_ms, timeout_s=call.timeout_s
         )
@@ -89,6 +88,21 @@ async def init_producer_id(call: Call) -> Values:
             number = COORDINATOR_LOAD_IN_PROGRESS
         return {"error": number}
     return {"producer_id": holder[0], "producer_epoch": holder[1]}
+
+
+def _check_timeout(call: Call, timeout_ms: int) -> None:
+    """Raise Refusal if this node leads, and a transaction timeout exceeds its maximum.
+
+    The error is fatal to a producer, so a follower, whose setting may differ, never returns it.
+    """
+    timeout_ms_max = call.broker.context.config.kafka_transaction_timeout_max
+    if timeout_ms > timeout_ms_max and call.broker.is_leading:
+        detail = (
+            f"refused a Kafka producer: its transaction timeout of {timeout_ms} ms exceeds"
+            f" kafka_transaction_timeout_max, which is {timeout_ms_max} ms"
+        )
+        call.broker.warn_once(detail)  # the response has no message
+        raise Refusal(INVALID_TRANSACTION_TIMEOUT, detail)
 
 
 def _error_code(call: Call, error: Exception, lost: int = INVALID_PRODUCER_ID_MAPPING) -> int:

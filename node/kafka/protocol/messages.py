@@ -229,6 +229,18 @@ _TABLE: Final = """
   controller int32, brokers [id int32, host text, port int32, rack text?],
   operations int32 =-2147483648
 
+61 DescribeProducers 0-0, flexible 0
+> topics [name text, partitions [int32]]
+< throttle_ms int32 =0,
+  topics [name text, partitions [index int32, error int16 =0, message text?,
+    producers [producer_id int64, epoch int32, last_sequence int32, timestamp int64,
+      coordinator_epoch int32 =-1, transaction_offset int64] =empty]]
+
+66 ListTransactions 0-2, flexible 0
+> states [text], producer_ids [int64], duration_ms int64 1+ =-1, pattern text? 2+
+< throttle_ms int32 =0, error int16 =0, unknown_states [text] =empty,
+  transactions [transactional_id text, producer_id int64, state text] =empty
+
 68 ConsumerGroupHeartbeat 0-1, flexible 0
 > group text, member text, epoch int32, instance text?, rack text?, rebalance_ms int32,
   topics [text]?, pattern text? 1+, assignor text?, owned [id uuid, partitions [int32]]?

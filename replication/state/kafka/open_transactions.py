@@ -1,4 +1,4 @@
-"""Open transactions of Kafka producers, whose writes  are held until the commit.
+"""Open transactions of Kafka producers, whose writes are held until the commit.
 
 The first write opens a transaction, and so does an empty `HoldOffsets`. The commit is a `Transact`
 of all writes, so no reader sees a partial transaction, and an aborted one leaves nothing in a
@@ -10,7 +10,7 @@ partitions.
 
 A transaction that is open (`producers.py`) and has no row here is *lost*: it timed out, could not
 be committed, used a stream that was deleted, has offsets of a member that was replaced, or a leader
-held it in memory below feature level 6. Its producer must abort it.
+held it in memory below feature level 6. Its producer must abort it. `losses.py` reports it.
 """
 
 from __future__ import annotations
@@ -35,6 +35,7 @@ from ...levels import KAFKA_TAKEOVERS, NEWEST_LEVEL
 from ...model.group_metadata import Committer
 from ...model.kafka_ids import is_later
 from ...model.limits import LIMITS, refusal
+from ...model.lost_transactions import LossReason
 from ..commands import (
     AppendBatch,
     EndTransaction,
@@ -50,6 +51,7 @@ from ..producers import ProducerTable
 from ..stream import Stream
 from ..transaction_state import TransactionState
 from .group_metadata import GroupMetadataTable
+from .losses import LossReports
 from .transaction import (
     WRITE_BYTES,
     Commit,
@@ -112,12 +114,18 @@ class OpenTransactionTable:
         """Bytes of all open transactions in memory."""
         self.due_at = math.inf
         """Log time before which no transaction times out."""
+        self.losses = LossReports(producers)
 
     # ---- queries
 
     def is_lost(self, holder: tuple[int, int]) -> bool:
         is_open = self._producers.transaction(holder) is TransactionState.OPEN
         return is_open and holder[0] not in self.by_producer
+
+    def began_at(self, producer_id: int) -> int | None:
+        """Return the log time at which the producer's transaction began; None if none is held."""
+        transaction = self.by_producer.get(producer_id)
+        return transaction.ends_at - self._timeout_of(producer_id) if transaction else None
 
     def appends_of(self, producer_id: int) -> list[AppendBatch]:
         transaction = self.by_producer.get(producer_id)
@@ -301,7 +309,8 @@ class OpenTransactionTable:
                 return
         # It cannot commit, so free its writes. If the error does not fit in memory, it is lost.
         self._producers.mark_transaction(holder, TransactionState.OPEN, now)
-        self.drop(holder[0])
+        dropped = self.drop(holder[0])
+        self.losses.defer(dropped, holder[1], LossReason.WRITE_REFUSED, command.error[1])
         size = WRITE_BYTES + len(command.error[1])
         if self._capacity_refusal(size) is None:
             self.load(
@@ -371,7 +380,10 @@ class OpenTransactionTable:
         return self.by_producer[holder[0]]
 
     def _deadline_of(self, holder: tuple[int, int], now: int) -> int:
-        return now + (self._producers[holder[0]].timeout_ms or TIMEOUT_MS)
+        return now + self._timeout_of(holder[0])
+
+    def _timeout_of(self, producer_id: int) -> int:
+        return self._producers[producer_id].timeout_ms or TIMEOUT_MS
 
     def _clear_refused(self, producer_id: int, writes: set[WriteId]) -> None:
         """Remove `writes`, which are now accepted, from the transaction's refused writes."""
@@ -384,6 +396,7 @@ class OpenTransactionTable:
     def end(self, command: EndTransaction, index: int, now: int) -> Commit | Refused | None:
         """Commit or abort the transaction; for a commit, return the `Transact` command to apply."""
         holder = command.producer
+        self.losses.before_end(holder, commits=command.commits)
         self._producers.resume(holder, now)
         state = self._producers.transaction(holder)
         if isinstance(state, Refused):
@@ -405,25 +418,43 @@ class OpenTransactionTable:
             return TransactionEnded("its transaction is lost: begin it again", state=state.name)
         if transaction.failure is not None or transaction.refused:
             detail = "one of its writes was refused and not retried"
+            self.losses.report(transaction, LossReason.WRITE_REFUSED, detail)
             return TransactionEnded(detail, state=state.name)
         at = command.timestamp
-        summaries = [each.summary for each in transaction.staged.values()]
-        appends = [replace(each, timestamp=at) for each in (*transaction.appends, *summaries)]
+        appends = [replace(each, timestamp=at) for each in transaction.all_appends()]
         commits = [replace(each, timestamp=at) for each in transaction.commits]
         staging_ids = {name: each.staging_id for name, each in transaction.staged.items()}
-        return Commit(Transact(appends, commits, None, b"", at, producer=holder), staging_ids)
+        transact = Transact(appends, commits, None, b"", at, producer=holder)
+        return Commit(transact, staging_ids, transaction)
 
     def expire(self, now: int) -> None:
         """Drop the transactions that have timed out at log time `now`."""
         for transaction in [each for each in self.by_producer.values() if each.ends_at <= now]:
-            self.drop(transaction.producer_id)
+            producer_id = transaction.producer_id
+            if producer_id in self._producers:
+                detail = f"it exceeded its timeout of {self._timeout_of(producer_id)} ms"
+                self._lose(producer_id, LossReason.TIMEOUT, detail)
+            else:  # below feature level 9, an evicted producer's transaction stays until now
+                self.drop_for_producer(producer_id)
         self.due_at = min((each.ends_at for each in self.by_producer.values()), default=math.inf)
 
     def drop_for_stream(self) -> None:
         """Drop the transactions that use a deleted stream, whose sequences were deleted with it."""
         for transaction in list(self.by_producer.values()):
-            if not all(name in self._streams for name in transaction.streams()):
-                self.drop(transaction.producer_id)
+            if deleted := [name for name in transaction.streams() if name not in self._streams]:
+                detail = f"the stream {min(deleted)} was deleted"
+                self._lose(transaction.producer_id, LossReason.TOPIC_DELETED, detail)
+
+    def drop_for_producer(self, producer_id: int) -> None:
+        """Drop the transaction of a producer that has been evicted, or fenced by a new epoch."""
+        producer = self._producers.find(producer_id)
+        # A fence without a name remains when the name's next holder gets a new id.
+        if producer is not None and (producer_id in self._producers or producer.name is None):
+            detail = "another producer registered with its transactional id"
+            self.losses.defer(self.drop(producer_id), producer.epoch - 1, LossReason.FENCED, detail)
+        else:
+            detail = "its producer was evicted at the limit producers or producer_streams_in_all"
+            self._lose(producer_id, LossReason.EVICTED, detail)
 
     def drop_for_group(self, command: PutGroup, generation_before: int) -> None:
         """Drop the transactions of members from which the applied `command` has taken over.
@@ -440,13 +471,17 @@ class OpenTransactionTable:
                     member.member in command.displaced
                     or self._group_metadata.has_successor(group, member, streams, generation_before)
                 ):
-                    self.drop(producer_id)
+                    detail = f"another member of the group {group} took over its partitions"
+                    self._lose(producer_id, LossReason.TAKEOVER, detail)
                     break
 
     def drop_all(self) -> None:
         """Drop every open transaction: a restored or recovered state may lack some writes."""
         for producer_id in list(self.by_producer):
             self.drop(producer_id)
+
+    def _lose(self, producer_id: int, reason: LossReason, detail: str) -> None:
+        self.losses.report(self.drop(producer_id), reason, detail)
 
     def drop(self, producer_id: int) -> OpenTransaction | None:
         transaction = self.by_producer.pop(producer_id, None)

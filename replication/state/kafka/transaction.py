@@ -28,6 +28,8 @@ class Commit(NamedTuple):
     command: Transact
     staging_ids: dict[str, int]
     """Staging stream ids by stream name, for the appends of `command` that have no body."""
+    transaction: OpenTransaction
+    """The transaction that ended; it is lost if `command` is refused."""
 
 
 class OpenTransaction(msgspec.Struct, array_like=True, tag=31):
@@ -47,6 +49,14 @@ class OpenTransaction(msgspec.Struct, array_like=True, tag=31):
     staged: dict[str, StagedWrites] = msgspec.field(default_factory=dict, name="asides")
     """The partitions whose batches are in staging streams, by name."""
     staged_bytes: int = msgspec.field(default=0, name="aside_bytes")
+
+    @property
+    def has_writes(self) -> bool:
+        return bool(self.appends or self.staged or self.commits)
+
+    def all_appends(self) -> list[AppendBatch]:
+        """Return its batches in memory, and then the summary of each staged partition."""
+        return [*self.appends, *(staged.summary for staged in self.staged.values())]
 
     def streams(self) -> set[str]:
         """Return the names of the streams that it appends to or commits offsets in."""

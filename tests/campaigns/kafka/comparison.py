@@ -30,7 +30,7 @@ _CHOSEN: Final = {
 """Values that each server chooses; only their presence is compared."""
 _TRANSIENT: Final = {6, 14, 15, 16, 51}
 """Errors while Kafka opens a partition, loads a coordinator or ends a transaction."""
-_READS: Final = ("Fetch", "OffsetFetch", "ListOffsets")
+_READS: Final = ("Fetch", "OffsetFetch", "ListOffsets", "DescribeProducers", "ListTransactions")
 _SETTLE_S: Final = 10.0
 """Time for Kafka to show the effect of an acknowledged EndTxn in these reads."""
 _KEYS: Final = ("name", "index", "group")

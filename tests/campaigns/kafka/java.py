@@ -51,10 +51,10 @@ def command(
     return ["java", *options, _QUIET, "-cp", f"{jars(profile)}/*", *map(str, words)]
 
 
-def compiled(source: Path, options: Sequence[str] = FRUGAL) -> list[str]:
+def compiled(source: Path, options: Sequence[str] = FRUGAL, profile: str = "programs") -> list[str]:
     """Return the command that runs a source file's class, which is compiled only once."""
     checksum = zlib.crc32(POM.read_bytes() + source.read_bytes())
-    jar_files, folder = f"{jars('programs')}/*", BUILD / "kafka" / f"{source.stem}-{checksum:08x}"
+    jar_files, folder = f"{jars(profile)}/*", BUILD / "kafka" / f"{source.stem}-{checksum:08x}"
     with folder.with_suffix(".lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not folder.exists():

@@ -552,6 +552,7 @@ class Transactions(Sequence):
             self.register_wrongly,
             self.transact,
             self.intrude,
+            self.list_transactions,
             self.fetch_offsets,
         ]
 
@@ -592,6 +593,8 @@ class Transactions(Sequence):
             offsets = of(self.name, offset=self.random.randrange(99))
             await self.ask("TxnOffsetCommit", VALID, **self.who, topics=offsets)
             await self.fetch_offsets(" in a transaction")
+        await self.list_transactions()
+        await self.describe_producers(index)
         await self.ask("EndTxn", VALID, **self.who, commits=not index)
         case, end = self.vary(
             {"commits": not index}, {"opposite of the last end": {"commits": bool(index)}}
@@ -599,6 +602,25 @@ class Transactions(Sequence):
         await self.ask("EndTxn", case, **self.who, **end)
         topics = of(self.name, offset=0, log_start_offset=-1, bytes_max=1 << 20)
         await self.read("after a transaction", [topics[0] | {"id": self.id}])
+
+    async def list_transactions(self) -> None:
+        cases = {
+            "open": {"states": ["Ongoing"]},
+            "ended": {"states": ["CompleteCommit", "CompleteAbort"]},
+            "unknown state": {"states": ["ongoing"]},
+            "unknown producer": {"producer_ids": [2**40]},
+            "open for a day": {"states": ["Ongoing"], "duration_ms": 86_400_000},
+            "pattern": {"pattern": "Trans.*"},
+            "pattern for a prefix": {"pattern": "Trans"},
+            "invalid pattern": {"pattern": "("},
+        }
+        case, fields = self.vary({"states": [], "producer_ids": [self.who["producer_id"]]}, cases)
+        await self.ask("ListTransactions", case, **fields)
+
+    async def describe_producers(self, index: int) -> None:
+        case, (topic,) = self.partition({"index": index}, {})
+        topics = [{"name": topic["name"], "partitions": [topic["index"]]}]
+        await self.ask("DescribeProducers", case, topics=topics)
 
     async def intrude(self) -> None:
         cases = {

@@ -17,7 +17,7 @@ from support.waiting import until
 
 from ..compare import View, reader
 from ..contents import stamped
-from ..model import Content, Partition, Row, expect, require
+from ..model import Content, Difference, Partition, Row, expect, require
 from ..run import Run, eventually, operation
 from .reads import rows
 
@@ -124,10 +124,32 @@ async def _transact(run: Run, parts: list[tuple[Partition, Content]], **options:
         await producer.send_offsets_to_transaction(offsets, "copiers")
         if run.random.random() < 0.3:
             await run.append(parts[0][0], run.some(parts[0][0]))
+        await _check_listings(run, parts[0][0], "Ongoing")
         await (producer.commit_transaction() if commits else producer.abort_transaction())
     if commits:
         run.model.write(parts)
         read.offsets["copiers"] = offset
+    await _check_listings(run, parts[0][0], "CompleteCommit" if commits else "CompleteAbort")
+
+
+async def _check_listings(run: Run, partition: Partition, state: str) -> None:
+    """Check ListTransactions and DescribeProducers for the transaction that wrote `partition`."""
+    topics = [{"name": partition.topic, "partitions": [partition.number]}]
+    filters = {"states": [], "producer_ids": [], "pattern": "till"}
+
+    async def check() -> None:
+        try:
+            async with kafka(("127.0.0.1", run.cluster.http[await run.leader()])) as end:
+                listed = await end.ask("ListTransactions", **filters)
+                described = one((await end.ask("DescribeProducers", topics=topics))["topics"])
+        except (OSError, asyncio.IncompleteReadError) as error:  # a fault may hit the leader
+            raise Difference(f"no listing from the leader: {error!r}") from error
+        expect("ListTransactions", [row["state"] for row in listed["transactions"]], [state])
+        offsets = {row["producer_id"]: row["transaction_offset"] for row in described["producers"]}
+        offset = offsets.get(listed["transactions"][0]["producer_id"])
+        expect("DescribeProducers", offset, partition.end if state == "Ongoing" else -1)
+
+    await eventually(check)
 
 
 @operation(weight=2, is_retried=True)

@@ -35,6 +35,7 @@ ROLES = {
     "DescribeGroups": "read",
     "ConsumerGroupDescribe": "read",
     "DescribeConfigs": "read",
+    "DescribeProducers": "read",
     "Produce": "write",
     "OffsetCommit": "write",
     "JoinGroup": "write",
@@ -57,7 +58,7 @@ ROLES = {
     "DeleteTopics": "admin",
 }
 """The minimum role for each request type, in the order in which the requests are sent."""
-FOR_ALL = {"FindCoordinator", "ListGroups", "DescribeCluster"}
+FOR_ALL = {"FindCoordinator", "ListGroups", "ListTransactions", "DescribeCluster"}
 """Requests that any token may send; their responses contain only what the token may see."""
 FOR_STRANGERS = {"ApiVersions", "SaslHandshake", "SaslAuthenticate"}
 FORBIDDEN = {29, 30, 53}
