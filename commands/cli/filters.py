@@ -107,6 +107,13 @@ def filter_options(command: F) -> F:
 
 def parse_terms(words: Sequence[str], *, is_text: bool) -> Groups | None:
     """Parse a command's terms, and warn of odd syntax; None if it has none. Raises UsageError."""
+    groups = parse_groups(words, is_text=is_text)
+    warn_of_syntax(groups)
+    return groups
+
+
+def parse_groups(words: Sequence[str], *, is_text: bool) -> Groups | None:
+    """Parse a command's terms; None if it has none. Raises UsageError."""
     if not words:
         return None
     try:
@@ -116,10 +123,14 @@ def parse_terms(words: Sequence[str], *, is_text: bool) -> Groups | None:
         raise click.UsageError(redirection_message(words) or message) from error
     if not all(groups):
         raise click.UsageError("expected a term such as NAME=VALUE")
+    return groups
+
+
+def warn_of_syntax(groups: Groups | None) -> None:
+    """Name on stderr the terms that seem to be written in another query language."""
     for hint in filter_hints(groups, is_shell=True):
         if hint.always:
             click.echo(escape_controls(f"cute: {hint.text}"), err=True)
-    return groups
 
 
 def redirection_message(words: Sequence[str]) -> str | None:
