@@ -9,10 +9,12 @@ from __future__ import annotations
 
 import json
 import re
+from collections.abc import Sequence
 from functools import lru_cache
 from typing import Final
 
 CONTAINS_CHARS_MAX: Final = 4096
+EXCLUDES_MAX: Final = 32
 
 _JSON: Final = re.compile(
     rb'\A(?:\xef\xbb\xbf)?\s*+(?:\[(?>[][{}\s,0-9.eE+-]|true|false|null|NaN|Infinity)*+)?"|\{\s*+"'
@@ -70,6 +72,14 @@ def excluded_text(text: str, ignore_case: bool) -> Contains:
     if not text:
         raise ValueError("expected a text; an empty one would exclude every record with a value")
     return contains_filter(text, ignore_case)
+
+
+def excluded_texts(texts: str | Sequence[str], ignore_case: bool) -> tuple[Contains, ...]:
+    """Return the distinct texts of `excludes`, which has one or several. Raises ValueError."""
+    distinct = [texts] if isinstance(texts, str) else dict.fromkeys(texts)
+    if len(distinct) > EXCLUDES_MAX:
+        raise ValueError(f"expected at most {EXCLUDES_MAX} texts, got {len(distinct)}")
+    return tuple(excluded_text(text, ignore_case) for text in distinct)
 
 
 def _unescape_json(text: str) -> str:

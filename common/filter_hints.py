@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 import shlex
+from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -24,6 +25,7 @@ from .where import (
     TermLiteral,
     WhereTerm,
     is_number,
+    number_in_text,
     parse_literal,
     source_named,
 )
@@ -38,13 +40,15 @@ _NAME_CHARS_MAX: Final = 250
 _ELEMENT: Final = re.compile(r"/(?:\*|[0-9]+)(?:/|$)")
 _TYPED: Final = re.compile(r"true|false|null|-?[0-9]+(?:\.[0-9]+)?(?:[eE][+-]?[0-9]+)?")
 _STATUS_CLASS: Final = re.compile(r"[1-5](?:xx|XX)")
-_NEXT_TERM: Final = re.compile(r"(?<![\s,;&])[\s,;&]++(?=[\w./:-]++(?:!?=|[<>]=?-?[0-9]))")
-_FIRST_COMPARISON: Final = re.compile(r"[\w./:-]++[<>]-?[0-9][0-9.]*+[\s,;&]")
+_NEXT_TERM: Final = re.compile(r"(?<![\s,;&])[\s,;&]++(?=[\w./:-]++(?:!?=|~?[<>]=?-?[0-9]))")
+_FIRST_COMPARISON: Final = re.compile(r"[\w./:-]++~?[<>]-?[0-9][0-9.]*+[\s,;&]")
 _QUOTED_COMPARISON: Final = re.compile(r'"[^"]*+"[<>]=?-?[0-9][0-9.]*+')
 _PATTERN: Final = re.compile(r"[|*]|\.[+?]|^\^|\$$|\\[bdsw.]|\[\w-\w|^%|%$")
 _CLEAR_PATTERN: Final = re.compile(r"\w\\?\|\w|\.[*+]|^\*\w|\w\*$")
 """Stricter than `_PATTERN`, for a hint that is shown even if records match."""
 
+Types: TypeAlias = Mapping[str, set[str]]
+"""The types of a sample's values by name: `number`, `numeric text` or `other`."""
 Renamed: TypeAlias = Callable[[str], str]
 """A function that returns the text of one term with another name."""
 
@@ -62,7 +66,7 @@ def filter_hints(
     sample: Sequence[tuple[Any, Mapping[str, str]]] = (),
     *,
     is_shell: bool,
-    excludes: str | None = None,
+    excludes: str | Sequence[str] | None = None,
     indexes: Collection[str] = (),
     of_types: bool = True,
     of_levels: bool = True,
@@ -77,14 +81,19 @@ def filter_hints(
     arrays = {name for name, raw in fields if bytes(raw).startswith(b"[")} - {*indexes}
     headers = {name for _, each in sample for name in each} - members
     names = [*sorted(members), *(f"header:{name}" for _, each in sample for name in each)]
-    known = dict.fromkeys([*names, *_paths(fields)])
+    known = dict.fromkeys([*names, *dict(_paths(fields))])
+    types = _types_by_name(fields, sample)
     hints = []
     for term in (term for group in groups or () for term in group):
         if isinstance(term, FieldTerm) and (text := _syntax_hint(term, is_shell)) is not None:
             hints.append(Hint(text, always=True))
             continue
-        name, renamed = term.name, partial(_renamed, term, is_shell)
-        text = None if name in members else _name_hint(term, renamed, members, headers, known)
+        renamed = partial(_renamed, term, is_shell)
+        text = None
+        if term.name not in members:
+            candidates = _names_of_type(term, known, types)
+            advised = partial(_advised, term, is_shell, types)
+            text = _name_hint(term, advised, members & {*candidates}, headers, candidates)
         if text:
             hints.append(Hint(text))
         if term.name in arrays:
@@ -102,7 +111,8 @@ def filter_hints(
         hints.append(Hint("the text is literal, not a regular expression or a wildcard"))
     if contains and '": ' in contains:
         hints.append(Hint("stored JSON may have no space after a colon: filter by NAME=VALUE"))
-    if excludes and _CLEAR_PATTERN.search(excludes):
+    excluded = [excludes] if isinstance(excludes, str) else excludes or ()
+    if any(map(_CLEAR_PATTERN.search, excluded)):
         text = "the excluded text is literal, not a regular expression or a wildcard"
         hints.append(Hint(text, always=True))
     return [*dict.fromkeys(hints)][:_HINTS_MAX]
@@ -145,15 +155,64 @@ def _renamed(term: WhereTerm, is_shell: bool, name: str) -> str:
     return shlex.quote(text) if is_shell and isinstance(term, Comparison) else text
 
 
+def _advised(term: WhereTerm, is_shell: bool, types: Types, name: str) -> str:
+    """Like `_renamed`, but in the form that finds the numbers that `name` has as text."""
+    if "numeric text" not in types.get(name, ()):
+        return _renamed(term, is_shell, name)
+    if isinstance(term, Comparison):
+        return _renamed(term.converting(), is_shell, name)
+    texts = [TermLiteral(value.text, True) for value in term.values if is_number(value.text)]
+    both = str(FieldTerm(name, tuple(dict.fromkeys([*term.values, *texts])), term.is_negated))
+    return shlex.quote(both) if is_shell else both
+
+
+def _types_by_name(
+    fields: Sequence[tuple[str, Any]], sample: Sequence[tuple[Any, Mapping[str, str]]]
+) -> Types:
+    types: defaultdict[str, set[str]] = defaultdict(set)
+    for name, raw in [*fields, *_paths(fields)]:
+        text = bytes(raw).decode(errors="replace")
+        if number_in_text(text.strip('"')) is not None:
+            types[name].add("numeric text" if text.startswith('"') else "number")
+        elif text != "null":
+            types[name].add("other")
+    for _, headers in sample:
+        for name, text in headers.items():
+            types[f"header:{name}"].add("number" if is_number(text) else "other")
+    return types
+
+
+def _names_of_type(term: WhereTerm, known: Iterable[str], types: Types) -> Collection[str]:
+    """Return the term's own name if it is known, and the names whose values it could match."""
+    own = term.name.removeprefix("value:")
+    wanted = {"number", "numeric text"}
+    if isinstance(term, FieldTerm) and not any(is_number(value.text) for value in term.values):
+        wanted = {"other"}
+
+    def fits(name: str) -> bool:
+        if name == own or name not in types or wanted & types[name]:
+            return True
+        # Any value may be a text's, so the same letters in another order are a typo.
+        return isinstance(term, FieldTerm) and sorted(name.lower()) == sorted(own.lower())
+
+    return dict.fromkeys(filter(fits, known))
+
+
 def _comparison_hint(
     term: Comparison, fields: Sequence[tuple[str, Any]], is_shell: bool
 ) -> str | None:
     """Return a hint if the sample has text in the compared field."""
     for raw in _values_at(source_named(term.name, {}).removeprefix("value:"), fields):
-        if (text := bytes(raw).decode(errors="replace")).startswith('"'):
+        text = bytes(raw).decode(errors="replace")
+        if not text.startswith('"'):
+            continue
+        if number_in_text(text.strip('"')) is None:
             hint = f"{term.name} is text, such as {text:.40}, and only numbers can be compared"
             option = "--level" if is_shell else "the choice of a lowest level"
             return f"{hint}; for levels, use {option}" if term.name == "level" else hint
+        if not term.converts_text:
+            meant = _renamed(term.converting(), is_shell, term.name)
+            return f"{term.name} is text, such as {text:.40}: to compare it, write {meant}"
     return None
 
 
@@ -203,7 +262,7 @@ def _spelling_hint(term: WhereTerm, renamed: Renamed, known: Collection[str]) ->
 def similar_field(name: str, sample: Sequence[tuple[Any, Mapping[str, str]]]) -> str | None:
     """Return the field of a sample's values that a misspelled name probably means."""
     fields = [field for value, _ in sample for field in _document(value).items()]
-    return _similar_name(name, dict.fromkeys([*dict(fields), *_paths(fields)]))
+    return _similar_name(name, dict.fromkeys([*dict(fields), *dict(_paths(fields))]))
 
 
 def _similar_name(name: str, known: Collection[str]) -> str | None:
@@ -219,11 +278,11 @@ def _words(name: str) -> str:
     return name.removeprefix("header:").lstrip("/").replace("/", ".")
 
 
-def _paths(fields: Iterable[tuple[str, Any]], parent: str = "") -> Iterator[str]:
-    """Yield the JSON pointers of fields, and of the members of those that are objects."""
+def _paths(fields: Iterable[tuple[str, Any]], parent: str = "") -> Iterator[tuple[str, Any]]:
+    """Yield the JSON pointer and value of each field, and of the members of objects."""
     for name, raw in fields:
         path = f"{parent}/{name[:_NAME_CHARS_MAX].replace('~', '~0').replace('/', '~1')}"
-        yield path
+        yield path, raw
         if path.count("/") < _DEPTH_MAX and bytes(raw).startswith(b"{"):
             yield from _paths(_document(raw).items(), path)
 

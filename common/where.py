@@ -6,6 +6,9 @@ parser leaves that open.
 
 A word's first `=` makes it an equality, unless `<` or `>` precedes it. So `a>b=1` has the name
 `a>b`, and `a=>1` the value `>1`. Only the remaining words can be comparisons.
+
+A `~` before a comparison's operator, as in `status~>=500`, also compares the texts that spell a
+number. No bare name may end in `~`, so nodes that lack this operator refuse it.
 """
 
 from __future__ import annotations
@@ -30,8 +33,12 @@ NAMES_MAX: Final = 16
 _QUOTED: Final = r'"(?>[^"\\]|\\.)*+"'
 _WORD: Final = re.compile(rf"(?:{_QUOTED}|\S)+", re.DOTALL)
 _TERM: Final = re.compile(rf"({_QUOTED}|[^=]*?)(!?=)(.*)", re.DOTALL)
-_COMPARISON: Final = re.compile(rf"({_QUOTED}|[^<>]*)([<>]=?)(.*)", re.DOTALL)
+_COMPARISON: Final = re.compile(rf"({_QUOTED}|[^<>]*?)(~?[<>]=?)(.*)", re.DOTALL)
 _NUMBER: Final = re.compile(r"-?(?:0|[1-9][0-9]*)((?:\.[0-9]+)?(?:[eE][+-]?[0-9]+)?)")
+_DECIMAL: Final = re.compile(
+    r"[+-]?(?:([0-9]++)|(?:[0-9]++\.?+[0-9]*+|\.[0-9]++)(?:[eE][+-]?[0-9]++)?)"
+)
+_DECIMAL_CHARS_MAX: Final = 400
 _VALUE: Final = re.compile(rf"({_QUOTED}|[^,]*)(?:,|\Z)", re.DOTALL)
 _BARE_NAME: Final = re.compile(r'[^\s"=!<>~]+')
 _BARE_VALUE: Final = re.compile(r'[^\s",]*')
@@ -70,8 +77,17 @@ class Comparison(NamedTuple):
 
     name: str
     operator: str
+    """The operator, which begins with `~` if texts that spell a number count as numbers."""
     bound: str
     """A finite number, as JSON writes it."""
+
+    @property
+    def converts_text(self) -> bool:
+        return self.operator.startswith("~")
+
+    def converting(self) -> Comparison:
+        """Return the term that also compares numbers that are stored as text."""
+        return self if self.converts_text else self._replace(operator=f"~{self.operator}")
 
     def __str__(self) -> str:
         # Even within quotes, a `=` would make the word an equality.
@@ -128,7 +144,10 @@ def parse_words(words: Iterable[str], *, is_text: bool = False) -> Groups:
 
 def _parse_name(typed: str, word: str) -> str:
     if not typed or typed[-1] in "!~":
-        raise ValueError(f"expected a name and then =, !=, <, <=, > or >=; got {word!r:.80}")
+        message = f"expected a name and then =, !=, <, <=, > or >=; got {word!r:.80}"
+        if typed.endswith("~") and is_number(word.rpartition("=")[2]):
+            message += '. To match a number and its text, give both: status=500,"500"'
+        raise ValueError(message)
     return parse_literal(typed).text
 
 
@@ -149,6 +168,21 @@ def is_number(text: str) -> bool:
     """Return whether the text is a JSON number: any integer, or a float that is not infinite."""
     found = _NUMBER.fullmatch(text)
     return found is not None and (not found[1] or math.isfinite(float(text)))
+
+
+def number_in_text(text: str) -> int | float | None:
+    """Return the finite decimal number that the whole text spells, such as `007` or `-.5`."""
+    if len(text) > _DECIMAL_CHARS_MAX:
+        return None
+    if text.isdigit() and text.isascii():  # the usual case, and much faster than the pattern
+        return int(text)
+    found = _DECIMAL.fullmatch(text)
+    if found is None:
+        return None
+    if found[1]:
+        return int(text)
+    number = float(text)
+    return number if math.isfinite(number) else None
 
 
 def _parse_values(typed: str) -> tuple[TermLiteral, ...]:

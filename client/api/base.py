@@ -110,7 +110,7 @@ class Calls:
 
     def _consistency_params(
         self, consistency: str = "local", max_lag_ms: int | None = None, after: int | None = None
-    ) -> dict[str, int | str | bytes | None]:
+    ) -> dict[str, wire.Parameter]:
         """Return the query parameters that say how up to date a node must be to serve a read.
 
         `after` is a session token, by default this client's own.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing
 from datetime import datetime, timedelta
 from typing import Any
@@ -38,7 +38,7 @@ class CountCalls(Calls):
         where: str | None = None,
         level: str | None = None,
         contains: bytes | str | None = None,
-        excludes: bytes | str | None = None,
+        excludes: bytes | str | Sequence[bytes | str] | None = None,
         ignore_case: bool = False,
         from_time: int | str | datetime | None = None,
         to_time: int | str | datetime | None = None,
@@ -107,6 +107,7 @@ class CountCalls(Calls):
         else:
             names, query = [checked_stream(stream)], query | {"partition": "all"}
             topics = set()
+        decode = self._caller.type_notes.reporting(count_page_from)
         for name in names:
             path, cursor = wire.build_path("v1", "streams", name, "counts"), None
             own = {"partition": 0} if name in topics else {}  # the pattern selects the others
@@ -115,9 +116,7 @@ class CountCalls(Calls):
                     "GET", path, query=query | own | {"cursor": cursor}, min_index=min_index
                 )
                 try:
-                    page = await self._caller.call(
-                        call, self._new_attempts(timeout), count_page_from
-                    )
+                    page = await self._caller.call(call, self._new_attempts(timeout), decode)
                 except Refused as refusal:
                     if refusal.code == wire.NO_ROUTE:
                         refusal.add_note(NEEDS_NEWER_NODES)

@@ -13,6 +13,7 @@ from ...common.moments import is_recent, is_time_not_offset, moment_ms, parse_po
 from ..arguments import checked_choice, checked_count, checked_key, checked_offset
 from ..errors import Refused
 from ..models.streams import Page
+from ..protocol import wire
 from ..record import utf8
 from .record_filter import RecordFilter
 
@@ -113,7 +114,7 @@ class ReadOptions:
         )
         return is_whole and self.order == "asc"
 
-    def query(self) -> Mapping[str, int | str | bytes | None]:
+    def query(self) -> Mapping[str, wire.Parameter]:
         """Return the options as query parameters for a `Call`; None means the API's default."""
         timestamp = self.timestamp
         return {

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing
 from dataclasses import replace
 from datetime import datetime
@@ -62,7 +62,7 @@ class LogCalls(GroupCalls):
         key: bytes | str | None = None,
         headers: Headers | None = None,
         contains: bytes | str | None = None,
-        excludes: bytes | str | None = None,
+        excludes: bytes | str | Sequence[bytes | str] | None = None,
         ignore_case: bool = False,
         where: str | None = None,
         level: str | None = None,
@@ -113,7 +113,7 @@ class LogCalls(GroupCalls):
         key: bytes | str | None = None,
         headers: Headers | None = None,
         contains: bytes | str | None = None,
-        excludes: bytes | str | None = None,
+        excludes: bytes | str | Sequence[bytes | str] | None = None,
         ignore_case: bool = False,
         where: str | None = None,
         level: str | None = None,
@@ -221,7 +221,7 @@ class LogCalls(GroupCalls):
         key: bytes | str | None = None,
         headers: Headers | None = None,
         contains: bytes | str | None = None,
-        excludes: bytes | str | None = None,
+        excludes: bytes | str | Sequence[bytes | str] | None = None,
         ignore_case: bool = False,
         where: str | None = None,
         level: str | None = None,

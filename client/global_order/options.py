@@ -13,6 +13,7 @@ from ..api.read_options import CONSISTENCIES, ORDERS
 from ..api.record_filter import RecordFilter
 from ..arguments import checked_choice, checked_count, checked_items, checked_patterns
 from ..models.log import LogPage
+from ..protocol import wire
 from ..protocol.wire import percent_encode
 
 _LAST_MS = 253_402_300_799_999
@@ -65,9 +66,9 @@ class LogOptions:
             raise TypeError(f"key: expected bytes or str, got {type(self.key).__name__}")
         self.query()
 
-    def query(self) -> dict[str, int | str | bytes | None]:
+    def query(self) -> dict[str, wire.Parameter]:
         """Return the options as query parameters for a `Call`."""
-        query: dict[str, int | str | bytes | None] = {
+        query: dict[str, wire.Parameter] = {
             "streams": checked_patterns(self.streams),
             "after": checked_count("after", self.after),
             "until": _checked_until(self.until),

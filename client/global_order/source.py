@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Mapping
+from collections.abc import AsyncGenerator, Iterable, Mapping
 from dataclasses import replace
 from functools import partial
 from time import monotonic
 from typing import Protocol
 
+from ...common.type_mismatch import TypeMismatch
 from ..api.read_options import ReadOptions
 from ..api.reads import request_page
-from ..arguments import checked_timeout
+from ..arguments import checked_patterns, checked_timeout
 from ..errors import InvalidRequest, Refused, SessionLost
 from ..models.log import LogPage, log_page_from
 from ..models.streams import Page
@@ -18,7 +19,7 @@ from ..protocol import wire
 from ..transport.call import Call
 from ..transport.caller import ClusterCaller
 from ..transport.retry import Attempts
-from .options import LogOptions
+from .options import LogOptions, Streams
 
 
 class PageSource(Protocol):
@@ -47,6 +48,10 @@ class NodePages:
         """`timeout` is the default time limit of a request, in seconds."""
         self._caller = caller
         self._timeout = timeout
+
+    def report_mismatches(self, streams: Streams, mismatches: Iterable[TypeMismatch]) -> None:
+        """Warn of the terms that missed values of `streams` because of their type."""
+        self._caller.type_notes.report(checked_patterns(streams), mismatches)
 
     def _new_attempts(self, timeout: float | None, wait_s: float = 0) -> Attempts:
         seconds = self._timeout if timeout is None else checked_timeout(timeout)
@@ -95,7 +100,8 @@ class NodePages:
         session, wait_s = self._caller.session, options.wait_ms / 1000
         attempts = self._new_attempts(timeout, wait_s)
         attempts.cluster = options.cluster
-        decode = partial(log_page_from, is_down=options.order == "desc")
+        report = partial(self.report_mismatches, options.streams)
+        decode = partial(log_page_from, is_down=options.order == "desc", report=report)
         token = session.index
         min_index = max(token, options.min_index)
         seen = min_index if min_index > options.after else None

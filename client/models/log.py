@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
 import msgspec
 
 from ...common.headers import from_stored
+from ...common.type_mismatch import TypeMismatch
 from ..protocol.wire import MalformedResponse
 from ..record import NO_HEADERS, Record
 
@@ -150,13 +152,16 @@ class _Response(msgspec.Struct):
     shared_index: int | None = None
     trimmed: dict[str, int] = {}
     emptied: list[str] = []
+    type_mismatches: list[TypeMismatch] = []
 
 
 _decoder = msgspec.msgpack.Decoder(_Response)
 
 
-def log_page_from(body: Any, *, is_down: bool) -> LogPage:
-    """Return the page in a response's body. Raises MalformedResponse."""
+def log_page_from(
+    body: Any, *, is_down: bool, report: Callable[[list[TypeMismatch]], None] | None = None
+) -> LogPage:
+    """Return a response's page, and `report` its mismatches. Raises MalformedResponse."""
     records: list[Record] = []
     batches: list[tuple[int, str]] = []
     try:
@@ -180,6 +185,8 @@ def log_page_from(body: Any, *, is_down: bool) -> LogPage:
             batches += [(number, stream_id)] * len(found)
     except (msgspec.MsgspecError, IndexError, TypeError, ValueError) as error:
         raise MalformedResponse(f"malformed /v1/log response: {error}") from error
+    if answer.type_mismatches and report is not None:
+        report(answer.type_mismatches)
     return LogPage(
         records,
         answer.next,

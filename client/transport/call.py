@@ -25,7 +25,7 @@ class Call:
     method: str
     """The HTTP method. A QUERY is a GET with its parameters in the body; a long GET becomes one."""
     path: str
-    query: Mapping[str, int | str | bytes | None] = field(default_factory=dict)
+    query: Mapping[str, wire.Parameter] = field(default_factory=dict)
     """Query parameters by name; an `after` of None stands for the session token."""
     headers: Mapping[str, str] = field(default_factory=dict)
     body: bytes | None = None

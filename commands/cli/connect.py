@@ -185,8 +185,9 @@ def _pattern_hint(error: Exception) -> str | None:
         return None
     pattern, key = shlex.quote(given), shlex.quote(context.params.get("key") or "KEY")
     wanted = f"--key {key}"
-    texts = {name: context.params.get(name) for name in ("contains", "excludes")}
-    if options := [f"--{name} {shlex.quote(text)}" for name, text in texts.items() if text]:
+    texts = [("contains", context.params.get("contains"))]
+    texts += [("excludes", text) for text in context.params.get("excludes") or ()]
+    if options := [f"--{name} {shlex.quote(text)}" for name, text in texts if text]:
         wanted = " ".join(options) + " -i" * context.params["ignore_case"]
     read = (
         f"`cute read {pattern} {escape_controls(wanted)}` searches them all;"

@@ -113,7 +113,7 @@ async def count(
     level: str | None,
     is_text: bool,
     contains: str | None,
-    excludes: str | None,
+    excludes: tuple[str, ...] | None,
     ignore_case: bool,
     step_ms: int | None,
     by: str | None,

@@ -12,7 +12,8 @@ from typing import Any, TypeAlias, TypeVar
 import click
 
 from ...client import AsyncClient, CuteError
-from ...common.contains import excluded_text
+from ...client.internal import caller_of, partial_results
+from ...common.contains import excluded_texts
 from ...common.filter_hints import SAMPLE_BYTES, SAMPLE_RECORDS, filter_hints
 from ...common.platforms import descriptor_path
 from ...common.where import (
@@ -51,18 +52,18 @@ def last_value(_: click.Context, option: click.Parameter, values: Sequence[str])
     return values[-1] if values else None
 
 
-def _checked_excludes(_: click.Context, __: click.Parameter, texts: Sequence[str]) -> str | None:
+def _checked_excludes(
+    _: click.Context, __: click.Parameter, texts: tuple[str, ...]
+) -> tuple[str, ...] | None:
     if not texts:
         return None
-    if len({*texts}) > 1:
-        raise click.BadParameter(f"expected one text, got {len({*texts})}")
     try:
-        excluded_text(texts[0], False)
+        excluded_texts(texts, False)
     except ValueError as error:
         raise click.BadParameter(str(error)) from error
-    for hint in filter_hints(None, excludes=texts[0], is_shell=True):
+    for hint in filter_hints(None, excludes=texts, is_shell=True):
         click.echo(f"cute: {hint.text}", err=True)
-    return texts[0]
+    return texts
 
 
 _OPTIONS = (
@@ -90,7 +91,7 @@ _OPTIONS = (
         metavar="TEXT",
         multiple=True,
         callback=_checked_excludes,
-        help="Only records whose value does not contain this text.",
+        help="Only records whose value does not contain this text. Can be repeated.",
     ),
     click.option(
         "-i", "--ignore-case", is_flag=True, help="Make --contains and --excludes ignore case."
@@ -155,13 +156,13 @@ def build_filters(
     groups: Groups | None,
     level: str | None,
     contains: str | None,
-    excludes: str | None,
+    excludes: tuple[str, ...] | None,
     *,
     ignore_case: bool,
     key: str | None = None,
 ) -> Filters:
     """Return the client's options for a command's filters. Raises UsageError."""
-    has_text = not contains is excludes is None
+    has_text = contains is not None or excludes is not None
     if ignore_case and not has_text:
         raise click.UsageError("-i (--ignore-case) requires --contains or --excludes")
     where = None if groups is None else where_text(groups)
@@ -199,12 +200,14 @@ async def explain_no_match(
     client: AsyncClient, streams: str, groups: Groups | None, filters: Filters, **options: Any
 ) -> None:
     """After no record matched, name on stderr what may not mean what it seems to."""
+    if caller_of(client).type_notes.has_remedy:  # a node has named the cause
+        return
     level = filters.get("level")
     sample = await read_sample(client, streams) if groups or level else []
     if 0 < (filters.get("to_time") or 0) <= (filters.get("from_time") or 0):
         click.echo("cute: the range is empty: --from is not before --to", err=True)
     text = filters.get("contains")
-    if client._partial.has_warned:  # the removed records explain it better than a guess
+    if partial_results(client).has_warned:  # the removed records explain it better than a guess
         options |= {"of_types": False, "of_levels": False}
     for hint in filter_hints(groups, level, text, sample, is_shell=True, **options):
         if not hint.always:

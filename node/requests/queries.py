@@ -11,7 +11,7 @@ from typing import Annotated, Any, Final, Literal, TypeAlias
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
-from ...common.contains import contains_filter, excluded_text
+from ...common.contains import contains_filter, excluded_texts
 from ...common.moments import is_time_not_offset
 from ...common.where import (
     WHERE_CHARS_MAX,
@@ -50,7 +50,7 @@ def parse_filter(asked: Any) -> Filter:
         raise invalid("contains", str(error)) from error
     text = asked.excludes
     try:
-        excludes = None if text is UNSET else excluded_text(text, bool(asked.ignore_case))
+        excludes = () if text is UNSET else excluded_texts(text, bool(asked.ignore_case))
     except ValueError as error:
         raise invalid("excludes", str(error)) from error
     key = None if key is UNSET else key.encode(errors="surrogateescape")
@@ -165,8 +165,8 @@ class ReadQuery(StreamQuery, frozen=True, kw_only=True, dict=True):
     """Return only records with an earlier time, anywhere in the range."""
     contains: str | UnsetType = UNSET
     """Return only records whose value contains this text, also where JSON has escaped it."""
-    excludes: str | UnsetType = UNSET
-    """Return only records that `contains` would not select for this text."""
+    excludes: str | tuple[str, ...] | UnsetType = UNSET
+    """Return only records that `contains` would not select for this text, or any of several."""
     ignore_case: Literal[0, 1] = 0
     """If 1, `contains` and `excludes` ignore case, by Unicode's case folding."""
     where: str | UnsetType = UNSET

@@ -13,14 +13,17 @@ import pytest
 from cute_logger import Client, InvalidRequest
 from cute_logger.commands.cli.main import run
 from cute_logger.testing.cluster import ProcessCluster, Site
-from support.builds import RELEASE_0_7, command_of
+from support.builds import RELEASE_0_7, RELEASE_0_8, command_of
 
 
 @pytest.fixture(scope="module")
-def urls(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[str, str]]:
-    """The addresses of a node of 0.7.0, and of a node of this build."""
+def urls(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[str, ...]]:
+    """The addresses of a node of 0.7.0, of this build, and of 0.8.0."""
     folder = tmp_path_factory.mktemp("mixed")
-    sites = {"n1": Site("127.0.0.1", folder, command_of(RELEASE_0_7))}
+    sites = {
+        "n1": Site("127.0.0.1", folder, command_of(RELEASE_0_7)),
+        "n3": Site("127.0.0.1", folder, command_of(RELEASE_0_8)),
+    }
     cluster = ProcessCluster(folder, 3, sites=sites)
     cluster.start()
     try:
@@ -31,22 +34,27 @@ def urls(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[str, str]]:
         for url in cluster.urls:
             with Client(url) as log:
                 log.read("s", consistency="linearizable")
-        yield cluster.url("n1"), cluster.url("n2")
+        yield cluster.url("n1"), cluster.url("n2"), cluster.url("n3")
     finally:
         cluster.stop()
 
 
 @pytest.mark.parametrize(
-    "options",
+    ("options", "release"),
     [
-        {"where": "n>3"},
-        {"where": "n>=4"},
-        {"where": "k=a n>3 or n<0", "contains": "n"},
-        {"excludes": "b", "where": "n=4"},
-        {"excludes": "3", "contains": "4"},
+        ({"where": "n>3"}, "0.8.0"),
+        ({"where": "n>=4"}, "0.8.0"),
+        ({"where": "k=a n>3 or n<0", "contains": "n"}, "0.8.0"),
+        ({"excludes": "b", "where": "n=4"}, "0.8.0"),
+        ({"excludes": "3", "contains": "4"}, "0.8.0"),
+        ({"where": "n~>3"}, "0.9.0"),
+        ({"where": '"n"~>=4'}, "0.9.0"),
+        ({"excludes": ["0", "1", "2", "3"]}, "0.9.0"),
     ],
 )
-def test_every_call_is_answered_or_refused(urls: tuple[str, str], options: dict[str, str]) -> None:
+def test_every_call_is_answered_or_refused(
+    urls: tuple[str, ...], options: dict, release: str
+) -> None:
     def calls(log: Client) -> list:
         return [
             lambda: log.read("s", **options)[0].offset,
@@ -59,22 +67,23 @@ def test_every_call_is_answered_or_refused(urls: tuple[str, str], options: dict[
             lambda: log.count("s", by="n", **options).entries[0].value,
         ]
 
-    with Client(urls[0]) as old, Client(urls[1]) as new:
+    before_release = urls[0] if release == "0.8.0" else urls[2]
+    with Client(before_release) as old, Client(urls[1]) as new:
         assert {call() for call in calls(new)} == {4}
         for call in calls(old):
             with pytest.raises(InvalidRequest) as refused:
                 call()
-            assert "nodes of 0.8.0" in refused.value.__notes__[0]
+            assert f"nodes of {release}" in refused.value.__notes__[0]
 
 
 @pytest.mark.parametrize("words", [["read", "s", "n>3"], ["count", "s", "--excludes", "3"]])
-def test_command_names_the_release_that_it_requires(urls: tuple[str, str], words, capsys) -> None:
+def test_command_names_the_release_that_it_requires(urls: tuple[str, ...], words, capsys) -> None:
     assert run([*words, "--server", urls[0]]) == 1
     assert "require nodes of 0.8.0" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("query", ["excludes=a", "where=n%3E3"])
-def test_event_streams_and_batches_are_refused(urls: tuple[str, str], query: str) -> None:
+def test_event_streams_and_batches_are_refused(urls: tuple[str, ...], query: str) -> None:
     for path in ("/v1/streams/s/records", "/v1/log"):
         for kind in ("text/event-stream", "application/x-ndjson", "application/vnd.cute.batch"):
             with pytest.raises(HTTPError) as refused:
@@ -83,7 +92,7 @@ def test_event_streams_and_batches_are_refused(urls: tuple[str, str], query: str
                 assert refused.value.code == 400
 
 
-def test_cursor_of_a_released_filter_continues_on_either_version(urls: tuple[str, str]) -> None:
+def test_cursor_of_a_released_filter_continues_on_either_version(urls: tuple[str, ...]) -> None:
     with Client(urls[0]) as old, Client(urls[1]) as new:
         cursor = None
         for offset, log in enumerate([old, new, old, new]):

@@ -97,7 +97,7 @@ async def search(
     level: str | None,
     is_text: bool,
     contains: str | None,
-    excludes: str | None,
+    excludes: tuple[str, ...] | None,
     ignore_case: bool,
     all_partitions: bool,
     is_descending: bool,
@@ -113,7 +113,8 @@ async def search(
     A query is a group of NAME=VALUE terms that must all match; `or` starts another group.
     NAME=A,B matches either value; NAME='"A,B"' matches the text including its comma. NAME!=A
     matches all other records, also those without the field. 'NAME>5' compares numbers, as do >=, <
-    and <=; without the quotes, a shell takes it for a redirection.
+    and <=; without the quotes, a shell takes it for a redirection. 'NAME~>5' also compares numbers
+    that are stored as text.
 
     NAME is an index of the stream, else a member of the records' JSON values, which is scanned
     for. /request/status names a nested member, and header:type a header. A query that scans

@@ -44,7 +44,7 @@ def describe_query(groups: Groups, sources: Mapping[str, str]) -> str:
 
     def describe_term(term: WhereTerm) -> str:
         if isinstance(term, Comparison):
-            return f"a number {term.operator} {term.bound} in {sources[term.name]}"
+            return f"a number {term.operator.lstrip('~')} {term.bound} in {sources[term.name]}"
         values = " or ".join(map(_format_value, term_values(term, sources[term.name])))
         return f"{'anything but ' * term.is_negated}{values} in {sources[term.name]}"
 

@@ -15,6 +15,7 @@ import click
 from cute_logger.client import AsyncClient, SearchPage
 from cute_logger.client.api.terms import TypedTerm, is_ambiguous
 from cute_logger.client.arguments import checked_patterns
+from cute_logger.client.internal import no_record_has_field
 from cute_logger.common.patterns import Patterns
 from cute_logger.common.where import Comparison, FieldTerm, Groups, TermLiteral, source_named
 
@@ -195,7 +196,7 @@ def _filter_suffix(options: Filters) -> str:
     """Return the end of a note about a search, which names its texts and `--level`."""
     text, level = options.get("contains"), options.get("level")
     end = "" if text is None else f", and the text {json.dumps(text, ensure_ascii=False)}"
-    if (excluded := options.get("excludes")) is not None:
+    for excluded in options.get("excludes", ()):
         end += f", without the text {json.dumps(excluded, ensure_ascii=False)}"
     return end if level is None else f"{end}, and the level {level} or above"
 
@@ -246,7 +247,7 @@ async def _search_by_query(
 async def _check_field(client: AsyncClient, stream: str, name: str, options: Filters) -> None:
     """Refuse a name that no record in the range has as a field: it is probably a misspelt index."""
     times = {"from_time": options["from_time"], "to_time": options["to_time"]}
-    if await client._no_record_has_field(stream, name, **times):
+    if await no_record_has_field(client, stream, name, **times):
         raise click.ClickException(
             f"stream {stream} has no index {name}, and none of these records has such a field"
         )

@@ -10,8 +10,9 @@ from msgspec import UNSET
 from cute_logger.client import Record
 from cute_logger.client.api.record_filter import RecordFilter
 from cute_logger.client.global_order.options import Headers
-from cute_logger.common.contains import contains_filter, excluded_text
+from cute_logger.common.contains import contains_filter, excluded_texts
 from cute_logger.common.headers import to_stored
+from cute_logger.common.type_mismatch import TypeMismatch
 from cute_logger.common.where import field_names, source_named
 from cute_logger.node.requests.queries import field_filter
 from cute_logger.replication.streams.search.filter import Filter
@@ -36,8 +37,12 @@ def predicate(
     headers: Headers | None,
     times: range,
     indexes: Mapping[str, str],
+    report: Callable[[Collection[TypeMismatch]], None],
 ) -> Predicate | None:
-    """Return the test for options that a node has accepted. `indexes` has sources by name."""
+    """Return the test for options that a node has accepted. `indexes` has sources by name.
+
+    `report` gets the terms that miss values because of their type.
+    """
     if (wanted, key, headers, times) == (None, None, None, ALL_TIMES):
         return None
     wanted = wanted or RecordFilter(None, False)
@@ -45,15 +50,20 @@ def predicate(
     items = build_items(where, {name: source_named(name, indexes) for name in field_names(where)})
     query, text = Query(items), wanted.contains
     contains = None if text is None else contains_filter(text, wanted.ignore_case)
-    text = wanted.excludes
-    excludes = None if text is None else excluded_text(text, wanted.ignore_case)
+    excludes = excluded_texts(wanted.excludes or (), wanted.ignore_case)
     key = key.encode(errors="surrogateescape") if isinstance(key, str) else key
     named = ((n, frozenset([v] if isinstance(v, str) else v)) for n, v in (headers or {}).items())
     rest = Filter(None, contains, key, times, frozenset(named), excludes)
+    mismatches: set[TypeMismatch] = set()
+    query.report_mismatches(mismatches)
 
     def accepts(each: Record) -> bool:
         stored = to_stored(each.headers)
         record = StoredRecord(each.offset, each.timestamp, each.key, each.value, stored)
-        return rest.accepts(record) and query.accepts(record)
+        reported = len(mismatches)
+        is_match = rest.accepts(record) and query.accepts(record)
+        if len(mismatches) > reported:
+            report(tuple(mismatches))
+        return is_match
 
     return accepts

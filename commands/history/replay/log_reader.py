@@ -9,6 +9,7 @@ from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime
+from functools import partial
 from time import monotonic
 
 from cute_logger.client import LogGap, LogPage, StreamInfo
@@ -16,6 +17,7 @@ from cute_logger.client.api.read_options import to_epoch_ms
 from cute_logger.client.arguments import checked_patterns
 from cute_logger.client.errors import Gap, UnknownStream
 from cute_logger.client.global_order.options import LogOptions
+from cute_logger.client.internal import all_gaps
 
 from ..cluster import Cluster, is_compacted
 from .copies import FRESH_S, Copies, Copy, first_since, in_parallel, run
@@ -95,7 +97,7 @@ class LogReader:
     ) -> tuple[list[Trimmed], list[LogGap]]:
         """Return the gaps of the nodes' page that the location may fill, and the others."""
         trims, gaps, moved = [], [], []
-        found = [*page.gaps, *page._earlier_gaps] if page.until > page.after else []
+        found = all_gaps(page) if page.until > page.after else []
         for gap, trim in zip(found, await in_parallel(self._trimmed, found), strict=True):
             is_new = gap.at > page.began
             if trim is not None:
@@ -182,13 +184,17 @@ class LogReader:
     ) -> dict[str, Predicate]:
         """Return the filter of each stream by name; none if the read has no filter."""
         fields, filters, deleted = field_names_of(options.wanted), {}, []
+        report = partial(self._cluster.report_mismatches, options.streams)
         for partition in partitions:
             name, indexes = partition.catalog.name, dict(partition.indexes or {})
             try:
                 indexes = await self._cluster.indexes(name) if fields else {}
             except UnknownStream:
                 deleted.append(partition)
-            if test := predicate(options.wanted, options.key, options.headers, ALL_TIMES, indexes):
+            test = predicate(
+                options.wanted, options.key, options.headers, ALL_TIMES, indexes, report
+            )
+            if test is not None:
                 filters[name] = test
         if deleted:
             await self._check_index_names(deleted, options)

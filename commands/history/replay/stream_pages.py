@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from itertools import islice
 from operator import attrgetter
 from time import monotonic
@@ -202,7 +203,8 @@ class StreamPages:
     async def _predicate(self, stream: str, options: ReadOptions) -> Predicate | None:
         times = time_range(options.from_time, options.to_time)
         indexes = await self._cluster.indexes(stream) if field_names_of(options.wanted) else {}
-        return predicate(options.wanted, options.key, None, times, indexes)
+        report = partial(self._cluster.report_mismatches, stream)
+        return predicate(options.wanted, options.key, None, times, indexes, report)
 
 
 async def _whole_hole(

@@ -13,6 +13,7 @@ from aiohttp import web
 from msgspec import UNSET, Meta, UnsetType
 
 from cute_logger.common.moments import END_MS
+from cute_logger.common.type_mismatch import TypeMismatch, listed_mismatches
 from cute_logger.common.units import parse_span_ms
 from cute_logger.replication.api.decoder import RECORD_WEIGHT
 from cute_logger.replication.api.indexes import SearchResult
@@ -46,8 +47,8 @@ class CountQuery(TopicQuery, frozen=True, kw_only=True):
     """Count only records whose field `level` is this level, such as `warning`, or a higher one."""
     contains: str | UnsetType = UNSET
     """Count only records whose value contains this text, also where JSON has escaped it."""
-    excludes: str | UnsetType = UNSET
-    """Count only records that `contains` would not select for this text."""
+    excludes: str | tuple[str, ...] | UnsetType = UNSET
+    """Count only records that `contains` would not select for this text, or any of several."""
     ignore_case: Literal[0, 1] = 0
     """If 1, `contains` and `excludes` ignore case, by Unicode's case folding."""
     from_time: Count | str | UnsetType = UNSET
@@ -99,6 +100,8 @@ class CountPage(msgspec.Struct):
     is counted."""
     terms: list[list[ParsedTerm]] | UnsetType
     """The terms of `where`, in the groups that `or` separates."""
+    type_mismatches: list[TypeMismatch] | UnsetType = UNSET
+    """The terms that missed values because of their type; missing if there are none."""
 
 
 async def count_records(request: Request, query: CountQuery) -> web.StreamResponse:
@@ -139,6 +142,7 @@ async def count_records(request: Request, query: CountQuery) -> web.StreamRespon
             result.lag_ms,
             partitions_of(request, name),
             parsed_terms(request, result.partition or name, query.where),
+            listed_mismatches(budget.mismatches),
         )
         weight = RECORD_WEIGHT // 4 * len(result.counts)
         body = await replica.reads.decoder.run(weight, partial(_encode_page, page, result, step_ms))

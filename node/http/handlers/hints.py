@@ -22,8 +22,8 @@ class HintQuery(StreamQuery, frozen=True, kw_only=True):
     """The lowest level, as in a read."""
     contains: str | None = None
     """The text to search for, as in a read."""
-    excludes: str | None = None
-    """The text to exclude, as in a read."""
+    excludes: str | tuple[str, ...] | None = None
+    """The texts to exclude, as in a read."""
 
 
 class FilterHints(msgspec.Struct):

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
 from typing import Final, TypeVar
 
+from cute_logger.common.type_mismatch import TypeMismatch
 from cute_logger.common.units import KiB
 from cute_logger.replication.streams.search.filter import Filter
 from cute_logger.replication.streams.search.parts import ON_LOOP_BYTES
@@ -32,6 +33,8 @@ class PageBudget:
 
     def __init__(self, context: Context) -> None:
         self.held_bytes = 0
+        self.mismatches: set[TypeMismatch] = set()
+        """The terms that missed values because of their type; a page's scans all report here."""
         self._context = context
 
     def hold(self, size: int) -> None:

@@ -380,6 +380,7 @@ class _PageBuilder:
         sources = reads.sources_in(stream, self._names) if self._names else {}
         if (key := tuple(sources.values())) not in self._queries:
             self._queries[key] = Query(build_items(wanted.where, sources), wanted)
+            self._queries[key].report_mismatches(self._page.budget.mismatches)
         return self._queries[key]
 
     async def _records_of(self, part: Part) -> tuple[list[StoredRecord], int]:

@@ -61,8 +61,8 @@ class LogQuery(LevelQuery, frozen=True, kw_only=True, dict=True):
     Escape a comma or a backslash in a value with a backslash. Several names must all match."""
     contains: str | UnsetType = UNSET
     """Return only records whose value contains this text, also where JSON has escaped it."""
-    excludes: str | UnsetType = UNSET
-    """Return only records that `contains` would not select for this text."""
+    excludes: str | tuple[str, ...] | UnsetType = UNSET
+    """Return only records that `contains` would not select for this text, or any of several."""
     ignore_case: Literal[0, 1] = 0
     """If 1, `contains` and `excludes` ignore case, by Unicode's case folding."""
     where: str | UnsetType = UNSET

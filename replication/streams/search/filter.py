@@ -21,18 +21,18 @@ class Filter(NamedTuple):
     """Timestamps in ms."""
     headers: frozenset[tuple[str, frozenset[str]]] = frozenset()
     """Names of headers, each with the values that it may have."""
-    excludes: Contains | None = None
-    """A text that the value must not contain."""
+    excludes: tuple[Contains, ...] = ()
+    """Texts that the value must not contain."""
 
     @property
     def is_search(self) -> bool:
         """True if the filter looks into values, by fields or by text."""
-        return self.where is not None or self.contains is not None or self.excludes is not None
+        return self.where is not None or self.contains is not None or bool(self.excludes)
 
     @property
     def is_metered(self) -> bool:
         """True if scanned bytes count against a quota. `contains`, keys and times are exempt."""
-        return self.where is not None or self.excludes is not None
+        return self.where is not None or bool(self.excludes)
 
     def accepts(self, record: StoredRecord) -> bool:
         """Return whether the record meets all conditions but `where`."""
@@ -44,7 +44,7 @@ class Filter(NamedTuple):
             (self.times is None or record.timestamp in self.times)
             and (self.key is None or record.key == self.key)
             and (self.contains is None or self.contains.matches(record.value))
-            and (self.excludes is None or not self.excludes.matches(record.value))
+            and not (self.excludes and any(text.matches(record.value) for text in self.excludes))
         )
 
 

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import Final, Protocol, TypeVar
 
+from cute_logger.common.type_mismatch import TypeMismatch
 from cute_logger.storage.batches.batch import Batch
 from cute_logger.storage.batches.codec import CODEC_KAFKA
 from cute_logger.storage.batches.kafka import decompressed_size
@@ -112,6 +113,8 @@ class Budget(Protocol):
 
     has_quota: bool
     """True if `charge` can make the node refuse the caller's next request."""
+    mismatches: set[TypeMismatch]
+    """The terms that have missed a value of the page's range because of its type."""
 
     @property
     def step_cost(self) -> int:
@@ -283,8 +286,12 @@ def _add_rows(
     count = _PIECE_BYTES // max(rows.size // rows.batch.count, RECORD_BYTES) or 1
     if len(left) > 1 and any(each.is_array for each in page.sources(wanted)):
         count = count // VALUE_COST or 1
+
+    def accepts(number: int) -> bool:
+        return is_match(wanted, rows.record(number))
+
     while left:
-        numbers = left[:count] if sieve is None else sieve.select(rows, left[:count])
+        numbers = left[:count] if sieve is None else sieve.select(rows, left[:count], accepts)
         if sieve is None or not sieve.is_exact:
             numbers = [each for each in numbers if is_match(wanted, rows.record(each))]
         if numbers and (refused := page.add(rows, numbers)) is not None:

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
 from functools import cached_property
-from operator import not_
+from operator import ne, not_
 from typing import Final
 
+from cute_logger.common.type_mismatch import TypeMismatch
 from cute_logger.storage.batches.record import StoredRecord
 from cute_logger.storage.indexes.leapfrog import Items
 from cute_logger.storage.indexes.members import Cell, to_cell
@@ -15,6 +16,7 @@ from cute_logger.storage.indexes.values import TEXT, UNKNOWN, UNKNOWN_NEEDLE, So
 from ..indexes.filter_content import FilterContent
 from ..indexes.tree_content import TreeContent
 from .filter import NO_FILTER, Filter
+from .mismatches import TypeCheck
 from .parts import Reader, index_cached_records
 from .sieve import Sieve
 
@@ -27,6 +29,9 @@ class Term:
 
     A negated term matches all other records, and has neither `tree` nor `filters`.
     """
+
+    type_check: TypeCheck | None = None
+    """None if the term cannot miss a value because of its type."""
 
     def __init__(
         self,
@@ -69,6 +74,12 @@ class Term:
         found = map(self.cells.__contains__, cells)
         return map(not_, found) if self.is_negated else found
 
+    def mismatches(self, values: Collection[Value]) -> Collection[TypeMismatch]:
+        """Return the reports of the values whose type decides the result of `accepts`."""
+        if self.type_check is None or self.accepts(values) != self.is_negated:
+            return ()
+        return self.type_check.mismatches([*map(to_cell, values)]).values()
+
     def include_unknown(self) -> None:
         """Match the placeholders of undecodable records too."""
         self.values |= {UNKNOWN}
@@ -89,7 +100,16 @@ class Query:
     An item without terms matches every record.
     """
 
-    __slots__ = ("_items", "_sieve", "filter", "plan_items", "values_seen")
+    __slots__ = (
+        "_has_conditions",
+        "_items",
+        "_mismatches",
+        "_sieve",
+        "checks",
+        "filter",
+        "plan_items",
+        "values_seen",
+    )
 
     def __init__(
         self, items: Sequence[Sequence[Term]], wanted: Filter = NO_FILTER, key: Term | None = None
@@ -100,8 +120,28 @@ class Query:
         self.plan_items = self._items if key is None else [[key, *each] for each in self._items]
         """The terms whose indexes a search may use."""
         self.filter = wanted
+        self._has_conditions = wanted is not NO_FILTER and wanted != Filter(wanted.where)
+        """True if the filter tests more than the items do."""
         self._sieve: Sieve | None = None
         self.values_seen = 0
+        self.checks: dict[Term, TypeCheck] = {}
+        """The terms that are still checked for values of another type."""
+        self._mismatches: set[TypeMismatch] | None = None
+
+    def report_mismatches(self, found: set[TypeMismatch]) -> None:
+        """Add to `found` the terms that miss a value because of its type; call before a scan."""
+        self._mismatches = found
+        self.checks = {
+            term: term.type_check
+            for item in self._items
+            for term in item
+            if term.type_check is not None and not term.type_check.is_reported(found)
+        }
+
+    def points_of(self, term: Term) -> list[bytes]:
+        """Return the values to look up for a term: its own, and those that its check looks for."""
+        check = self.checks.get(term)
+        return term.points if check is None else sorted({*term.points, *check.points})
 
     @property
     def sources(self) -> Collection[Source]:
@@ -119,7 +159,7 @@ class Query:
     def sieve(self) -> Sieve | None:
         """The batch form of `accepts`; None for terms without a filter, as in a condition."""
         if self._sieve is None and (self.filter != NO_FILTER or self._items == [[]]):
-            self._sieve = Sieve(self._items, self.filter)
+            self._sieve = Sieve(self._items, self.filter, self._mismatches)
         return self._sieve
 
     @property
@@ -128,9 +168,10 @@ class Query:
 
     def accepts(self, record: StoredRecord) -> bool:
         """Return whether the record matches. This defines the result of every scan."""
-        if self.filter is not NO_FILTER and not self.filter.accepts(record):
+        if self._has_conditions and not self.filter.accepts(record):
             return False
         found: dict[int, Collection[Value]] = {}
+        is_match = False
         for item in self._items:
             for term in item:
                 values = found.get(id(term.source))
@@ -140,8 +181,36 @@ class Query:
                 if not term.accepts(values):
                     break
             else:
-                return True
-        return False
+                is_match = True
+                break
+        for term, check in self.checks.items():
+            # A value of another type makes `!=` match, and any other term fail.
+            values = found.get(id(term.source)) if term.is_negated == is_match else None
+            if values and check.has_mismatch(values):
+                self._check_types(record, found, is_match=is_match)
+                break
+        return is_match
+
+    def _check_types(
+        self, record: StoredRecord, known: dict[int, Collection[Value]], *, is_match: bool
+    ) -> None:
+        """Report the terms because of whose types the record is, or is not, a match."""
+        for source in self.sources:
+            if id(source) not in known:
+                known[id(source)] = source.values(record)
+                self.values_seen += len(known[id(source)])
+        causes: set[TypeMismatch] = set()
+        for item in self._items:
+            verdicts = [term.accepts(known[id(term.source)]) for term in item]
+            reports = [term.mismatches(known[id(term.source)]) for term in item]
+            passes_untyped = all(map(ne, verdicts, map(bool, reports)))
+            if passes_untyped and is_match:
+                return
+            if passes_untyped != all(verdicts):
+                causes.update(*reports)
+        if causes and self._mismatches is not None:
+            self._mismatches.update(causes)
+            self.report_mismatches(self._mismatches)
 
     def may_be_in(self, body: bytes) -> bool:
         """Return False if a batch with this uncompressed body certainly has no match."""
@@ -165,7 +234,7 @@ class Query:
         index_cached_records(used, reader, end)
         items = []
         for item in self.plan_items:
-            trees = [(term.tree, term.points) for term in item if term.tree is not None]
+            trees = [(term.tree, self.points_of(term)) for term in item if term.tree is not None]
             # One that is still being built would hold back those that are ready.
             trees = [each for each in trees if each[0].is_ready] or trees
             terms = [(view, points) for tree, points in trees if (view := tree.view()) is not None]

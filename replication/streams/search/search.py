@@ -59,6 +59,10 @@ class Search(Scan):
         counts: FilterCounts,
         skip: TimeSkip,
     ) -> None:
+        if page.budget is not None:
+            query.report_mismatches(page.budget.mismatches)
+        if query.checks and any(term.is_negated for term in query.checks):
+            identity = None  # a remembered match would not be checked for its type
         super().__init__(stream, query, page, shared, identity)
         self._query = query
         self._counts_hits = isinstance(page, CountingPage)
@@ -137,6 +141,7 @@ class Search(Scan):
                     first = hits[0] + self._is_down
                     offsets = remainder(self._retained(offsets), first, self._is_down)
                 return await self._scan(offsets)
+            checks = len(self._query.checks)
             done = await self._add_hits(hits)
             self._retained(offsets)  # hits that were trimmed meanwhile have been skipped
             if done < len(hits):
@@ -145,6 +150,9 @@ class Search(Scan):
                 return rest
             if self._misses >= _BLOCKS_FROM_MISSES and span < _BLOCKS_DISTANCE * len(hits):
                 self._skip.may_read = True
+            if len(self._query.checks) < checks:  # stop looking up the values of the other type
+                narrower, covered = self._query.indexed_terms(self._reader, 0)
+                items = narrower if covered >= rest.stop else items
             offsets = rest
         # Entries of compacted records stay until the tree is rebuilt; their segments may be tiny.
         is_stale = not page.records and self._fetched.records.get(hits[-1]) is None
@@ -262,7 +270,8 @@ class Search(Scan):
     async def _count_skipped(self, rows: list[FilterName]) -> int:
         """Return how many leading segments in `rows` their Bloom filters rule out."""
         assert self._filter_term is not None
-        content, points = self._filter_term.filters, self._filter_term.points
+        content = self._filter_term.filters
+        points = self._query.points_of(self._filter_term)
         assert content is not None
         ref = content.ref
 

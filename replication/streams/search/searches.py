@@ -30,6 +30,7 @@ from .by_value import ValueSearch
 from .cursors import Cursor, decode_cursor, encode_cursor
 from .filter import Filter
 from .key_lookup import Inconclusive, seek_last
+from .mismatches import index_check, range_check
 from .parts import ON_LOOP_BYTES, Budget, FilterCounts, Page, Reader
 from .query import Query, Term
 from .record_loader import KnownMatches, RecordCache
@@ -101,13 +102,17 @@ class Searches:
         identity = stream.id, definition.id, digest
         position: int | Hit | None
         if terms.eq is None:
-            tree, hurry = self._indexer.tree(stream, definition.id), self._indexer.poll_soon
-            by_value = ValueSearch(
-                stream, terms, page, self._context(), identity, tree=tree, hurry=hurry
-            )
+            if at is None and budget is not None and (check := range_check(index, terms)):
+                other_type, mismatch = check
+                sample = Page(1, 1, budget=budget)
+                others = Terms(other_type, terms.source)
+                await self._by_value(stream, definition, others, sample, None).after(None)
+                if sample.records:
+                    budget.mismatches.add(mismatch)
+            by_value = self._by_value(stream, definition, terms, page, identity)
             position = await by_value.after(at.hit if at is not None else None)
         else:
-            query = Query([[self._term(stream, definition, [terms.eq])]])
+            query = Query([[self._term(stream, index, definition, [terms.eq])]])
             search = self.build_search(stream, query, page, identity)
             if asked.is_descending:
                 position = await search.fill_descending(
@@ -119,6 +124,13 @@ class Searches:
             return page.records, None
         next_cursor = encode_cursor(stream.id, definition.id, digest, applied_index, position)
         return page.records, next_cursor
+
+    def _by_value(
+        self, stream: Stream, index: IndexDefinition, terms: Terms, page: Page, identity: Hashable
+    ) -> ValueSearch:
+        tree = self._indexer.tree(stream, index.id)
+        hurry = self._indexer.poll_soon
+        return ValueSearch(stream, terms, page, self._context(), identity, tree=tree, hurry=hurry)
 
     async def newest(self, stream: Stream, key: bytes, as_of: int | None) -> StoredRecord:
         """Return the newest record of the key, at or below offset `as_of`.
@@ -271,7 +283,8 @@ class Searches:
             return self._key_term(stream, [text_value(key) for key, _ in asked.values])
         definition = index_definition(stream, asked.index, topic)
         source = value_extractor(definition.on)
-        return self._term(stream, definition, [parse_term(*each, source) for each in asked.values])
+        values = [parse_term(*each, source) for each in asked.values]
+        return self._term(stream, asked.index, definition, values)
 
     def _with_index(self, stream: Stream, on: str, term: Term) -> Term:
         """Return the term with the stream's best index on the source `on`, if one can serve it."""
@@ -281,12 +294,13 @@ class Searches:
             term.filters = self._indexer.filters(stream, index_id)
         return term
 
-    def _term(self, stream: Stream, index: IndexDefinition, values: list[Value]) -> Term:
-        tree, filters = (
-            self._indexer.tree(stream, index.id),
-            self._indexer.filters(stream, index.id),
-        )
-        return Term(value_extractor(index.on), values, tree, filters)
+    def _term(self, stream: Stream, name: str, index: IndexDefinition, values: list[Value]) -> Term:
+        tree = self._indexer.tree(stream, index.id)
+        filters = self._indexer.filters(stream, index.id)
+        term = Term(value_extractor(index.on), values, tree, filters)
+        if term.source.is_json:
+            term.type_check = index_check(name, values)
+        return term
 
     # ---- keys
 

@@ -82,6 +82,11 @@ class Terms:
         given = {"eq": self.eq, "ge": self._ge, "lt": self._lt}
         return {name: _TYPES[value.rank] for name, value in given.items() if value is not None}
 
+    def bounds(self) -> dict[str, Value]:
+        """Return the bounds of a range by operator, `>=` and `<`."""
+        given = {">=": self._ge, "<": self._lt}
+        return {operator: value for operator, value in given.items() if value is not None}
+
     def span(self) -> tuple[bytes, bytes]:
         """Return the range `[low, high)` of tree keys that a range or prefix may accept."""
         assert self.eq is None

@@ -12,6 +12,7 @@ from ...model.partitions import base_stream_name
 from ...state.stream import Stream
 from ..indexes.tree_content import value_extractor
 from .comparison import ComparisonTerm
+from .mismatches import equality_check
 from .query import Term
 
 
@@ -43,4 +44,7 @@ def _parse_term(term: WhereTerm, on: str) -> Term:
     if isinstance(term, Comparison):
         return ComparisonTerm(source, term)
     values = [(text_value if v.is_text else source.parse)(v.text.encode()) for v in term.values]
-    return Term(source, values, is_negated=term.is_negated)
+    parsed = Term(source, values, is_negated=term.is_negated)
+    if source.is_json:
+        parsed.type_check = equality_check(term, values)
+    return parsed

@@ -384,3 +384,16 @@ async def test_compaction_is_no_hole(start_node: Callable, tmp_path: Path) -> No
         await log.alter_stream("logs", {"cleanup.policy": "delete"})
         await site.trim()
         assert (await site.start(), await printed(site, "logs")) == (3, "c")
+
+
+async def test_type_mismatches_in_trimmed_records_are_reported(
+    site: Site, replay: AsyncClient, caplog: pytest.LogCaptureFixture
+) -> None:
+    values = ['{"n": "7"}', '{"n": 8}', '{"n": 9}']
+    await site.log.produce("logs", [Record(each, timestamp=OLD_MS) for each in values], create=True)
+    await site.copy(pattern="logs*")
+    await site.log.trim("logs", 3)
+    for read, name in ((replay.read, "logs"), (replay.read_log, "logs*")):
+        assert len(await read(name, where="n>5")) == 2
+        assert f"in {name}, n>5 skipped numbers that are stored as text" in caplog.text
+        assert text_of(await read(name, where="n~>5", excludes=["8", "9"])) == values[0]

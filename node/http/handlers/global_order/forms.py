@@ -20,6 +20,7 @@ import msgspec
 from msgspec import UNSET, UnsetType
 from msgspec.structs import astuple
 
+from cute_logger.common.type_mismatch import TypeMismatch
 from cute_logger.node.requests.reads.log_pages import Piece
 from cute_logger.node.requests.reads.pages import PackedRecord, TextRecord, as_packed, as_text
 
@@ -96,6 +97,8 @@ class LogPage(msgspec.Struct, Generic[R]):
     emptied: list[str] | UnsetType = UNSET
     """Up to 16 streams that were deleted once trims had emptied them, as by `delete.idle.ms`, the
     latest first. Only with `after=0`, and only if there are such streams."""
+    type_mismatches: list[TypeMismatch] | UnsetType = UNSET
+    """The terms that missed values because of their type; missing if there are none."""
 
 
 def text_records(piece: Piece, *, is_down: bool = False) -> Iterator[TextLogRecord]:

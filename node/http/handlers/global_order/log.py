@@ -10,6 +10,7 @@ from typing import Any
 from aiohttp import web
 from msgspec import UNSET
 
+from cute_logger.common.type_mismatch import TypeMismatch, listed_mismatches
 from cute_logger.node.requests.admission.time_slices import PAGE_US
 from cute_logger.node.requests.reads import log_pages
 from cute_logger.node.requests.reads.cursor_validation import check_cursor_history
@@ -128,6 +129,7 @@ async def _page_or_wait(
     deadline = loop.time() + query.wait_ms / 1000
     # A reader without a cursor reads what is retained: only removals while it waits are gaps.
     is_new = not query.after
+    mismatches: set[TypeMismatch] = set()
     while True:
         page = await read_log_page(context, caller, query, wanted, as_bodies=as_bodies)
         try:
@@ -135,6 +137,8 @@ async def _page_or_wait(
         except BaseException:
             page.budget.release()
             raise
+        page.budget.mismatches |= mismatches
+        mismatches = page.budget.mismatches
         left_s = deadline - loop.time()
         if page.count or page.gaps or page.has_more or page.next >= wanted.until or left_s <= 0:
             return page
@@ -159,6 +163,7 @@ def _page_metadata(request: Request, page: log_pages.LogPage, wanted: Range) -> 
         term=status.term,
         lag_ms=status.lag_ms,
         applied_term=status.applied_term,
+        type_mismatches=listed_mismatches(page.budget.mismatches),
     )
 
 

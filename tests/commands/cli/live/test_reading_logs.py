@@ -374,7 +374,7 @@ async def test_mistakes_with_comparisons_and_exclusions_are_explained(shell: She
         ("search logs 'n>99' --excludes a", 0, 'a number > 99 in value:/n, without the text "a"'),
         ("search logs 'millis>5'", 1, "none of these records has such a field"),
         ("count logs 'trace_id>0' 'service>0'", 0, "only numbers can be compared"),
-        ("count logs --excludes a --excludes b", 2, "expected one text, got 2"),
+        ("search logs 'n>99' --excludes a --excludes b", 0, '"a", without the text "b"'),
         ("count logs --excludes ''", 2, "would exclude every record"),
         ("count logs --excludes 'mail|pay'", 0, "the excluded text is literal"),
     ):
