@@ -4,6 +4,7 @@ import { get } from "./api.js";
 import { pathOf } from "./reading.js";
 import { rest } from "./store.js";
 import { useEffect, useState } from "./vendor/preact.js";
+import { mergeMismatches } from "./views/mismatches.js";
 import { withFilter } from "./views/query.js";
 
 const PAGES = 40; // About a million lines; then the user must ask for more.
@@ -16,7 +17,7 @@ const BUSY_MS = 1_000;
  * Count the records that `asked` selects in all partitions, the newest first. `groups` has `by` and
  * perhaps `step`; without it nothing is counted yet. With `asked.follow` the count is repeated.
  *
- * Returns `{entries, isBusy, isPartial, more, problem}`. An entry is `{time, value, value_b64, count}`.
+ * Returns `{entries, mismatches, isBusy, isPartial, more, problem}`. An entry is `{time, value, value_b64, count}`.
  */
 export function useCounts(stream, asked, groups) {
   const [state, setState] = useState({ entries: [], isBusy: true });
@@ -44,8 +45,8 @@ async function repeat(path, isLive, signal, show) {
   }
 }
 
-async function add(path, sums, cursor, pages, signal, show) {
-  const showSums = (facts) => show({ entries: [...sums.values()], isPartial: cursor !== null, ...facts });
+async function add(path, sums, cursor, pages, signal, show, mismatches = []) {
+  const showSums = (facts) => show({ entries: [...sums.values()], mismatches, isPartial: cursor !== null, ...facts });
   try {
     do {
       const page = await pageAt(cursor === null ? path : `${path}&cursor=${encodeURIComponent(cursor)}`, signal);
@@ -54,11 +55,12 @@ async function add(path, sums, cursor, pages, signal, show) {
         sums.set(key, { ...group, count: count + (sums.get(key)?.count ?? 0) });
       }
       cursor = page.cursor;
+      mismatches = mergeMismatches(mismatches, page.type_mismatches);
       showSums({ isBusy: true });
     } while (cursor !== null && (pages -= 1) > 0 && sums.size < ENTRIES_MAX);
     const more = () => {
       showSums({ isBusy: true });
-      add(path, sums, cursor, Infinity, signal, show);
+      add(path, sums, cursor, Infinity, signal, show, mismatches);
     };
     showSums({ more: cursor !== null && sums.size < ENTRIES_MAX ? more : null });
   } catch (problem) {

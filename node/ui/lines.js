@@ -65,7 +65,8 @@ function parsed(record) {
   const parts = Object.keys(NAMES).map((part) => line[part]);
   line.rest = fields.filter((field) => !parts.includes(field));
   const hasLevel = levelOf(line.level?.value) !== "other";
-  const hasOrigin = Boolean(line.level || line.service) || labels.has("logger") || line.message?.label === "log";
+  const isShipped = labels.has("host") && labels.has("file"); // An access log has neither level nor service.
+  const hasOrigin = Boolean(line.level || line.service) || isShipped || labels.has("logger") || line.message?.label === "log";
   const isEvent = line.message?.label === "event";
   line.isLog = line.message ? (isEvent ? hasLevel : hasOrigin) : hasLevel && typeof line.level.value === "string";
   return line;

@@ -3,6 +3,7 @@
 import { Problem, follow, get } from "./api.js";
 import { rest } from "./store.js";
 import { useEffect, useRef, useState } from "./vendor/preact.js";
+import { mergeMismatches } from "./views/mismatches.js";
 import { searchByQuery, timeOf, withFilter } from "./views/query.js";
 import { hasText, withText } from "./views/text_search.js";
 
@@ -19,10 +20,11 @@ export const pathOf = (stream) => `v1/streams/${encodeURIComponent(stream.name)}
 /**
  * `asked`: `{by, q, index, type, level, from, to, order, contains, excludes, ignore_case, all}`, as in the address.
  *
- * Returns `{records, isBusy, problem, more, pages}`.
+ * Returns `{records, mismatches, isBusy, problem, more, pages}`.
  */
 export function usePages(stream, asked) {
   const [state, setState] = useState({ records: [], isBusy: true });
+  const [mismatches, setMismatches] = useState([]);
   const under = useRef();
   const load = async (old, next) => {
     under.current?.abort();
@@ -34,6 +36,7 @@ export function usePages(stream, asked) {
     try {
       for (let isBusy = true; isBusy && !signal.aborted; ) {
         const page = await look(stream, asked, next, signal, left);
+        if (!signal.aborted) setMismatches((known) => mergeMismatches(known, page.mismatches));
         [old, next] = [[...old, ...page.records], page.next];
         isBusy = next !== null && old.length < wanted && left.pages > 0;
         if (!signal.aborted) setState(isBusy ? { records: old, isBusy } : { records: old, next });
@@ -43,6 +46,7 @@ export function usePages(stream, asked) {
     }
   };
   useEffect(() => {
+    setMismatches([]);
     load([], null);
     return () => under.current.abort();
   }, [stream.id, JSON.stringify(asked)]);
@@ -54,18 +58,20 @@ export function usePages(stream, asked) {
       yield page.records;
     } while (page.next !== null);
   }
-  return { ...state, pages, more: next == null ? null : () => load(records, next) };
+  return { ...state, mismatches, pages, more: next == null ? null : () => load(records, next) };
 }
 
 /** Return the next page that has records, `next` being where to continue, or null at the end. */
 async function look(stream, asked, next, signal, left = { pages: PAGES }) {
   let page = { records: [], next };
+  let mismatches = [];
   while (left.pages > 0) {
     left.pages -= 1;
     page = await (coversAll(stream, asked) ? fromAll : fromOne)(stream, asked, page.next, signal);
+    mismatches = mergeMismatches(mismatches, page.mismatches);
     if (page.records.length || page.next === null) break;
   }
-  return page;
+  return { ...page, mismatches };
 }
 
 /** Whether a search covers all partitions; an offset belongs to one. */
@@ -77,12 +83,15 @@ const fromOne = (stream, asked, next, signal) =>
 /** Merge the partitions by time. `known` has each one's position, and its records that are not shown yet. */
 async function fromAll(stream, asked, known, signal) {
   const parts = [];
+  let mismatches = [];
   for (const [partition, each] of stream.all.entries()) {
     let { records, next } = known?.[partition] ?? { records: [] };
     if (!records.length && next !== null) {
       // Indexes are named as in the first partition.
       const source = ["index", "query"].includes(asked.by) ? stream.all[0] : each;
-      ({ records, next } = await fromOne(source, { ...asked, partition }, next ?? null, signal));
+      const page = await fromOne(source, { ...asked, partition }, next ?? null, signal);
+      ({ records, next } = page);
+      mismatches = mergeMismatches(mismatches, page.mismatches);
     }
     parts.push({ records: records.map((record) => ({ ...record, stream: each.name })), next });
   }
@@ -91,8 +100,8 @@ async function fromAll(stream, asked, known, signal) {
   const records = [];
   for (;;) {
     const open = parts.filter((part) => part.records.length || part.next !== null);
-    if (!open.length) return { records, next: null };
-    if (open.some((part) => !part.records.length)) return { records, next: parts };
+    if (!open.length) return { records, next: null, mismatches };
+    if (open.some((part) => !part.records.length)) return { records, next: parts, mismatches };
     records.push(open.reduce(earlier).records.shift());
   }
 }
@@ -120,7 +129,7 @@ async function search(stream, asked, cursor, signal) {
   if (type) query.set("type", type);
   if (cursor !== null) query.set("cursor", cursor);
   const page = await get(`${pathOf(stream)}/search?${query}`, { signal });
-  return { records: page.records, next: page.cursor };
+  return { records: page.records, next: page.cursor, mismatches: page.type_mismatches };
 }
 
 const byQuery = (stream, asked, cursor, signal) =>
@@ -189,12 +198,14 @@ async function lap(stream, from, position, signal, show) {
  * `group` and `origin` select dead letters. A time in `until` selects records by their own time;
  * with `jump` only those before the first later record.
  *
- * Returns `{records, streams, trimmed, isBusy, hasSkipped, problem, more, pages}`.
+ * Returns `{records, streams, trimmed, mismatches, isBusy, hasSkipped, problem, more, pages}`.
  */
 export function useLog(asked, isFollowing) {
   const [state, setState] = useState({ records: [], isBusy: true });
   const [stop] = useState(() => new AbortController());
   const { signal } = stop;
+  const [mismatches, setMismatches] = useState([]);
+  const report = (page) => setMismatches((known) => mergeMismatches(known, page.mismatches));
   const attempt = async (step) => {
     try {
       await step();
@@ -205,6 +216,7 @@ export function useLog(asked, isFollowing) {
   const older = async (old, from) => {
     setState((known) => ({ ...known, isBusy: true }));
     const page = await lookDown(asked, from, signal);
+    report(page);
     setState({ records: [...old, ...page.records], streams: page.streams, trimmed: page.trimmed, next: nextOf(page) });
   };
   const live = async () => {
@@ -213,6 +225,7 @@ export function useLog(asked, isFollowing) {
       await attempt(async () => {
         // The newest page, once a second: however fast records come, a reader gets no more.
         const page = await lookDown(asked, after === null ? {} : { after }, signal);
+        report(page);
         const hasSkipped = after !== null && page.more;
         after = page.until;
         setState((old) => ({
@@ -237,7 +250,7 @@ export function useLog(asked, isFollowing) {
       from = nextOf(page);
     }
   }
-  return { ...state, pages, more: next ? () => attempt(() => older(records, next)) : null };
+  return { ...state, mismatches, pages, more: next ? () => attempt(() => older(records, next)) : null };
 }
 
 const nextOf = (page) => (page.more ? { until: page.next, within: page.within ?? "" } : null);
@@ -259,10 +272,12 @@ async function lookDown(asked, from, signal) {
   if (group) query.set("header.cute-group", group);
   if (origin) query.set("header.cute-stream", origin);
   if (isTime(until)) query.set("to_time", timeOf(until));
+  let mismatches = [];
   for (let pages = 1, top; ; pages += 1) {
     const page = await get(`v1/log?${query}`, { signal });
     top ??= page.until;
-    if (page.records.length || !page.more || pages === PAGES) return { ...page, until: top };
+    mismatches = mergeMismatches(mismatches, page.type_mismatches);
+    if (page.records.length || !page.more || pages === PAGES) return { ...page, until: top, mismatches };
     query.set("until", page.next);
     query.set("within", page.within ?? "");
   }

@@ -8,14 +8,17 @@ addEventListener("hashchange", () => place.set(read()));
 
 function read() {
   const [path, query] = location.hash.replace(/^#?\/?/, "").split("?");
+  const parameters = new URLSearchParams(query);
+  const excludes = parameters.getAll("excludes"); // The only parameter that can be repeated.
   return {
     path: path.split("/").filter(Boolean).map(decodeURIComponent),
-    query: Object.fromEntries(new URLSearchParams(query)),
+    query: { ...Object.fromEntries(parameters), ...(excludes.length > 0 && { excludes }) },
   };
 }
 
 export function link(path, query = {}) {
-  const given = Object.entries(query).filter(([, value]) => value != null && value !== "");
+  const pairs = Object.entries(query).flatMap(([name, values]) => [values].flat().map((value) => [name, value]));
+  const given = pairs.filter(([, value]) => value != null && value !== "");
   const text = new URLSearchParams(given).toString();
   return `#/${path.map(encodeURIComponent).join("/")}${text && `?${text}`}`;
 }

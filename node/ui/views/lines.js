@@ -13,9 +13,10 @@ import { Download } from "./download.js";
 import { Outcome } from "./found.js";
 import { Histogram, countingStep } from "./histogram.js";
 import { LineList } from "./line.js";
+import { Mismatches, mergeMismatches } from "./mismatches.js";
 import { Hints, changed, estimateOf, useTerms, written } from "./query.js";
 import { Removed, startsOf } from "./removed.js";
-import { TextFields, patternOf, textsOf } from "./text_search.js";
+import { TextFields, excludedBy, patternOf, textsOf } from "./text_search.js";
 import { TopValues } from "./top_values.js";
 
 const RANGES = {
@@ -63,7 +64,10 @@ export function Lines({ stream, query, sample }) {
       name,
       narrow,
       pick: (field, isNegated) => narrow(name(field), [field.value], isNegated),
-      top: (field) => change({ ...NOT_AROUND, top: name(field) }),
+      top: (field) => {
+        change({ ...NOT_AROUND, top: name(field) });
+        document.querySelector(".top-values")?.scrollIntoView({ block: "nearest" });
+      },
       around: (record, field) =>
         link(["streams", record.stream], { ...asked, ...NOT_AROUND, show: "lines", around: record.offset, same: field && name(field) }),
     };
@@ -81,6 +85,7 @@ export function Lines({ stream, query, sample }) {
 
 function Finder({ identity, asked, sample, onFind }) {
   const [wanted, setWanted] = useState(asked);
+  const [isExpanded, setIsExpanded] = useState(false); // A narrow screen has only the main fields at first.
   useLayoutEffect(() => setWanted(asked), [identity]); // A new form would lose the focus.
   const set = (changes) => setWanted({ ...wanted, ...changes });
   const find = (changes) => onFind({ ...wanted, top: asked.top, ...NOT_AROUND, ...changes });
@@ -103,10 +108,14 @@ function Finder({ identity, asked, sample, onFind }) {
   // A node's `level` parameter reads the field of that name.
   const hasLevel = asked.level || sample.some((record) => lineOf(record).level?.source === "value:/level");
   const live = { follow: "1", order: null, to: null, from: range === "custom" || !asked.from ? LIVE_RANGE : asked.from };
-  return html`<form class="line-finder" onSubmit=${submit}>
+  const optionsSet = [asked.level, range, asked.order, asked.ignore_case, ...excludedBy(asked)].filter(Boolean).length;
+  return html`<form class="line-finder ${isExpanded ? "" : "collapsed"}" onSubmit=${submit}>
     <div class="finder">
       ${field("q", "Filter", "Filter: service=shop level!=INFO status>=500")}
       <${TextFields} asked=${wanted} onInput=${set} />
+      <button type="button" class="options" aria-expanded=${isExpanded} onClick=${() => setIsExpanded(!isExpanded)}>
+        Options${optionsSet > 0 && ` (${optionsSet})`}
+      </button>
       <button class="main">Find</button>
     </div>
     <div class="finder">
@@ -159,7 +168,7 @@ function Stored(props) {
     <${Removed} starts=${startsOf(stream.all)} from=${asked.from} to=${asked.to} />
     <${LineList} stream=${stream} records=${found.records} isBusy=${found.isBusy} pattern=${pattern} actions=${actions} />
     <${Outcome} found=${found}>
-      No retained line matches. ${unknown.size > 0 && `The newest lines have no field ${list(unknown)}. `}
+      No retained line matches. ${unknown.size > 0 && !found.mismatches.length && `The newest lines have no field ${list(unknown)}. `}
     <//>
     ${found.records.length > 0 && html`<${Download} name=${stream.name} pages=${found.pages} />`}
   <//>`;
@@ -186,7 +195,7 @@ const fieldsIn = (records) => records.flatMap((record) => lineOf(record).fields)
 const namesIn = (records, actions) => (actions ? [...new Set(fieldsIn(records).map(actions.name))].slice(0, NAMES_MAX) : []);
 
 /** The counts around the lines, which are its children. They start after the first lines, which they would delay. */
-function Results({ stream, asked, sample, actions, change, found, children }) {
+function Results({ stream, asked, sample, terms, actions, change, found, children }) {
   const [hasBegun, setHasBegun] = useState(false);
   const isRefused = found.problem?.status === 400;
   const isDue = hasBegun && actions && !isRefused;
@@ -211,6 +220,7 @@ function Results({ stream, asked, sample, actions, change, found, children }) {
   const widen = () => select(2 * span[0] - span[1], 2 * span[1] - span[0]);
   if (isRefused) return html`<${Failure} problem=${found.problem} />`;
   return html`<${Failure} problem=${found.problem} />
+    <${Mismatches} reports=${mergeMismatches(found.mismatches, counts.mismatches)} groups=${terms?.groups} onChange=${(q) => change({ q })} />
     <${Histogram}
       ...${{ counts, expected, counted: counted ?? 60_000 }}
       onRange=${select}

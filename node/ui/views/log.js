@@ -8,6 +8,7 @@ import { html, useMemo, useState } from "../vendor/preact.js";
 import { OpenLetters } from "./dead_letters.js";
 import { Download } from "./download.js";
 import { Columns, Outcome, layoutOf } from "./found.js";
+import { Mismatches } from "./mismatches.js";
 import { Row } from "./record.js";
 import { Removed } from "./removed.js";
 import { TextFields, patternOf, textsOf } from "./text_search.js";
@@ -63,6 +64,7 @@ function Found({ asked, isFollowing }) {
       ${hasSkipped && "Some were skipped: they arrive too fast to display."}
       ${isTime(asked.until) && (asked.jump || !records.length) && html`<${Jump} asked=${asked} />`}
     </p>
+    <${Mismatches} reports=${found.mismatches} />
     <${Removed} starts=${found.trimmed} to=${isTime(asked.until) ? asked.until : null} />
     ${records.length > 0 &&
     html`<${Download} name="log" pages=${isFollowing ? () => [records] : found.pages} />

@@ -3,7 +3,7 @@
 import { get, post } from "../api.js";
 import { list } from "../format.js";
 import { html, useEffect, useState } from "../vendor/preact.js";
-import { hasText, withText } from "./text_search.js";
+import { excludedBy, hasText, withText } from "./text_search.js";
 
 const EXAMPLE = "level=error,fatal service!=mail or ms>2000";
 const UNITS = { s: 1_000, m: 60_000, h: 3_600_000, d: 86_400_000, w: 604_800_000 };
@@ -33,16 +33,17 @@ export function withFilter(query, asked) {
 
 /** Return one page of matches, by default the newest first, and where to continue. */
 export async function searchByQuery(path, asked, cursor, limit, signal) {
-  const { q, level, from, to, contains, excludes, ignore_case, order, partition } = asked;
+  const { q, level, from, to, contains, ignore_case, order, partition } = asked;
   const body = { ...(q ? { where: q } : { any: [[]] }), order: order === "asc" ? "asc" : "desc", limit, cursor };
   if (level) body.level = level;
   if (from) body.from_time = timeOf(from);
   if (to) body.to_time = timeOf(to);
   if (contains) body.contains = contains;
-  if (excludes) body.excludes = excludes;
+  const excludes = excludedBy(asked);
+  if (excludes.length) body.excludes = excludes.length > 1 ? excludes : excludes[0]; // Older nodes refuse a list.
   if (hasText(asked)) body.ignore_case = ignore_case === "1";
   const page = await post(`${path}/search${partition === undefined ? "" : `?partition=${partition}`}`, body, { signal });
-  return { records: page.records, next: page.cursor };
+  return { records: page.records, next: page.cursor, mismatches: page.type_mismatches };
 }
 
 /**
@@ -97,7 +98,8 @@ export function Hints({ stream, asked: { q, level, contains, excludes }, found }
     return () => stop.abort();
   }, [query]);
   if (known?.query !== query) return null;
-  const isEmpty = !found.records.length && !found.isBusy && !found.problem;
+  const isExplained = found.problem || found.mismatches?.some((report) => report.instead);
+  const isEmpty = !found.records.length && !found.isBusy && !isExplained;
   return [...known.always, ...(isEmpty ? known.if_empty : [])].map((text) => html`<p class="hint">Hint: ${text}</p>`);
 }
 

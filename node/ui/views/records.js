@@ -8,6 +8,7 @@ import { go, link } from "../router.js";
 import { html, useMemo, useState } from "../vendor/preact.js";
 import { Download } from "./download.js";
 import { Columns, Outcome, layoutOf } from "./found.js";
+import { Mismatches } from "./mismatches.js";
 import { Hints, QueryFields, Scanned } from "./query.js";
 import { Row } from "./record.js";
 import { Removed, startsOf } from "./removed.js";
@@ -114,6 +115,7 @@ function Pages({ stream, asked, opened }) {
   const reachesStart = asked.by === "newest" ? !(found.more || found.isBusy) : asked.by !== "offset";
   return html`<${Failure} problem=${found.problem} />
     ${reachesStart && html`<${Removed} starts=${starts} from=${asked.by === "time" ? asked.q : asked.from} to=${asked.to} />`}
+    <${Mismatches} reports=${found.mismatches} />
     ${asked.by === "index" && html`<${Meant} stream=${stream} asked=${asked} />`}
     ${asked.by === "query" && html`<${Scanned} stream=${stream} q=${asked.q} /><${Hints} ...${{ stream, asked, found }} />`}
     ${found.records.length > 0 && html`<${Download} key=${JSON.stringify(asked)} name=${stream.name} pages=${found.pages} />`}

@@ -3,6 +3,7 @@
 import { html } from "../vendor/preact.js";
 
 const MARKS_MAX = 200; // In one text; each is an element.
+const EXCLUDES_MAX = 32; // As in common/contains.py.
 const LEAD_CHARS = 40; // Shown before the first match.
 const ESCAPE = /\\(?:u[0-9a-fA-F]{4}|["\\/bfnrt])/g;
 const UNIT = new RegExp(`${ESCAPE.source}|[^\\0-\\x7f]`, "gu"); // What decoding or folding can change in length.
@@ -17,18 +18,26 @@ export const TextFields = ({ asked, onInput }) =>
       value=${asked.contains ?? ""}
       onInput=${(event) => onInput({ contains: event.target.value })}
     />
-    <label class="excludes">
-      Without
+    <${Excluded} texts=${asked.excludes ?? []} onInput=${(excludes) => onInput({ excludes })} />
+    <${Switch} label="Ignore case" value=${asked.ignore_case} onInput=${(value) => onInput({ ignore_case: value })} />`;
+
+/** A field for each excluded text, and an empty one for the next. */
+function Excluded({ texts, onInput }) {
+  const shown = texts.at(-1) === "" || texts.length >= EXCLUDES_MAX ? texts : [...texts, ""];
+  return shown.map(
+    (text, at) => html`<label class="excludes">
+      ${at ? "or" : "Without"}
       <input
         type="search"
-        aria-label="Without this text"
-        placeholder="this text"
+        aria-label=${at ? `Excluded text ${at + 1}` : "Without this text"}
+        placeholder=${at ? "another text" : "this text"}
         size="16"
-        value=${asked.excludes ?? ""}
-        onInput=${(event) => onInput({ excludes: event.target.value })}
+        value=${text}
+        onInput=${(event) => onInput(shown.with(at, event.target.value))}
       />
-    </label>
-    <${Switch} label="Ignore case" value=${asked.ignore_case} onInput=${(value) => onInput({ ignore_case: value })} />`;
+    </label>`,
+  );
+}
 
 /** A checkbox for a parameter of the address, which is "1" or missing. */
 export const Switch = ({ label, value, onInput }) =>
@@ -40,13 +49,15 @@ export const Switch = ({ label, value, onInput }) =>
 /** Return the parameters of an address that select by text. */
 export const textsOf = ({ contains, excludes, ignore_case }) => ({ contains, excludes, ignore_case });
 
-export const hasText = ({ contains, excludes }) => Boolean(contains || excludes);
+export const excludedBy = ({ excludes }) => excludes?.filter(Boolean) ?? [];
+
+export const hasText = (asked) => Boolean(asked.contains) || excludedBy(asked).length > 0;
 
 /** Add the search for text, if there is one, to a request's parameters. */
 export function withText(query, asked) {
-  const { contains, excludes, ignore_case } = asked;
+  const { contains, ignore_case } = asked;
   if (contains) query.set("contains", contains);
-  if (excludes) query.set("excludes", excludes);
+  for (const text of excludedBy(asked)) query.append("excludes", text);
   if (hasText(asked) && ignore_case === "1") query.set("ignore_case", 1);
   return query;
 }

@@ -332,3 +332,39 @@ async def test_numbers_are_compared_and_a_text_is_excluded(single: ProcessCluste
         await tab.get_by_text("m6 known").first.wait_for()
         assert await tab.locator(".records > li").count() == 4
         assert await tab.get_by_label("Without this text").input_value() == "new"
+
+
+async def test_one_click_includes_numbers_stored_as_text(single: ProcessCluster, visit) -> None:
+    access = {"host": "web-1", "file": "access.log", "status": 500}
+    records = [line("old", status="503")]
+    records += [Record(json.dumps(access | {"message": text})) for text in ("new", "disk")]
+    address = await stream_of(single, "mixed", records)
+    tab = await visit(address)
+    for mode in ("follow=1&", ""):
+        await tab.goto(f"{address}?{mode}q=status>=500+status<600")
+        await tab.get_by_text("status>=500 skipped numbers that are stored as text").wait_for()
+        await tab.get_by_role("button", name="status~>=500").click()
+        await shows(tab, ".message", ["disk", "new", "old"])
+        await shows(tab, ".mismatches", [])
+    await tab.get_by_label("Without this text").fill("disk")
+    await tab.get_by_label("Excluded text 2").fill("new")
+    await tab.get_by_role("button", name="Find").click()
+    await shows(tab, ".message", ["old"])
+    assert "excludes=disk&excludes=new" in tab.url
+
+
+async def test_phone_shows_lines_first_and_wide_tracebacks(single: ProcessCluster, visit) -> None:
+    records = [line(f"failed\n{TRACEBACK}", "ERROR", **{"exception.type": "Timeout"})] * 9
+    address = await stream_of(single, "narrow", records)
+    tab = await visit(address, viewport={"width": 390, "height": 664})
+    await counts(tab, 9)
+    first = await tab.locator(".message").first.bounding_box()
+    assert first["y"] < 500
+    await tab.locator(".message").first.click()
+    traceback = await tab.locator("dd", has_text="Traceback").bounding_box()
+    assert traceback["width"] > 330
+    await tab.get_by_role("button", name="Top values of exception.type").click()
+    await shows(tab, ".top-values li > :is(.data, span:not(.share))", ["Timeout", "9"])
+    await tab.get_by_role("button", name="Options").click()
+    await tab.get_by_label("Lowest level").wait_for()
+    assert await tab.evaluate("document.documentElement.scrollWidth") <= 390
