@@ -234,12 +234,12 @@ QUICK: Final = (
     "replication/test_replica.py::test_new_leader_continues_where_the_old_one_stopped",
     "replication/test_replica.py::test_without_a_majority_nothing_is_acknowledged",
     "replication/test_retention.py::test_retention_by_count_trims_all_replicas_alike_and_frees_their_disks",
-    "testing/sim/engine/test_rules.py",
 )
 """Exceptions to both lists, so that `make test` covers every package and protocol, and a kill."""
 QUICK_CORE: Final = (
     "cluster/test_any_node.py::test_write_to_each_node_read_from_each_node",
     "cluster/test_crashes.py::test_killing_the_leader_under_load",
+    "replication/raft/",
     "replication/test_entries.py",
     "replication/test_epochs.py",
     "replication/test_groups.py",
@@ -266,7 +266,6 @@ QUICK_CORE: Final = (
     "storage/test_wal_frame.py",
     "storage/test_wal_scan.py",
     "storage/test_wal_spares.py",
-    "testing/sim/engine/test_rules.py",
 )
 """The part of the quick suite that `make test-core` runs, with only the extra `test-core`."""
 INTERPRETER: Final = (

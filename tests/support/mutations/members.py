@@ -26,7 +26,7 @@ def _(patch: pytest.MonkeyPatch) -> None:
 @mutation(
     "a majority with empty disks founds a cluster", "Bootstrap.has_quorum", "mounts", is_rare=True
 )
-def a_majority_founds(patch: pytest.MonkeyPatch) -> None:
+def majority_bootstraps(patch: pytest.MonkeyPatch) -> None:
     def suffices(self: Bootstrap, others: AbstractSet[str]) -> bool:
         return 2 * (1 + len(others)) > len(self._members.newest.voters())
 

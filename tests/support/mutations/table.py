@@ -8,18 +8,20 @@ from collections.abc import Iterator
 from pathlib import Path
 from types import ModuleType
 
+from support import raft_rules
 from support.mutations import every  # noqa: F401
 from support.mutations.registry import MUTATIONS, SEEDS, Mutation, play
 
-TESTS = Path(__file__).parents[2] / "testing" / "sim" / "engine"
-RULE_TESTS = ("test_rules.py", "test_snapshot_rules.py")
+TESTS = Path(__file__).parents[2]
+RAFT_RULES = TESTS / "replication/raft"
+SNAPSHOT_RULES = TESTS / "testing/sim/engine/test_snapshot_rules.py"
 HEAD = """\
 # Deliberate bugs
 
 Each bug is injected into the product's code. The simulator detects those of the first table: it
 runs the mode's seeds from 0 on until one violates a guarantee. Bugs that seeds find too rarely have
 a test of their own, in the second table. CI runs the second table and a sample of the first
-(`test_rules.py`, `test_snapshot_rules.py` and `test_mutations.py` in `tests/testing/sim/engine/`).
+(`tests/testing/sim/engine/test_mutations.py`).
 """
 
 
@@ -49,14 +51,15 @@ def _print_row(mutation: Mutation) -> bool:
 
 
 def _directed() -> Iterator[str]:
-    for name in RULE_TESTS:
-        for rule, break_it in _load(TESTS / name).RULES:
-            broken = break_it.__name__.strip("_").replace("_", " ")
-            yield f"| {rule.__name__.replace('_', ' ')} | {_words(broken)} | `{name}` |"
+    for path in sorted(RAFT_RULES.glob("test_*.py")):
+        _load(path)
+    for rule, bug in (*raft_rules.RULES, *_load(SNAPSHOT_RULES).RULES):
+        file = Path(rule.__code__.co_filename).relative_to(TESTS.parent)
+        yield f"| {_words(rule.__name__)} | {_words(bug.__name__)} | `{file}` |"
 
 
-def _words(broken: str) -> str:
-    return "a promise that does not wait for its fsync" if broken == "<lambda>" else broken
+def _words(name: str) -> str:
+    return name.removeprefix("test_").strip("_").replace("_", " ")
 
 
 def _load(path: Path) -> ModuleType:

@@ -1,8 +1,8 @@
 """The simulator detects deliberate violations of the rules behind the guarantees.
 
 The bugs are in support/mutations, each with the mode in which the simulator must detect it. Bugs
-that random runs find too rarely are in test_rules.py and test_snapshot_rules.py. `make mutations`
-runs all of them and prints a table.
+that random runs find too rarely are in tests/replication/raft/ and test_snapshot_rules.py.
+`make mutations` runs all of them and prints a table.
 """
 
 from __future__ import annotations
