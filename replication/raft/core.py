@@ -27,8 +27,6 @@ import logging
 from collections.abc import Callable, Collection
 from typing import Any, Protocol
 
-from pysyncobj.node import Node
-
 from ...common.health.leadership import Voter, may_succeed, successor_rank
 from ..config import Timing
 from ..errors import MembershipConflict
@@ -40,7 +38,7 @@ from .leading import LeaderRole
 from .members import Config, Members, encode_config, is_one_step, next_automatic_change
 from .messages import Message, TimeoutNow
 from .progress import LeadershipTransfer, Progress
-from .upstream import CANDIDATE, COMMAND, FOLLOWER, MEMBERS
+from .upstream import CANDIDATE, COMMAND, MEMBERS, Hooks, Peer
 
 logger = logging.getLogger(__name__)
 
@@ -91,14 +89,26 @@ class RaftCore(LeaderRole):
         self._has_next_step = False
         """True if an automatic membership change is pending: a promotion or a new disk id."""
         super().__init__(members, timing=timing, journal=journal, gate=gate, machine=machine)
+        self._raft.attach(
+            Hooks(
+                run_pre_vote=self._run_pre_vote,
+                request_vote=self._request_vote,
+                grant_vote=self._grant_vote,
+                begin_leadership=self._begin_leadership,
+                on_noop_appended=self._on_noop_appended,
+                end_leadership=self._on_leadership_lost,
+                send_heartbeats=self._send_heartbeats,
+                apply_committed=self._apply_committed,
+            )
+        )
 
     def next_wake(self) -> float:
         """Return the time, by `clock.now`, at which the next tick is due at the latest."""
         if self.is_leader:
-            due = min(self._next_heartbeat, self._resume_at)
+            due = min(self._raft.next_heartbeat_at, self._resume_at)
             return due if self._notice_at is None else min(due, self._notice_at)
         soon = clock.now() + 0.01
-        return max(self._deadline, soon)
+        return max(self._raft.election_deadline, soon)
 
     # ---- proposals
 
@@ -112,7 +122,7 @@ class RaftCore(LeaderRole):
         assert self.is_leader
         assert not self.is_transferring
         index = self._wal.last_index + 1
-        self.journal.add(COMMAND + command, index, self._term)
+        self._wal.append(index, self._raft.term, COMMAND + command)
         self._waiting[index] = proposal
         self._kick = True
         return index
@@ -132,7 +142,7 @@ class RaftCore(LeaderRole):
             return
         # Until this term's no-op is committed, the commit index may lag behind the previous
         # leader's (Raft, section 8).
-        self._reads.add(max(self._commit, self._noop_index), self._sequence, callback)
+        self._reads.add(max(self._raft.commit_index, self._noop_index), self._sequence, callback)
         self._kick = True
 
     def hand_off_leadership(self, peer: str | None = None, *, extra_s: float = 0.0) -> bool:
@@ -150,8 +160,7 @@ class RaftCore(LeaderRole):
 
     def resign(self) -> None:
         """Stop leading without a successor, and give the others time to elect one."""
-        self._SyncObj__setState(FOLLOWER)
-        self._leader = None
+        self._raft.step_down()
         self._resigned_at = clock.now()
         self.gate.reconnect()  # queued entries would count as heartbeats
 
@@ -166,7 +175,10 @@ class RaftCore(LeaderRole):
             if self.may_lead(node.id)
             and (among is None or node.id in among)
             # Behind a slow link, much is in flight to every follower.
-            and (self._is_caught_up(node.id) or self._progress[node].acked >= self._commit > 0)
+            and (
+                self._is_caught_up(node.id)
+                or self._progress[node].acked >= self._raft.commit_index > 0
+            )
         ]
         return max(fit, key=self._preference).id if fit else None
 
@@ -174,11 +186,11 @@ class RaftCore(LeaderRole):
         """Return whether this leader may hand over to a follower of its own accord."""
         return may_succeed(self._as_voter(self._node(peer)), is_leader_short=self.disk_is_short)
 
-    def _preference(self, node: Node) -> tuple[tuple[bool, ...], bool, int, str]:
+    def _preference(self, node: Peer) -> tuple[tuple[bool, ...], bool, int, str]:
         is_fast = node.id not in self.slow_peers and self._is_caught_up(node.id)
         return successor_rank(self._as_voter(node)), is_fast, self._progress[node].acked, node.id
 
-    def _as_voter(self, node: Node) -> Voter:
+    def _as_voter(self, node: Peer) -> Voter:
         member, progress = self.members.newest.get(node.id), self._progress[node]
         return Voter(
             node.id,
@@ -216,16 +228,19 @@ class RaftCore(LeaderRole):
             # Acknowledgements from the peer's previous disk do not apply to this one.
             self._sync_progress()
 
-    def _SyncObj__onBecomeLeader(self) -> None:  # noqa: N802
+    def _begin_leadership(self) -> None:
         self._end_election()
         self._progress = {}
         self._sync_progress()
         self._reads.fail()
-        super()._SyncObj__onBecomeLeader()
+        self.is_leader = True
+        self._noop_index = self._wal.last_index + 1
+
+    def _on_noop_appended(self) -> None:
         if not self.members.is_known:
             self._append_config(self.members.bootstrap_config(self._disk_ids))
         self._kick = True
-        logger.info("became leader", extra={"term": self._term, "index": self._noop_index})
+        logger.info("became leader", extra={"term": self._raft.term, "index": self._noop_index})
 
     def _on_applied(self, index: int, result: Any) -> None:
         proposal = self._waiting.pop(index, None)
@@ -233,14 +248,18 @@ class RaftCore(LeaderRole):
             proposal.on_applied(result)
 
     def _on_leadership_lost(self) -> None:
+        self.is_leader = False
         is_planned = self._transfer is not None and self._transfer.sent
         event = "transferred leadership" if is_planned else "lost leadership"
         logger.log(
-            logging.INFO if is_planned else logging.WARNING, event, extra={"term": self._term}
+            logging.INFO if is_planned else logging.WARNING, event, extra={"term": self._raft.term}
         )
         # Not the current time: a frozen leader finds out long after another has taken over.
         reply_times = sorted(
-            [clock.now(), *(self._responded.get(node, 0.0) for node in self._others)]
+            [
+                clock.now(),
+                *(self._raft.responded_at.get(node, 0.0) for node in self._raft.other_voters),
+            ]
         )
         self._led_at = max(self._led_at, reply_times[(len(reply_times) - 1) // 2])
         self._transfer = self._notice_at = None
@@ -289,12 +308,12 @@ class RaftCore(LeaderRole):
         """Return whether enough of the voters in `config` have responded recently to commit."""
         horizon = clock.now() - self.timing.check_quorum_s
         voters = config.voters()
-        alive = {node.id for node in self._counted if self._responded[node] > horizon}
+        alive = {node.id for node in self._counted if self._raft.responded_at[node] > horizon}
         return 2 * (1 + len(alive & voters.keys())) > len(voters)
 
     def _append_config(self, config: Config) -> None:
         index = self._wal.last_index + 1
-        self.journal.add(MEMBERS + encode_config(config), index, self._term)
+        self._wal.append(index, self._raft.term, MEMBERS + encode_config(config))
         self.members.add(index, config)
         self._adopt_config()
         self._kick = True
@@ -308,11 +327,11 @@ class RaftCore(LeaderRole):
 
     def _sync_progress(self) -> None:
         """Add and remove `Progress` records so that they match the current membership."""
-        targets = self._others | self._learners
+        targets = self._raft.other_voters | self._learners
         for node in targets - set(self._progress):
             self._progress[node] = Progress()
             self._next[node] = self._wal.last_index + 1
-            self._responded[node] = clock.now()
+            self._raft.responded_at[node] = clock.now()
         for node in set(self._progress) - targets:
             del self._progress[node]
         # Voters are sent to first: appends wait for them.
@@ -321,7 +340,7 @@ class RaftCore(LeaderRole):
         step = next_automatic_change(self.members.newest, self._disk_ids, lambda _: True)
         self._has_next_step = step is not None
         self.on_durable()
-        if self._transfer is not None and self._transfer.target not in self._others:
+        if self._transfer is not None and self._transfer.target not in self._raft.other_voters:
             self._transfer = None
 
     def _is_caught_up(self, peer: str) -> bool:
@@ -331,7 +350,7 @@ class RaftCore(LeaderRole):
         missing = self.journal.bytes_between(progress.acked, self._wal.last_index)
         return missing <= CAUGHT_UP_BYTES
 
-    def _is_needed(self, node: Node) -> bool:
+    def _is_needed(self, node: Peer) -> bool:
         """Return whether commits depend on `node`, or it is the leadership transfer's target."""
         is_target = self._transfer is not None and self._transfer.target == node
         return is_target or super()._is_needed(node)
@@ -368,17 +387,18 @@ class RaftCore(LeaderRole):
 
     # ---- the tick
 
-    def _onTick(self, timeToWait: float = 0.0) -> None:  # noqa: N802, N803
+    def tick(self) -> None:
+        """Run the timers that are due, and act on the messages since the last tick."""
         if self.members.fenced_by is not None:
             self._retire()
-        committed = self._commit
+        committed = self._raft.commit_index
         if self._is_upstream_tick_due():
-            super()._onTick(0.0)
+            self._raft.tick()
         if not self.is_leader:
             return
         if self._noop_index is not None and self._applied >= self._noop_index:
             self.synced = True
-        if self._commit > committed and self._notice_at is None:
+        if self._raft.commit_index > committed and self._notice_at is None:
             self._notice_at = clock.now() + COMMIT_NOTICE_S
         self._replicate_new_entries()
         if self._reads.waiting:
@@ -388,21 +408,18 @@ class RaftCore(LeaderRole):
         if self._transfer is not None:
             self._transfer_when_ready(self._transfer)
 
-    tick = _onTick
-    """Run the timers that are due, and act on the messages since the last tick."""
-
     def _retire(self) -> None:
         """Step down and stop serving, because a new cluster has replaced and fenced this one."""
-        self._SyncObj__setState(FOLLOWER)
-        self._leader, self.synced = None, False
+        self._raft.step_down()
+        self.synced = False
 
     def _is_upstream_tick_due(self) -> bool:
         """Return whether pysyncobj has timers, votes, commits or apply to do; usually not."""
         if super().has_work():
             return True
         if self.is_leader:
-            return clock.now() > self._next_heartbeat or self._may_commit()
-        return self._state == CANDIDATE or clock.now() > self._deadline
+            return clock.now() > self._raft.next_heartbeat_at or self._may_commit()
+        return self._raft.role == CANDIDATE or clock.now() > self._raft.election_deadline
 
     def _replicate_new_entries(self) -> None:
         round_needed = bool(self._reads.waiting) and self._reads.start_round(self._sequence)
@@ -411,7 +428,8 @@ class RaftCore(LeaderRole):
             for node in self._progress:
                 self._replicate(node, heartbeat=round_needed)
             if all(
-                progress.notified_commit >= self._commit for progress in self._progress.values()
+                progress.notified_commit >= self._raft.commit_index
+                for progress in self._progress.values()
             ):
                 self._notice_at = None
         if self._notice_at is not None:
@@ -430,4 +448,4 @@ class RaftCore(LeaderRole):
             and self._progress[hand_off_leadership.target].acked == self._wal.last_index
         ):
             hand_off_leadership.sent = True
-            self.gate.post(hand_off_leadership.target.id, TimeoutNow(self._term))
+            self.gate.post(hand_off_leadership.target.id, TimeoutNow(self._raft.term))

@@ -25,17 +25,15 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from pysyncobj import SyncObj, SyncObjConf
-from pysyncobj.node import Node
-
 from ..config import Timing
 from ..runtime import clock
 from .bootstrap import Bootstrap
+from .fatal import Fatal
 from .gate import Gate
 from .journal import RaftJournal
 from .members import Members
 from .messages import PreVoteReply, PreVoteRequest, TimeoutNow, Vote, VoteRequest
-from .upstream import CANDIDATE, FOLLOWER, LEADER, Peer, UpstreamField
+from .upstream import CANDIDATE, FOLLOWER, LEADER, Peer, SyncObjAdapter
 
 RANKS = 4
 """The number of slots that the election timeout range is divided into; see `Elections._rank`."""
@@ -51,10 +49,6 @@ _NO_VOTER = ""
 """A placeholder disk id that matches no folder, sent to a voter whose disk id is unknown."""
 
 
-class Fatal(BaseException):
-    """The node must stop: continuing could violate a guarantee that it has already given."""
-
-
 @dataclass(slots=True)
 class PreVote:
     """One round of asking whether an election could be won."""
@@ -66,31 +60,12 @@ class PreVote:
     """Ids of the peers that would vote for this node."""
 
 
-class Elections(SyncObj):  # type: ignore[misc]
+class Elections:
     """The election role of a Raft node.
 
     Owns the term, the vote, the election timer and the sets of voters and learners. A vote counts
     once, and term and vote are durable before any peer sees them.
     """
-
-    _term = UpstreamField[int]("raftCurrentTerm")
-    _voted_for = UpstreamField["str | None"]("votedForNodeId")
-    _state = UpstreamField[int]("raftState")
-    _leader = UpstreamField["Node | None"]("raftLeader")
-    _deadline = UpstreamField[float]("raftElectionDeadline")
-    _commit = UpstreamField[int]("raftCommitIndex")
-    _leader_commit = UpstreamField[int]("leaderCommitIndex")
-    _applied = UpstreamField[int]("raftLastApplied")
-    _next = UpstreamField["dict[Node, int]"]("raftNextIndex")
-    _match = UpstreamField["dict[Node, int]"]("raftMatchIndex")
-    _responded = UpstreamField["dict[Node, float]"]("lastResponseTime")
-    _others = UpstreamField["set[Node]"]("otherNodes")
-    _connected = UpstreamField["set[Node]"]("connectedNodes")
-    _transfer_pending = UpstreamField[bool]("transferInProgress")
-    _noop_index = UpstreamField["int | None"]("noopIDx")
-    _upstream_log = UpstreamField[RaftJournal]("raftLog")
-    _next_heartbeat = UpstreamField[float]("newAppendEntriesTime")
-    _need_dump = UpstreamField[bool]("needLoadDumpFile")
 
     def __init__(
         self,
@@ -109,9 +84,9 @@ class Elections(SyncObj):  # type: ignore[misc]
         self.gate = gate
         self.timing = timing
         self.bootstrap = Bootstrap(members, self.is_connected)
-        self.nodes: dict[str, Node] = {}
-        self._learners: set[Node] = set()
-        self._counted: set[Node] = set()
+        self.nodes: dict[str, Peer] = {}
+        self._learners: set[Peer] = set()
+        self._counted: set[Peer] = set()
         """The other voters whose disk id matches the config; only they count towards commits."""
         self._disk_ids: dict[str, str] = {}
         """Disk id that each peer named in its `Hello`, by node id."""
@@ -124,17 +99,21 @@ class Elections(SyncObj):  # type: ignore[misc]
         """The last pre-vote round that timed out since this node knew a leader."""
         self._has_late_voter = False
         """True if a pre-vote was granted after its round had timed out."""
-        conf = SyncObjConf(autoTick=False, appendEntriesUseBatch=True, **_timeout_settings(timing))
-        super().__init__(self._node(self.node_id), [], conf, transport=gate)
-        self._poller = _NoSockets()
-        self._need_dump = False
-        self._upstream_log = journal
-        self._term, self._voted_for = journal.getCurrentTerm(), journal.getVotedForNodeId()
-        self._applied = self._commit = applied_index
-        gate.voter_of = self._voter_disk_id
+        self._connected: set[Peer] = set()
+        self._next: dict[Peer, int] = {}
+        self._noop_index: int | None = None
+        self._transfer_term: int | None = None
+        self._applied = applied_index
+        self._raft = SyncObjAdapter(
+            self._node(self.node_id),
+            timing=timing,
+            wal=self._wal,
+            commit_index=applied_index,
+            election_timeout=self._choose_timeout_s,
+        )
         self._adopt_config()
-        if not self._others:
-            self._deadline = clock.now()
+        if not self._raft.other_voters:
+            self._raft.election_deadline = clock.now()
         if self._applied < journal.base_index:
             raise Fatal(
                 f"log gap: applied up to index {self._applied},"
@@ -143,20 +122,19 @@ class Elections(SyncObj):  # type: ignore[misc]
 
     def update_timing(self) -> None:
         """Pass the changed `timing` to pysyncobj."""
-        for name, period_s in _timeout_settings(self.timing).items():
-            setattr(self.conf, name, period_s)
+        self._raft.update_timing()
 
     # ---- state of this node and its peers
 
     def state_name(self) -> str:
         names = {FOLLOWER: "follower", CANDIDATE: "candidate", LEADER: "leader"}
-        return names[self._state]
+        return names[self._raft.role]
 
     def leader_id(self) -> str | None:
-        return self._leader.id if self._leader is not None else None
+        return self._raft.leader.id if self._raft.leader is not None else None
 
     def term(self) -> int:
-        return self._term
+        return self._raft.term
 
     def last_seen_s(self, peer: str) -> float | None:
         """Return the seconds since `peer` was last heard from, or None if that is not tracked.
@@ -165,8 +143,12 @@ class Elections(SyncObj):  # type: ignore[misc]
         """
         node = self._node(peer)
         if self.is_leader:
-            return clock.now() - self._responded[node] if node in self._responded else None
-        return clock.now() - self._heard if node == self._leader else None
+            return (
+                clock.now() - self._raft.responded_at[node]
+                if node in self._raft.responded_at
+                else None
+            )
+        return clock.now() - self._heard if node == self._raft.leader else None
 
     def is_connected(self, peer: str) -> bool:
         return self._node(peer) in self._connected
@@ -177,7 +159,7 @@ class Elections(SyncObj):  # type: ignore[misc]
         others.sort(key=lambda node: node != self.leader_id())
         return [each for each in others if each != self.members.node_id and self.is_connected(each)]
 
-    def _node(self, peer: str) -> Node:
+    def _node(self, peer: str) -> Peer:
         node = self.nodes.get(peer)
         if node is None:
             node = self.nodes[peer] = Peer(peer)
@@ -188,13 +170,15 @@ class Elections(SyncObj):  # type: ignore[misc]
     def _adopt_config(self) -> None:
         """Take voters and learners from the newest config in the log, committed or not."""
         others = [member for member in self.members.newest.members if member.id != self.node_id]
-        self._others = {self._node(member.id) for member in others if member.is_voter}
+        self._raft.other_voters = {self._node(member.id) for member in others if member.is_voter}
         self._learners = {self._node(member.id) for member in others if not member.is_voter}
         self._update_voters()
 
     def _update_voters(self) -> None:
         voters, heard = self.members.newest.voters(), self._disk_ids
-        self._counted = {node for node in self._others if voters[node.id] == heard.get(node.id)}
+        self._counted = {
+            node for node in self._raft.other_voters if voters[node.id] == heard.get(node.id)
+        }
 
     def on_introduced(self, peer: str, disk_id: str) -> None:
         """Record the disk id that `peer` sent when it opened a connection."""
@@ -212,17 +196,19 @@ class Elections(SyncObj):  # type: ignore[misc]
 
     def on_connected(self, peer: str) -> None:
         """Record that a connection to `peer` is open."""
-        self.gate._onNodeConnected(self._node(peer))
+        self._connected.add(self._node(peer))
         self._campaign_soon_if_leaderless()
 
     def on_disconnected(self, peer: str) -> None:
         """Record a broken connection. If `peer` was leader, it is likely dead: campaign early."""
         node = self._node(peer)
         self.gate.forget(peer)
-        self.gate._onNodeDisconnected(node)
-        if node == self._leader and self._state == FOLLOWER:
-            self._deadline = min(self._deadline, clock.now() + self._campaign_delay_s())
-            self._leader, self._heard = None, float("-inf")
+        self._connected.discard(node)
+        if node == self._raft.leader and self._raft.role == FOLLOWER:
+            self._raft.election_deadline = min(
+                self._raft.election_deadline, clock.now() + self._campaign_delay_s()
+            )
+            self._raft.leader, self._heard = None, float("-inf")
 
     def _campaign_soon_if_leaderless(self) -> None:
         """Campaign soon if a majority is connected and has no leader.
@@ -230,25 +216,33 @@ class Elections(SyncObj):  # type: ignore[misc]
         That is the case after a power failure: a leader would have sent a message on connecting. A
         new cluster waits until all nodes are connected, since its first config names their disks.
         """
-        here = {node.id for node in self._others & self._connected} & self._disk_ids.keys()
-        if self.bootstrap.has_quorum(here) and self._leader is None and self._state == FOLLOWER:
+        here = {
+            node.id for node in self._raft.other_voters & self._connected
+        } & self._disk_ids.keys()
+        if (
+            self.bootstrap.has_quorum(here)
+            and self._raft.leader is None
+            and self._raft.role == FOLLOWER
+        ):
             self._pre_vote = None
-            self._deadline = min(self._deadline, clock.now() + self._campaign_delay_s())
+            self._raft.election_deadline = min(
+                self._raft.election_deadline, clock.now() + self._campaign_delay_s()
+            )
 
     # ---- votes
 
-    def _election_timeout(self) -> float:
-        return float(self._SyncObj__generateRaftTimeout())
-
     def _campaign_delay_s(self) -> float:
         """Return the seconds to wait before campaigning when the leader is known to be gone."""
-        return HEAD_START_S + (self._election_timeout() - self.timing.election_timeout_s_min) / 2
+        return (
+            HEAD_START_S
+            + (self._raft.election_timeout_s() - self.timing.election_timeout_s_min) / 2
+        )
 
-    def _SyncObj__generateRaftTimeout(self) -> float:  # noqa: N802
+    def _choose_timeout_s(self, random_s: float, leader: Peer | None) -> float:
         """Return a random election timeout in this node's slot, to make split votes rare."""
         shortest, longest = self.timing.election_timeout_s_min, self.timing.election_timeout_s_max
-        dice = (super()._SyncObj__generateRaftTimeout() - shortest) / (longest - shortest)
-        share = (self._rank() + RANK_JITTER * dice) / RANKS
+        dice = (random_s - shortest) / (longest - shortest)
+        share = (self._rank(leader.id if leader is not None else "") + RANK_JITTER * dice) / RANKS
         timeout_s = float(shortest + (longest - shortest) * min(1.0, share))
         return 2 * timeout_s if self._has_late_voter else timeout_s
 
@@ -256,7 +250,7 @@ class Elections(SyncObj):  # type: ignore[misc]
         """Return to the configured election timeout, now that there is a leader."""
         self._expired_round, self._has_late_voter = None, False
 
-    def _rank(self) -> int:
+    def _rank(self, leader: str) -> int:
         """Return this node's election timeout slot: the number of voters that campaign first.
 
         The last known leader is not counted.
@@ -264,89 +258,94 @@ class Elections(SyncObj):  # type: ignore[misc]
         The order rotates from the leader's id, so a node that has just died is the last to lead
         again: it may die again, and Kafka's clients avoid it for up to ten seconds.
         """
-        leader = self.leader_id() or ""
         others = (voter for voter in self.members.newest.voters() if voter != leader)
         own = self.node_id <= leader, self.node_id
         return sum((voter <= leader, voter) < own for voter in others)
 
     def _is_quorum(self, count: int) -> bool:
-        return count > (len(self._others) + 1) / 2
+        return count > (len(self._raft.other_voters) + 1) / 2
 
     def _leader_is_fresh(self) -> bool:
         """Return whether a live leader is known, in which case vote requests are refused."""
         horizon = clock.now() - self.timing.election_timeout_s_min
         if self.is_leader:
-            fresh = sum(self._responded[node] > horizon for node in self._others)
+            fresh = sum(self._raft.responded_at[node] > horizon for node in self._raft.other_voters)
             return self._is_quorum(fresh + 1)
-        return self._leader is not None and self._heard > horizon
+        return self._raft.leader is not None and self._heard > horizon
 
-    def _on_vote_request(self, node: Node, request: VoteRequest) -> None:
+    def _on_vote_request(self, node: Peer, request: VoteRequest) -> None:
         if not self.bootstrap.may_vote(request.voter):
             return
         if request.transfer or not self._leader_is_fresh():
-            message = {
-                "type": "request_vote",
-                "term": request.term,
-                "last_log_index": request.last_index,
-                "last_log_term": request.last_term,
-            }
-            self._SyncObj__onMessageReceived(node, message)
+            self._raft.on_vote_request(node, request)
 
-    def _on_vote(self, node: Node, vote: Vote) -> None:
-        wanted = self._state == CANDIDATE and vote.term == self._term
-        if wanted and node in self._others and node.id not in self._voters:
+    def _request_vote(self, node: Peer, term: int, last_index: int, last_term: int) -> None:
+        is_transfer = term == self._transfer_term
+        voter = self._voter_disk_id(node.id)
+        self.gate.post_vote(node.id, VoteRequest(term, last_index, last_term, is_transfer, voter))
+
+    def _grant_vote(self, node: Peer, term: int) -> None:
+        self.gate.post_vote(node.id, Vote(term))
+
+    def _on_vote(self, node: Peer, vote: Vote) -> None:
+        wanted = self._raft.role == CANDIDATE and vote.term == self._raft.term
+        if wanted and node in self._raft.other_voters and node.id not in self._voters:
             self._voters.add(node.id)
             # Upstream code counts any vote, including duplicates, up to a simple majority. It
             # therefore gets the votes only once they suffice by our rules.
             if self.bootstrap.has_quorum(self._voters):
                 for _ in self._voters:
-                    counted = {"type": "response_vote", "term": vote.term}
-                    self._SyncObj__onMessageReceived(node, counted)
+                    self._raft.count_vote(node, vote)
 
-    def _on_timeout_now(self, node: Node, message: TimeoutNow) -> None:
-        if message.term == self._term and node == self._leader:
-            self.gate.transfer_term = self._term + 1
-            self._SyncObj__onMessageReceived(node, {"type": "timeout_now", "term": message.term})
+    def _on_timeout_now(self, node: Peer, message: TimeoutNow) -> None:
+        if message.term == self._raft.term and node == self._raft.leader:
+            self._transfer_term = self._raft.term + 1
+            self._raft.on_timeout_now(node, message)
 
-    def _SyncObj__connectedToAnyone(self) -> bool:  # noqa: N802
+    def _run_pre_vote(self) -> bool:
         """Run the pre-vote; upstream calls this before an election, and starts it if True."""
         if not self.bootstrap.may_campaign():
-            if clock.now() > self._deadline + LEARNER_WAIT * self.timing.election_timeout_s_max:
-                self._leader = None  # a proxy can keep the connection of a dead link open
+            if (
+                clock.now()
+                > self._raft.election_deadline + LEARNER_WAIT * self.timing.election_timeout_s_max
+            ):
+                self._raft.leader = None  # a proxy can keep the connection of a dead link open
             return False
         if self.bootstrap.awaits_learners():
-            self._deadline = clock.now() + self._campaign_delay_s()  # or all would campaign at once
+            self._raft.election_deadline = (
+                clock.now() + self._campaign_delay_s()
+            )  # or all would campaign at once
             return False
         if self._defers_to_others():
             return False
-        if not self._others or self.gate.transfer_term == self._term + 1:
+        if not self._raft.other_voters or self._transfer_term == self._raft.term + 1:
             return self._may_campaign()
         if self.gate.holds_vote:
-            self._deadline = clock.now() + self._election_timeout()
+            self._raft.election_deadline = clock.now() + self._raft.election_timeout_s()
             return False
         asked = self._pre_vote
-        if asked is not None and asked.term == self._term + 1:
+        if asked is not None and asked.term == self._raft.term + 1:
             if self.bootstrap.has_quorum(asked.granted):
                 return self._may_campaign()
             if clock.now() < asked.until:
                 return False
             self._expired_round = asked.round
         self._sequence += 1
-        until = clock.now() + self._election_timeout()
-        self._pre_vote = PreVote(self._term + 1, self._sequence, until, set())
-        self._leader = None
+        until = clock.now() + self._raft.election_timeout_s()
+        self._pre_vote = PreVote(self._raft.term + 1, self._sequence, until, set())
+        self._raft.leader = None
         at = self.journal
-        for peer in sorted(node.id for node in self._others):
+        for peer in sorted(node.id for node in self._raft.other_voters):
             voter = self._voter_disk_id(peer)
-            question = (self._term, self._sequence, at.last_index, at.last_term, voter)
+            question = (self._raft.term, self._sequence, at.last_index, at.last_term, voter)
             self.gate.post(peer, PreVoteRequest(*question))
         return False
 
     def _defers_to_others(self) -> bool:
         """Return whether this node is drained or has resigned, and waits for another to win."""
-        if self.gate.transfer_term == self._term + 1:
+        if self._transfer_term == self._raft.term + 1:
             return False
-        since = self._deadline if self.members.is_drained else self._resigned_at
+        since = self._raft.election_deadline if self.members.is_drained else self._resigned_at
         return clock.now() < since + DRAINED_WAIT * self.timing.election_timeout_s_max
 
     def _may_campaign(self) -> bool:
@@ -354,51 +353,27 @@ class Elections(SyncObj):  # type: ignore[misc]
         self._voters.clear()
         return True
 
-    def _on_pre_vote_request(self, node: Node, request: PreVoteRequest) -> None:
+    def _on_pre_vote_request(self, node: Peer, request: PreVoteRequest) -> None:
         theirs = (request.last_term, request.last_index)
         ours = (self.journal.last_term, self.journal.last_index)
-        granted = request.term >= self._term and theirs >= ours and not self._leader_is_fresh()
+        granted = request.term >= self._raft.term and theirs >= ours and not self._leader_is_fresh()
         granted = granted and self.bootstrap.may_vote(request.voter) and not self.gate.holds_vote
-        self.gate.post(node.id, PreVoteReply(self._term, request.round, granted))
+        self.gate.post(node.id, PreVoteReply(self._raft.term, request.round, granted))
 
-    def _on_pre_vote_reply(self, node: Node, reply: PreVoteReply) -> None:
-        if reply.term > self._term:
-            self._step_down(reply.term)
+    def _on_pre_vote_reply(self, node: Peer, reply: PreVoteReply) -> None:
+        if reply.term > self._raft.term:
+            self._raft.step_down(reply.term)
             return
         asked = self._pre_vote
-        if reply.granted and asked and asked.round == reply.round and node in self._others:
+        if (
+            reply.granted
+            and asked
+            and asked.round == reply.round
+            and node in self._raft.other_voters
+        ):
             asked.granted.add(node.id)
         elif reply.granted and reply.round == self._expired_round:
             self._has_late_voter = True
-
-    def _step_down(self, term: int) -> None:
-        """Become a follower in the later `term`."""
-        self._SyncObj__setCurrentTerm(term, None)
-        self._SyncObj__setState(FOLLOWER)
-        self._leader = None
-
-    def _SyncObj__setState(self, state: int) -> None:  # noqa: N802
-        was_leader = self.is_leader and state != LEADER
-        super()._SyncObj__setState(state)
-        self.is_leader = state == LEADER
-        if was_leader:
-            self._deadline = clock.now() + self._election_timeout()
-            self._on_leadership_lost()
-
-    def _on_leadership_lost(self) -> None:
-        """Fail all proposals and reads that wait for this node as the leader."""
-        raise NotImplementedError
-
-    # ---- upstream code paths that must not run
-
-    def _checkCommandsToApply(self) -> None:  # noqa: N802
-        """Do nothing: there is no command queue, `propose` appends at once."""
-
-    def _SyncObj__tryLogCompaction(self) -> None:  # noqa: N802
-        """Do nothing: checkpoints decide what the log may drop."""
-
-    def _SyncObj__loadDumpFile(self, clearJournal: bool) -> None:  # noqa: N802, N803
-        raise Fatal("pysyncobj's snapshots must not be loaded")
 
     _HANDLERS: dict[type, Callable[..., bool | None]] = {  # noqa: RUF012
         VoteRequest: _on_vote_request,
@@ -407,21 +382,3 @@ class Elections(SyncObj):  # type: ignore[misc]
         PreVoteReply: _on_pre_vote_reply,
         TimeoutNow: _on_timeout_now,
     }
-
-
-def _timeout_settings(timing: Timing) -> dict[str, float]:
-    """Return the Raft timeouts in `timing`, keyed by pysyncobj's setting names."""
-    return {
-        "appendEntriesPeriod": timing.append_period_s,
-        "raftMinTimeout": timing.election_timeout_s_min,
-        "raftMaxTimeout": timing.election_timeout_s_max,
-        "leaderFallbackTimeout": timing.check_quorum_s,
-        "connectionTimeout": max(3.5, timing.election_timeout_s_max),
-    }
-
-
-class _NoSockets:
-    """A no-op replacement for pysyncobj's poller; the transport handles all sockets."""
-
-    def poll(self, timeout: float) -> None:
-        """Return at once."""

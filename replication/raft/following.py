@@ -6,17 +6,16 @@ import logging
 from collections.abc import Sized
 from typing import Any, Protocol
 
-from pysyncobj.node import Node
-
 from ...storage.wal.wal import Entry
 from ..config import Timing
 from ..runtime import clock
-from .elections import Elections, Fatal
+from .elections import Elections
+from .fatal import Fatal
 from .gate import Gate
 from .journal import RaftJournal
 from .members import Config, Members, decode_config
 from .messages import Alive, AppendEntries, AppendReply, CommitNotice, SnapshotOffer
-from .upstream import COMMAND, FOLLOWER, MEMBERS
+from .upstream import COMMAND, FOLLOWER, MEMBERS, Peer
 
 logger = logging.getLogger(__name__)
 
@@ -99,7 +98,7 @@ class FollowerRole(Elections):
         )
 
     def commit_index(self) -> int:
-        return self._commit
+        return self._raft.commit_index
 
     def applied_index(self) -> int:
         return self._applied
@@ -110,7 +109,7 @@ class FollowerRole(Elections):
 
     # ---- messages from the leader
 
-    def _on_append(self, node: Node, message: AppendEntries) -> None:
+    def _on_append(self, node: Peer, message: AppendEntries) -> None:
         if not self._accept_leader(node, message):
             return
         journal, entries = self.journal, message.entries
@@ -128,8 +127,7 @@ class FollowerRole(Elections):
             return
         self._append_new(node, entries)
         # Entries after `verified` may be left over from another leader: never commit them.
-        self._commit = max(self._commit, min(message.commit_index, verified))
-        self._leader_commit = self._commit
+        self._raft.commit_index = max(self._raft.commit_index, min(message.commit_index, verified))
         self._agreed = (message.term, max(verified, self._matching_index()))
         self._update_synced(message, verified)
         self._reply(node, message, verified + 1, success=True)
@@ -138,48 +136,53 @@ class FollowerRole(Elections):
         size = sum(len(entry.payload) for entry in entries) + self._wal.pending_bytes
         return size <= self.entry_room_bytes
 
-    def _on_commit_notice(self, node: Node, notice: CommitNotice) -> bool:
+    def _on_commit_notice(self, node: Peer, notice: CommitNotice) -> bool:
         """Advance the commit index if this log has the notice's entry; return whether it did."""
-        if notice.term != self._term or node != self._leader:
+        if notice.term != self._raft.term or node != self._raft.leader:
             return False
         index, journal = notice.commit_index, self.journal
         is_here = journal.base_index <= index <= journal.last_index
         # The same term at this index proves the whole prefix; else wait for the next heartbeat.
-        if index <= self._commit or not is_here or journal.term_at(index) != notice.commit_term:
+        if (
+            index <= self._raft.commit_index
+            or not is_here
+            or journal.term_at(index) != notice.commit_term
+        ):
             return False
-        self._commit = self._leader_commit = index
+        self._raft.commit_index = index
         return True
 
     def _matching_index(self) -> int:
         """Return the Raft index up to which this log is known to match the leader's."""
         term, index = self._agreed
-        return max(self._commit, index if term == self._term else 0)
+        return max(self._raft.commit_index, index if term == self._raft.term else 0)
 
-    def _accept_leader(self, node: Node, message: AppendEntries | SnapshotOffer) -> bool:
+    def _accept_leader(self, node: Peer, message: AppendEntries | SnapshotOffer) -> bool:
         """Accept the sender as leader; reject the message and return False if it is stale."""
-        if message.term < self._term:
+        if message.term < self._raft.term:
             # Our higher term makes it step down.
             self._reply(node, message, self._wal.last_index + 1, success=False)
             return False
-        if message.term > self._term:
-            self._SyncObj__setCurrentTerm(message.term, None)
-            self._transfer_pending = False
+        if message.term > self._raft.term:
+            self._raft.enter_term(message.term)
+            self._raft.is_transfer_target = False
         elif self.is_leader:
-            raise Fatal(f"two leaders in term {self._term}: {self.node_id} and {node.id}")
-        self._SyncObj__setState(FOLLOWER)
+            raise Fatal(f"two leaders in term {self._raft.term}: {self.node_id} and {node.id}")
+        if self._raft.role != FOLLOWER:
+            self._raft.become_follower()
         self._heard = self._led_at = clock.now()
         self._pre_vote, self._has_leader_reconnected = None, False
-        if self._leader != node:
-            self._leader = node
+        if self._raft.leader != node:
+            self._raft.leader = node
             self.bootstrap.on_leader_heard()
             self._end_election()
-            self._patience_s = self._election_timeout()
-            logger.info("became follower", extra={"leader": node.id, "term": self._term})
-        if not self._transfer_pending:
-            self._deadline = self._heard + self._patience_s
+            self._patience_s = self._raft.election_timeout_s()
+            logger.info("became follower", extra={"leader": node.id, "term": self._raft.term})
+        if not self._raft.is_transfer_target:
+            self._raft.election_deadline = self._heard + self._patience_s
         return True
 
-    def _append_new(self, node: Node, entries: list[Entry]) -> None:
+    def _append_new(self, node: Peer, entries: list[Entry]) -> None:
         """Append the entries that the log lacks, truncating only where a term differs."""
         journal = self.journal
         known = 0
@@ -192,7 +195,7 @@ class FollowerRole(Elections):
             return
         first = new[0].index
         if first <= journal.last_index:
-            if first <= self._commit:
+            if first <= self._raft.commit_index:
                 raise Fatal(f"{node.id} tried to overwrite committed entry {first}")
             if first <= self.members.bootstrap_index:
                 raise Fatal(f"{node.id} tried to overwrite this cluster's bootstrap entry")
@@ -222,14 +225,14 @@ class FollowerRole(Elections):
 
     def _reply(
         self,
-        node: Node,
+        node: Peer,
         message: AppendEntries | SnapshotOffer,
         next_index: int,
         *,
         success: bool,
     ) -> None:
         flags = (self.disk_is_short, self.disk_is_full, any(self.subscribers))
-        reply = AppendReply(self._term, message.sequence, next_index, success, *flags)
+        reply = AppendReply(self._raft.term, message.sequence, next_index, success, *flags)
         if not self.gate.post(node.id, reply) and clock.now() >= self._alive_at:
             self._send_alive(node)
 
@@ -243,25 +246,31 @@ class FollowerRole(Elections):
         Always returns False, meaning that no tick is needed.
         """
         node, now = self._node(peer), clock.now()
-        if self._state == FOLLOWER and self._leader == node and not self._has_leader_reconnected:
-            self._deadline = max(self._deadline, now + self.timing.election_timeout_s_min)
+        if (
+            self._raft.role == FOLLOWER
+            and self._raft.leader == node
+            and not self._has_leader_reconnected
+        ):
+            self._raft.election_deadline = max(
+                self._raft.election_deadline, now + self.timing.election_timeout_s_min
+            )
             if now >= self._heard + self.timing.append_period_s:
                 self._heard = now
                 self._send_alive(node)
         return False
 
-    def _send_alive(self, node: Node) -> None:
+    def _send_alive(self, node: Peer) -> None:
         """Keep the leader from mistaking a slow disk or link for a dead node, and stepping down."""
         self._alive_at = clock.now() + self.timing.append_period_s
-        self.gate.post(node.id, Alive(self._term))
+        self.gate.post(node.id, Alive(self._raft.term))
 
-    def _on_snapshot_offer(self, node: Node, offer: SnapshotOffer) -> None:
+    def _on_snapshot_offer(self, node: Peer, offer: SnapshotOffer) -> None:
         """Store a snapshot offer for the engine to fetch, unless its index is committed here."""
         if not self._accept_leader(node, offer):
             return
-        if offer.index <= self._commit:
+        if offer.index <= self._raft.commit_index:
             # Entries that are committed here are in the leader's log too.
-            self._reply(node, offer, self._commit + 1, success=True)
+            self._reply(node, offer, self._raft.commit_index + 1, success=True)
             return
         self.offered = (node.id, offer)
         self._reply(node, offer, self._wal.last_index + 1, success=False)
@@ -270,19 +279,10 @@ class FollowerRole(Elections):
 
     def has_work(self) -> bool:
         """Return whether a committed, durable entry waits to be applied."""
-        return self._applied < min(self._commit, self._wal.durable_index)
+        return self._applied < min(self._raft.commit_index, self._wal.durable_index)
 
-    def _SyncObj__getEntries(  # noqa: N802
-        self,
-        fromIDx: int,  # noqa: N803
-        count: int | None = None,
-        maxSizeBytes: int | None = None,  # noqa: N803
-    ) -> list[tuple[bytes, int, int]]:
-        """Return a stub entry that has only the term, which pysyncobj needs to count commits."""
-        return [(b"", fromIDx, self.journal.term_at(fromIDx))]
-
-    def _SyncObj__applyLogEntries(self) -> bool:  # noqa: N802
-        limit = min(self._commit, self._wal.durable_index)
+    def _apply_committed(self) -> None:
+        limit = min(self._raft.commit_index, self._wal.durable_index)
         budget = APPLY_BYTES
         while self._applied < limit and budget > 0 and self.machine.ready():
             entries = self.journal.read(self._applied + 1, budget, limit + 1)
@@ -292,7 +292,6 @@ class FollowerRole(Elections):
                 self._apply(entry)
                 budget -= len(entry.payload)
         self.backlog = self._applied < limit and budget <= 0
-        return False
 
     def _apply(self, entry: Entry) -> None:
         payload = entry.payload

@@ -10,11 +10,9 @@ from __future__ import annotations
 
 from collections import defaultdict, deque
 from collections.abc import Callable
-from typing import Any, Protocol
+from typing import Protocol
 
 from msgspec.structs import replace
-from pysyncobj.node import Node
-from pysyncobj.transport import Transport
 
 from .messages import (
     AppendEntries,
@@ -38,8 +36,8 @@ class Durability(Protocol):
     def durable_position(self) -> int: ...
 
 
-class Gate(Transport):  # type: ignore[misc]
-    """The transport given to pysyncobj; it delays votes and acknowledgements until the fsync.
+class Gate:
+    """Sends a node's messages, and delays votes and acknowledgements until the fsync.
 
     `emit(peer, message)` sends a message, or drops it. `reconnect()` drops all that are unsent.
     """
@@ -50,7 +48,6 @@ class Gate(Transport):  # type: ignore[misc]
         emit: Callable[[str, Message], None],
         reconnect: Callable[[], None] = lambda: None,
     ) -> None:
-        super().__init__(None, None, None)
         self._log = log
         self._emit = emit
         self.reconnect = reconnect
@@ -58,35 +55,16 @@ class Gate(Transport):  # type: ignore[misc]
         self._vote_position = 0
         self.sent_bytes = 0
         """Total size of the entries, snapshots and repairs that were sent."""
-        self.voter_of: Callable[[str], str | None] = lambda peer: None
-        """A function that returns the disk id to address in a vote request to a peer."""
-        self.transfer_term: int | None = None
-        """The term of an election started by a leadership transfer; sets `VoteRequest.transfer`."""
 
     @property
     def holds_vote(self) -> bool:
         """True while this node's newest vote, for itself or another node, waits for its fsync."""
         return self._vote_position > self._log.durable_position
 
-    def send(self, node: Node, message: dict[str, Any]) -> bool:
-        """Convert and send a vote or vote request, the only messages that pysyncobj sends."""
-        kind, term = message["type"], message["term"]
+    def post_vote(self, peer: str, message: Vote | VoteRequest) -> None:
+        """Post a message that reports this node's vote; `holds_vote` is true until it leaves."""
         self._vote_position = self._log.position
-        if kind == "request_vote":
-            transfer = term == self.transfer_term
-            request = VoteRequest(
-                term,
-                message["last_log_index"],
-                message["last_log_term"],
-                transfer,
-                self.voter_of(node.id),
-            )
-            self.post(node.id, request)
-        elif kind == "response_vote":
-            self.post(node.id, Vote(term))
-        else:
-            raise AssertionError(f"upstream pysyncobj code that sends {kind} must not run")
-        return True
+        self.post(peer, message)
 
     def post(self, peer: str, message: Message) -> bool:
         """Send `message` and return True, or queue it and return False.

@@ -1,13 +1,10 @@
-"""An adapter from the write-ahead log to pysyncobj's journal interface.
+"""Raft's log: the write-ahead log, read without blocking.
 
-Upstream code reads only the ends of the log and writes term, vote and no-ops; `RaftCore` uses the
-named methods. Nothing here touches the disk: entries that are not in memory (*cold* ones) go into
-`wanted`, and the engine loads them on a worker thread and hands them to `add_loaded`.
+Nothing here touches the disk: entries that are not in memory (*cold* ones) go into `wanted`, and
+the engine loads them on a worker thread and hands them to `add_loaded`.
 """
 
 from __future__ import annotations
-
-from pysyncobj.journal import Journal
 
 from ...storage.wal.wal import Entry, Wal
 
@@ -15,8 +12,8 @@ LOADED_CHUNKS_MAX = 16
 """The most chunks of entries loaded from disk that are kept until replicated or applied."""
 
 
-class RaftJournal(Journal):  # type: ignore[misc]
-    """Adapts the write-ahead log to pysyncobj's journal interface, without blocking.
+class RaftJournal:
+    """Raft's view of the write-ahead log.
 
     Owns the cold entries that are requested or loaded. A truncation discards them and increments
     `generation`, so that a load that began earlier cannot supply stale entries.
@@ -90,46 +87,3 @@ class RaftJournal(Journal):  # type: ignore[misc]
         self.generation += 1
         self._loaded.clear()
         self.wal.truncate(from_index)
-
-    # Called by upstream code, under pysyncobj's names.
-
-    def add(self, command: bytes, idx: int, term: int) -> None:
-        self.wal.append(idx, term, command)
-
-    def setCurrentTerm(self, term: int, votedForNodeId: str | None) -> None:  # noqa: N802, N803
-        self.wal.set_hard_state(term, votedForNodeId)
-
-    def getCurrentTerm(self) -> int:  # noqa: N802
-        return self.wal.term
-
-    def getVotedForNodeId(self) -> str | None:  # noqa: N802
-        return self.wal.vote
-
-    def setRaftCommitIndex(self, raftCommitIndex: int) -> None:  # noqa: N802, N803
-        """Store nothing: after a restart the leader sends the commit index."""
-
-    def getRaftCommitIndex(self) -> int:  # noqa: N802
-        return self.base_index
-
-    def onOneSecondTimer(self) -> None:  # noqa: N802
-        """Do nothing: there are no background writes."""
-
-    def __getitem__(self, item: int) -> tuple[bytes, int, int]:
-        if item == -1:
-            return (b"", self.last_index, self.last_term)
-        raise IndexError(f"only the last log entry can be read by subscript, got {item}")
-
-    def __len__(self) -> int:
-        return self.last_index - self.base_index
-
-    def _destroy(self) -> None:
-        """Do nothing: the write-ahead log's owner closes it."""
-
-    def clear(self) -> None:
-        raise AssertionError("upstream pysyncobj code that rewrites the journal must not run")
-
-    def deleteEntriesFrom(self, entryFrom: int) -> None:  # noqa: N802, N803
-        self.clear()
-
-    def deleteEntriesTo(self, entryTo: int) -> None:  # noqa: N802, N803
-        self.clear()

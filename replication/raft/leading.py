@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import logging
 
-from pysyncobj.node import Node
-
 from ...common.health import leadership
 from ...storage.wal.wal import Entry
 from ..config import Limits, Timing
@@ -24,6 +22,7 @@ from .messages import (
 )
 from .progress import CatchUpRate, CatchUpRound, Progress, SnapshotMark
 from .read_index import ReadGate
+from .upstream import Peer
 
 logger = logging.getLogger(__name__)
 
@@ -57,7 +56,7 @@ class LeaderRole(FollowerRole):
         """True if a follower needs entries from before the log's start."""
         self.catchup_bytes_per_s = Limits().log_catchup_bytes_per_s
         """Rate at which a follower that is not needed for commits may catch up."""
-        self._progress: dict[Node, Progress] = {}
+        self._progress: dict[Peer, Progress] = {}
         self._resume_at = float("inf")
         """The earliest time at which throttled or batched entries are due to be sent."""
         self._kick = False
@@ -82,21 +81,21 @@ class LeaderRole(FollowerRole):
     def all_caught_up(self) -> bool:
         """Return whether this node leads, and every other member has all committed entries."""
         progress = self._progress.values()
-        return self.is_leader and all(each.acked >= self._commit for each in progress)
+        return self.is_leader and all(each.acked >= self._raft.commit_index for each in progress)
 
     @property
     def has_followers(self) -> bool:
         """True on a leader that has other members."""
         return bool(self._progress)
 
-    def _on_append_reply(self, node: Node, reply: AppendReply) -> bool:
-        if reply.term > self._term:
-            self._step_down(reply.term)
+    def _on_append_reply(self, node: Peer, reply: AppendReply) -> bool:
+        if reply.term > self._raft.term:
+            self._raft.step_down(reply.term)
             return True
         progress = self._progress.get(node)
-        if not self.is_leader or progress is None or reply.term != self._term:
+        if not self.is_leader or progress is None or reply.term != self._raft.term:
             return False
-        now = self._responded[node] = clock.now()
+        now = self._raft.responded_at[node] = clock.now()
         progress.sequence = max(progress.sequence, reply.sequence)
         was_full, progress.is_full = progress.is_full, reply.is_full
         progress.is_short, progress.has_subscribers = reply.is_short, reply.has_subscribers
@@ -118,28 +117,28 @@ class LeaderRole(FollowerRole):
             self._rewind(node, progress, reply)
         return bool(self._reads.waiting) or self.has_work()
 
-    def _on_alive(self, node: Node, message: Alive) -> bool:
-        if self.is_leader and node in self._progress and message.term == self._term:
-            self._responded[node] = clock.now()
+    def _on_alive(self, node: Peer, message: Alive) -> bool:
+        if self.is_leader and node in self._progress and message.term == self._raft.term:
+            self._raft.responded_at[node] = clock.now()
         return False
 
     def _may_commit(self) -> bool:
         """Return whether a follower, or a sole voter's own disk, is ahead of the commit index."""
-        if not self._others:
-            return self._commit < self._wal.durable_index
-        return self._commit < max(self._match.values(), default=0)
+        if not self._raft.other_voters:
+            return self._raft.commit_index < self._wal.durable_index
+        return self._raft.commit_index < max(self._raft.match_index.values(), default=0)
 
     def majority_has_room(self) -> bool:
         """Return whether a majority could store an append without touching its disk reserve."""
-        connected = [self._progress[node] for node in self._others & self._connected]
-        absent = [self._progress[node] for node in self._others - self._connected]
+        connected = [self._progress[node] for node in self._raft.other_voters & self._connected]
+        absent = [self._progress[node] for node in self._raft.other_voters - self._connected]
         return leadership.majority_has_room(connected, absent, is_leader_short=self.disk_is_short)
 
     def last_disk(self, peer: str) -> leadership.Disk | None:
         """Return the disk that this leader counts `peer` with; None on a follower."""
         return self._progress.get(self._node(peer))
 
-    def _rewind(self, node: Node, progress: Progress, reply: AppendReply) -> None:
+    def _rewind(self, node: Peer, progress: Progress, reply: AppendReply) -> None:
         """Resend from where the follower's log ends or differs, once for all messages in flight.
 
         Goes below its acknowledged entries only if it has lost them.
@@ -162,22 +161,21 @@ class LeaderRole(FollowerRole):
         for node, progress in self._progress.items():
             self._count_reply(node, progress)
 
-    def _count_reply(self, node: Node, progress: Progress) -> None:
+    def _count_reply(self, node: Peer, progress: Progress) -> None:
         counts = node in self._counted
         # The cap keeps an entry from committing before it is durable on the leader too.
-        self._match[node] = min(progress.acked, self._wal.durable_index) if counts else 0
+        self._raft.match_index[node] = min(progress.acked, self._wal.durable_index) if counts else 0
 
     def on_entries_loaded(self) -> None:
         """Make the next tick send the entries that were just loaded from disk."""
         self._kick = True
 
-    def _SyncObj__sendAppendEntries(self) -> None:  # noqa: N802
-        """Send every follower a heartbeat, with entries if any. Upstream calls it each period."""
-        self._next_heartbeat = clock.now() + self.timing.append_period_s
+    def _send_heartbeats(self) -> None:
+        """Send every follower a heartbeat, with entries if any."""
         for node in self._progress:
             self._replicate(node, heartbeat=True)
 
-    def _replicate(self, node: Node, *, heartbeat: bool) -> None:
+    def _replicate(self, node: Peer, *, heartbeat: bool) -> None:
         """Send as much as the follower's window allows; with `heartbeat`, at least one message."""
         progress, journal = self._progress[node], self.journal
         while node in self._connected and (heartbeat or self._next[node] <= self._wal.last_index):
@@ -189,27 +187,27 @@ class LeaderRole(FollowerRole):
             if not entries and not heartbeat:
                 return
             self._sequence += 1
-            commit = min(self._commit, self._wal.durable_index)
+            commit = min(self._raft.commit_index, self._wal.durable_index)
             prev_term = journal.term_at(start - 1)
             packed = self._pack_entries(start, entries)
             message = AppendEntries(
-                self._term, self._sequence, commit, start - 1, prev_term, packed
+                self._raft.term, self._sequence, commit, start - 1, prev_term, packed
             )
             self._next[node] = start + len(entries)
             progress.notified_commit = commit
             self.gate.post(node.id, message)
             heartbeat = False
 
-    def _offer_snapshot(self, node: Node, *, heartbeat: bool) -> None:
+    def _offer_snapshot(self, node: Peer, *, heartbeat: bool) -> None:
         """Offer the snapshot with each heartbeat; the follower fetches it by itself."""
         self.needs_snapshot = True
         if heartbeat and self.snapshot is not None:
             self._sequence += 1
             mark = self.snapshot
-            offer = SnapshotOffer(self._term, self._sequence, mark.index, mark.term, mark.size)
+            offer = SnapshotOffer(self._raft.term, self._sequence, mark.index, mark.term, mark.size)
             self.gate.post(node.id, offer)
 
-    def _sendable_entries(self, node: Node, start: int, progress: Progress) -> list[Entry]:
+    def _sendable_entries(self, node: Peer, start: int, progress: Progress) -> list[Entry]:
         journal = self.journal
         if start > self._wal.last_index or (
             progress.is_full and not self._sends_to_full_disk(progress)
@@ -218,7 +216,7 @@ class LeaderRole(FollowerRole):
         is_in_flight = start > progress.acked + 1
         if is_in_flight and journal.bytes_between(progress.acked, start - 1) >= WINDOW_BYTES:
             return []
-        now, is_paced = clock.now(), start <= self._commit and not self._is_needed(node)
+        now, is_paced = clock.now(), start <= self._raft.commit_index and not self._is_needed(node)
         due = self._next_send_time(progress.pace, now) if is_paced else now
         if is_in_flight and node in self._learners:
             # A nearby learner replies at once. A remote one gets fewer, larger messages: cheaper.
@@ -243,7 +241,7 @@ class LeaderRole(FollowerRole):
         is_due = clock.now() >= progress.sent_at + self.timing.append_period_s
         return is_due and not self.majority_has_room()
 
-    def _is_needed(self, node: Node) -> bool:
+    def _is_needed(self, node: Peer) -> bool:
         """Return whether commits depend on `node` because too few other voters keep up.
 
         A voter whose disk is full or hangs does not keep up, although it still replies and may
@@ -254,7 +252,7 @@ class LeaderRole(FollowerRole):
         horizon = clock.now() - self.timing.election_timeout_s_min
         others = (self._progress[other] for other in self._counted & self._connected - {node})
         able = sum(
-            each.kept_up_at > horizon and each.acked >= self._commit and not each.is_full
+            each.kept_up_at > horizon and each.acked >= self._raft.commit_index and not each.is_full
             for each in others
         )
         return not self._is_quorum(1 + able)
@@ -271,7 +269,7 @@ class LeaderRole(FollowerRole):
         """Encode `entries` once for all followers that get the same ones."""
         if not entries:
             return entries
-        key = (self._term, start, entries[-1].index)
+        key = (self._raft.term, start, entries[-1].index)
         if self._packed is not None and self._packed[:3] == key:
             return self._packed[3]
         packed = pack_entries(entries)
@@ -280,12 +278,14 @@ class LeaderRole(FollowerRole):
             self._packed = (*key, packed)
         return packed
 
-    def _notify_commit(self, node: Node, progress: Progress) -> None:
-        commit = min(self._commit, self._wal.durable_index)
+    def _notify_commit(self, node: Peer, progress: Progress) -> None:
+        commit = min(self._raft.commit_index, self._wal.durable_index)
         # A follower that was not sent that entry yet would only drop the notice.
         if progress.notified_commit < commit < self._next[node] and node in self._connected:
             progress.notified_commit = commit
-            self.gate.post(node.id, CommitNotice(self._term, commit, self.journal.term_at(commit)))
+            self.gate.post(
+                node.id, CommitNotice(self._raft.term, commit, self.journal.term_at(commit))
+            )
 
     def _count_replied(self, sequence: int) -> int:
         """Count the nodes, this one included, that replied to a message after `sequence`."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from pysyncobj.node import Node
+from .upstream import Peer
 
 
 @dataclass(slots=True)
@@ -75,6 +75,6 @@ class SnapshotMark:
 class LeadershipTransfer:
     """A leadership transfer in progress; no proposals are accepted meanwhile."""
 
-    target: Node
+    target: Peer
     until: float
     sent: bool = False

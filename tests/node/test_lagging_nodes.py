@@ -24,7 +24,7 @@ def short_lag(monkeypatch) -> None:
 
 
 def pause_apply(node, patch) -> None:
-    patch.setattr(node.replica._engine.core, "_SyncObj__applyLogEntries", lambda: False)
+    patch.setattr(node.replica._engine.core._raft, "_SyncObj__applyLogEntries", lambda: False)
 
 
 async def test_lagging_voter_loses_only_the_clients_that_resume(cluster) -> None:

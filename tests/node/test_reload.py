@@ -45,7 +45,7 @@ async def test_replica_applies_reloaded_periods_and_limits(node) -> None:
     await reload(node.context, settings(node, **changes))
     wanted, engine = replica_config(node.context.config), node.replica._engine
     assert (engine.core.timing, engine.background._limits) == (wanted.timing, wanted.limits)
-    assert engine.core.conf.appendEntriesPeriod == 0.06
+    assert engine.core._raft.conf.appendEntriesPeriod == 0.06
     told = (await node.call("GET", "/v1/cluster", status=200))["nodes"][0]["settings"]
     assert changes.items() >= {name: told[name] for name in told.keys() & changes}.items()
 

@@ -12,11 +12,9 @@ from random import Random
 from types import SimpleNamespace
 from typing import Any
 
-from pysyncobj import syncobj
-
 from cute_logger.replication.engine import forced_recovery, link_load, log_writer
 from cute_logger.replication.raft import core as raft
-from cute_logger.replication.raft import following, leading
+from cute_logger.replication.raft import following, leading, upstream
 from cute_logger.replication.raft.upstream import Peer
 from cute_logger.replication.runtime import clock, descriptors, mapped_reads, memory
 from cute_logger.replication.state import machine as machine_module
@@ -62,8 +60,8 @@ def simulated_time_and_randomness(monotonic: Callable[[], float], seed: int) -> 
         (clock, "sleep", _no_op),
         (forced_recovery, "time", SimpleNamespace(time_ns=lambda: int(monotonic() * 1e9))),
         (flush, "perf_counter", monotonic),
-        (syncobj, "monotonicTime", monotonic),
-        (syncobj, "random", Random(f"elections {seed}")),
+        (*upstream.CLOCK, monotonic),
+        (*upstream.RANDOM, Random(f"elections {seed}")),
         (Peer, "__hash__", _stable_hash),
         (secrets, "randbelow", Random(f"segments {seed}").randrange),
         (secrets, "token_hex", lambda size: folders.randbytes(size).hex()),
@@ -87,7 +85,7 @@ def _no_op(*_: object) -> None:
 
 def _stable_hash(node: Peer) -> int:
     """Hash a node without Python's hash seed: pysyncobj iterates over sets of nodes."""
-    return _stable_hash_of(node._id)
+    return _stable_hash_of(node.id)
 
 
 @cache

@@ -10,7 +10,6 @@ import pytest
 from cute_logger.replication.config import Timing
 from cute_logger.replication.raft import gate as gate_module
 from cute_logger.replication.raft.core import RaftCore
-from cute_logger.replication.raft.journal import RaftJournal
 from cute_logger.replication.raft.members import Config, Member, Members
 from cute_logger.replication.raft.messages import (
     Alive,
@@ -22,6 +21,7 @@ from cute_logger.replication.raft.messages import (
     VoteRequest,
 )
 from cute_logger.replication.runtime import clock
+from cute_logger.storage.wal.wal import Wal
 from support.raft_rules import PEERS, SOON_S, TIMEOUT_S, RaftNode, broken_by
 
 
@@ -91,10 +91,8 @@ def test_current_term_and_log_survive_a_power_loss(node: RaftNode) -> None:
 
 
 def vote_is_not_stored(patch: pytest.MonkeyPatch) -> None:
-    def set_current_term(self: RaftJournal, term: int, vote: str | None) -> None:
-        self.wal.set_hard_state(term, None)
-
-    patch.setattr(RaftJournal, "setCurrentTerm", set_current_term)
+    original = Wal.set_hard_state
+    patch.setattr(Wal, "set_hard_state", lambda self, term, vote: original(self, term, None))
 
 
 @broken_by(vote_is_not_stored)
@@ -142,7 +140,7 @@ def test_connected_majority_without_a_leader_campaigns_early(node: RaftNode) -> 
 
 
 def lowest_id_campaigns_first(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(RaftCore, "_rank", lambda self: 0)
+    patch.setattr(RaftCore, "_rank", lambda self, leader: 0)
 
 
 @broken_by(lowest_id_campaigns_first)
@@ -159,7 +157,9 @@ def test_node_after_the_last_leader_campaigns_first(node: RaftNode) -> None:
 
 def any_connection_shortens_the_timer(patch: pytest.MonkeyPatch) -> None:
     def campaign_soon(self: RaftCore) -> None:
-        self._deadline = min(self._deadline, clock.now() + self._campaign_delay_s())
+        self._raft.election_deadline = min(
+            self._raft.election_deadline, clock.now() + self._campaign_delay_s()
+        )
 
     patch.setattr(RaftCore, "_campaign_soon_if_leaderless", campaign_soon)
 
@@ -192,7 +192,7 @@ def test_no_early_campaign_while_an_initial_member_is_missing(node: RaftNode) ->
 
 def duplicate_votes_count(patch: pytest.MonkeyPatch) -> None:
     def on_vote(self: RaftCore, node: Any, vote: Vote) -> None:
-        self._SyncObj__onMessageReceived(node, {"type": "response_vote", "term": vote.term})
+        self._raft.count_vote(node, vote)
 
     patch.setitem(RaftCore._HANDLERS, Vote, on_vote)
 
@@ -209,7 +209,7 @@ def vote_term_is_ignored(patch: pytest.MonkeyPatch) -> None:
     original = RaftCore._on_vote
 
     def on_vote(self: RaftCore, node: Any, vote: Vote) -> None:
-        original(self, node, Vote(self._term))
+        original(self, node, Vote(self._raft.term))
 
     patch.setitem(RaftCore._HANDLERS, Vote, on_vote)
 

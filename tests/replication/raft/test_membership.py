@@ -59,8 +59,8 @@ def learners_count_as_voters(patch: pytest.MonkeyPatch) -> None:
 
     def count(self: RaftCore, node: Any, progress: Any) -> None:
         original(self, node, progress)
-        for voter in self._others if node in self._learners else ():
-            self._match[voter] = max(self._match[voter], progress.acked)
+        for voter in self._raft.other_voters if node in self._learners else ():
+            self._raft.match_index[voter] = max(self._raft.match_index[voter], progress.acked)
 
     patch.setattr(RaftCore, "_count_reply", count)
 
@@ -81,7 +81,7 @@ def test_learner_does_not_count_toward_a_majority(node: RaftNode) -> None:
 
 def any_disk_counts(patch: pytest.MonkeyPatch) -> None:
     def count_all(self: RaftCore) -> None:
-        self._counted = set(self._others)
+        self._counted = set(self._raft.other_voters)
 
     patch.setattr(RaftCore, "_update_voters", count_all)
     patch.setattr(RaftCore, "on_introduced", lambda self, peer, disk_id: None)

@@ -19,7 +19,7 @@ from cute_logger.replication.raft.messages import (
     CommitNotice,
     Message,
 )
-from cute_logger.replication.raft.upstream import COMMAND, MEMBERS, NOOP
+from cute_logger.replication.raft.upstream import COMMAND, MEMBERS, NOOP, SyncObjAdapter
 from cute_logger.storage.wal.wal import Entry, Wal
 from support.mutations.log import all_is_durable
 from support.raft_rules import PEERS, RaftNode, RecordingProposal, broken_by
@@ -103,7 +103,7 @@ def reply_term_is_ignored(patch: pytest.MonkeyPatch) -> None:
     original = RaftCore._on_append_reply
 
     def on_append_reply(self: RaftCore, node: Any, reply: AppendReply) -> None:
-        original(self, node, msgspec.structs.replace(reply, term=self._term))
+        original(self, node, msgspec.structs.replace(reply, term=self._raft.term))
 
     patch.setitem(RaftCore._HANDLERS, AppendReply, on_append_reply)
 
@@ -119,10 +119,10 @@ def test_append_reply_from_an_earlier_term_is_ignored(node: RaftNode) -> None:
 
 
 def entry_of_any_term_commits(patch: pytest.MonkeyPatch) -> None:
-    def get_entries(self: RaftCore, index: int, count: int) -> list[tuple[bytes, int, int]]:
-        return [(b"", index, self._term)]
+    def get_entries(self: SyncObjAdapter, index: int, count: int) -> list[tuple[bytes, int, int]]:
+        return [(b"", index, self.term)]
 
-    patch.setattr(RaftCore, "_SyncObj__getEntries", get_entries)
+    patch.setattr(SyncObjAdapter, "_SyncObj__getEntries", get_entries)
 
 
 @broken_by(entry_of_any_term_commits)
@@ -196,7 +196,9 @@ def unverified_entries_commit(patch: pytest.MonkeyPatch) -> None:
 
     def on_append(self: RaftCore, node: Any, message: AppendEntries) -> None:
         original(self, node, message)
-        self._commit = max(self._commit, min(message.commit_index, self.journal.last_index))
+        self._raft.commit_index = max(
+            self._raft.commit_index, min(message.commit_index, self.journal.last_index)
+        )
 
     patch.setitem(RaftCore._HANDLERS, AppendEntries, on_append)
 
@@ -211,7 +213,9 @@ def test_follower_commits_only_up_to_the_last_new_entry(node: RaftNode) -> None:
 
 def commit_notice_is_not_checked(patch: pytest.MonkeyPatch) -> None:
     def on_commit_notice(self: RaftCore, node: Any, notice: CommitNotice) -> bool:
-        self._commit = max(self._commit, min(notice.commit_index, self.journal.last_index))
+        self._raft.commit_index = max(
+            self._raft.commit_index, min(notice.commit_index, self.journal.last_index)
+        )
         return True
 
     patch.setitem(RaftCore._HANDLERS, CommitNotice, on_commit_notice)
@@ -292,7 +296,7 @@ def stale_leader_gets_no_reply(patch: pytest.MonkeyPatch) -> None:
     original = RaftCore._on_append
 
     def on_append(self: RaftCore, node: Any, message: AppendEntries) -> None:
-        if message.term >= self._term:
+        if message.term >= self._raft.term:
             original(self, node, message)
 
     patch.setitem(RaftCore._HANDLERS, AppendEntries, on_append)

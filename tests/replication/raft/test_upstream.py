@@ -9,8 +9,8 @@ import pysyncobj.syncobj
 import pytest
 from pysyncobj import SyncObj
 
-from cute_logger.replication.raft import elections, upstream
-from cute_logger.replication.raft.core import RaftCore
+from cute_logger.replication.raft import upstream
+from cute_logger.replication.raft.upstream import SyncObjAdapter
 
 
 def test_the_installed_pysyncobj_is_the_pinned_one() -> None:
@@ -48,7 +48,7 @@ def test_every_field_we_name_exists_upstream() -> None:
     source = inspect.getsource(pysyncobj.syncobj)
     named = [
         field._key.removeprefix("_SyncObj__")
-        for field in vars(elections.Elections).values()
+        for field in vars(SyncObjAdapter).values()
         if isinstance(field, upstream.UpstreamField)
     ]
     assert len(named) > 10
@@ -57,11 +57,9 @@ def test_every_field_we_name_exists_upstream() -> None:
 
 
 def test_every_override_replaces_a_method_that_exists() -> None:
-    layers = RaftCore.__mro__[: RaftCore.__mro__.index(SyncObj)]
     overrides = [
         name
-        for layer in layers
-        for name, value in vars(layer).items()
+        for name, value in vars(SyncObjAdapter).items()
         if name.startswith("_SyncObj__") and callable(value)
     ]
     assert len(overrides) > 5

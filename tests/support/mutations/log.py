@@ -13,7 +13,6 @@ from cute_logger.replication.engine.log_writer import LogWriter
 from cute_logger.replication.errors import NoLeader
 from cute_logger.replication.raft.core import RaftCore
 from cute_logger.replication.raft.gate import Gate
-from cute_logger.replication.raft.journal import RaftJournal
 from cute_logger.replication.raft.messages import (
     AppendEntries,
     Message,
@@ -21,6 +20,7 @@ from cute_logger.replication.raft.messages import (
     PreVoteRequest,
 )
 from cute_logger.replication.raft.read_index import ReadGate
+from cute_logger.replication.raft.upstream import SyncObjAdapter, _Journal
 from cute_logger.replication.state import sections as snapshot
 from cute_logger.replication.state.commands import AppendBatch, Command
 from cute_logger.replication.state.idempotency_keys import KeyTable
@@ -74,16 +74,16 @@ def all_is_durable(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Wal, "durable_index", claimed, raising=False)
 
 
-@mutation("apply passes the durable index", "RaftCore.__applyLogEntries", ALONE)
+@mutation("apply passes the durable index", "RaftCore._apply_committed", ALONE)
 def _(patch: pytest.MonkeyPatch) -> None:
-    original = RaftCore._SyncObj__applyLogEntries
+    original = RaftCore._apply_committed
 
-    def apply(self: RaftCore) -> bool:
+    def apply(self: RaftCore) -> None:
         with pytest.MonkeyPatch.context() as inner:
             all_is_durable(inner)
-            return bool(original(self))
+            original(self)
 
-    patch.setattr(RaftCore, "_SyncObj__applyLogEntries", apply)
+    patch.setattr(RaftCore, "_apply_committed", apply)
 
 
 @mutation("the write-ahead log is not fsynced", "WalWriter.write", "power")
@@ -95,9 +95,9 @@ def _(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(WalWriter, "write", write)
 
 
-@mutation("the term is not written down", "RaftJournal.setCurrentTerm", "five")
+@mutation("the term is not written down", "_Journal.setCurrentTerm", "five")
 def _(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(RaftJournal, "setCurrentTerm", lambda self, term, vote: None)
+    patch.setattr(_Journal, "setCurrentTerm", lambda self, term, vote: None)
 
 
 # ---- the log
@@ -109,8 +109,10 @@ def _(patch: pytest.MonkeyPatch) -> None:
 
     def on_append(self: RaftCore, node: object, message: AppendEntries) -> None:
         original(self, node, message)
-        if message.term >= self._term:
-            self._commit = max(self._commit, min(message.commit_index, self.journal.last_index))
+        if message.term >= self._raft.term:
+            self._raft.commit_index = max(
+                self._raft.commit_index, min(message.commit_index, self.journal.last_index)
+            )
 
     _handle(patch, AppendEntries, on_append)
 
@@ -156,12 +158,12 @@ def _(patch: pytest.MonkeyPatch) -> None:
 )
 def _(patch: pytest.MonkeyPatch) -> None:
     def on_pre_vote_request(self: RaftCore, node: Any, request: PreVoteRequest) -> None:
-        granted = request.term >= self._term and not self._leader_is_fresh()
-        self.gate.post(node.id, PreVoteReply(self._term, request.round, granted))
+        granted = request.term >= self._raft.term and not self._leader_is_fresh()
+        self.gate.post(node.id, PreVoteReply(self._raft.term, request.round, granted))
 
     _handle(patch, PreVoteRequest, on_pre_vote_request)
-    patch.setattr(RaftCore, "_SyncObj__getCurrentLogTerm", lambda self: 0)
-    patch.setattr(RaftCore, "_SyncObj__getCurrentLogIndex", _index_zero_for_votes)
+    patch.setattr(SyncObjAdapter, "_SyncObj__getCurrentLogTerm", lambda self: 0)
+    patch.setattr(SyncObjAdapter, "_SyncObj__getCurrentLogIndex", _index_zero_for_votes)
 
 
 # ---- the state
@@ -263,6 +265,6 @@ def _handle(patch: pytest.MonkeyPatch, kind: type, handler: Callable[..., None])
     patch.setitem(RaftCore._HANDLERS, kind, handler)
 
 
-def _index_zero_for_votes(self: RaftCore) -> int:
+def _index_zero_for_votes(self: SyncObjAdapter) -> int:
     """Report 0 as the last log index on a non-leader, so that any candidate gets its vote."""
-    return self.journal.last_index if self.is_leader else 0
+    return self._wal.last_index if self.is_leader else 0

@@ -15,7 +15,7 @@ from cute_logger.replication.engine.recovery import Recovered, recover
 from cute_logger.replication.errors import DiskFull, Refused
 from cute_logger.replication.levels import NEWEST_LEVEL
 from cute_logger.replication.model.metrics import Counters
-from cute_logger.replication.raft.elections import Fatal
+from cute_logger.replication.raft.fatal import Fatal
 from cute_logger.replication.raft.gate import PROMISES
 from cute_logger.replication.raft.members import Members
 from cute_logger.replication.raft.messages import Message

@@ -66,7 +66,7 @@ async def test_repeated_removal_does_not_report_an_uncommitted_one_as_done(
         change(config)
 
     monkeypatch.setattr(leader.replica._engine, "change_members", change_without_a_majority)
-    monkeypatch.setattr(leader.replica._engine.core.conf, "leaderFallbackTimeout", 600)
+    monkeypatch.setattr(leader.replica._engine.core._raft.conf, "leaderFallbackTimeout", 600)
     first = asyncio.create_task(members.remove(removed.config.id, timeout_s=600))
     await until(lambda: removed.config.id not in roles_in(leader))
     first.cancel()
