@@ -195,7 +195,7 @@ class Replica:
             part.attach(self._engine)
 
     def _schedule_reopen(self) -> None:
-        self._engine.core.synced = False
+        self._engine.core.stop_serving()
         self._engine.stop()
         self._reopening = asyncio.get_running_loop().create_task(self._reopen())
 

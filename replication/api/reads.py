@@ -92,7 +92,7 @@ class Reads(BatchReads):
         """Read from this engine from now on; waiting readers keep waiting."""
         super().attach(engine)
         self._core = engine.core
-        self._core.subscribers = self._change_waiters, self.order.waiters
+        self._core.watch_subscribers(self._change_waiters, self.order.waiters)
         self.searches = Searches(engine.background.indexer, self, lambda: engine.core.is_leader)
         self.order.attach(self._machine, self._files)
 

@@ -9,8 +9,8 @@ from __future__ import annotations
 from ...storage.filesystem import FileSystem
 from ..config import ReplicaConfig
 from ..model.metrics import Counters
+from ..raft.applying import Machine
 from ..raft.core import RaftCore
-from ..raft.following import Machine
 from ..raft.gate import Gate
 from ..raft.journal import RaftJournal
 from ..runtime.runtime import Runtime

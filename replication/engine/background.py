@@ -87,7 +87,7 @@ class Background:
         self._machine = context.machine
         self._limits = limits = context.limits
         self._propose = context.propose
-        self._core.catchup_bytes_per_s = limits.log_catchup_bytes_per_s
+        self._core.set_catchup_rate(limits.log_catchup_bytes_per_s)
         self._jobs = context.jobs
         self._folder = context.folder
         self.kept_fence = self._keeps_fence = context.core.members.fenced_by
@@ -162,7 +162,7 @@ class Background:
         """Pass changed settings to the components that keep a copy."""
         limits = self._limits
         self.capacity.reserve_bytes = limits.disk_reserve_bytes
-        self._core.catchup_bytes_per_s = limits.log_catchup_bytes_per_s
+        self._core.set_catchup_rate(limits.log_catchup_bytes_per_s)
         self.snapshots.pace(limits.catchup_bytes_per_s)
         self.reports.settings = shared_settings(self._core.timing, limits)
 
@@ -282,15 +282,17 @@ class Background:
                 logger.info(
                     "transferring leadership: this node is drained", extra={"to": successor}
                 )
-                core.hand_off_leadership(successor)
+                core.transfer_leadership(successor)
 
     def _watch_disk(self, now: float) -> None:
         """Update the core's disk state; transfer leadership if only this disk is low on space."""
         core = self._core
         self.capacity.poll()
-        core.disk_is_short = self.capacity.is_short()
-        core.disk_is_full = self.capacity.is_full()
-        core.entry_room_bytes = self.capacity.reserve_left_bytes() / COPIES
+        core.set_disk_state(
+            is_short=self.capacity.is_short(),
+            is_full=self.capacity.is_full(),
+            entry_room_bytes=self.capacity.reserve_left_bytes() / COPIES,
+        )
         # A follower knows only its own disk; it may become leader and accept appends at any time.
         has_room = not core.is_leader or core.majority_has_room()
         self.room_bytes = self.capacity.room_bytes() if has_room else -1.0
@@ -301,7 +303,7 @@ class Background:
             self._relieve_at = now + RELIEVE_S
             if (successor := core.successor()) is not None:
                 logger.warning("transferring leadership: low disk space", extra={"to": successor})
-                core.hand_off_leadership(successor)
+                core.transfer_leadership(successor)
 
 
 def _on_deleted(stream: str, outcome: object) -> None:

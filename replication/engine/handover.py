@@ -113,8 +113,9 @@ class Handover:
             self._waiting = None
             self._start_tenure(now)
             return
-        core.slow_peers = self._slow_peers(self._peers())
-        core.unelectable_peers = self._unelectable_peers()
+        core.set_unfit_peers(
+            slow=self._slow_peers(self._peers()), unelectable=self._unelectable_peers()
+        )
         is_attempting = now < self._retry_at or core.is_transferring
         if not is_attempting:
             self._leaving_for = None
@@ -152,7 +153,7 @@ class Handover:
         logger.warning("transferring leadership: %s", fault.reason, extra=extra | {"to": successor})
         round_trip_s = self._own.round_trip_s(successor)[1]
         self._leaving_for, self._retry_at = fault, now + RETRY_S + 2 * round_trip_s
-        self._core.hand_off_leadership(successor, extra_s=2 * round_trip_s)
+        self._core.transfer_leadership(successor, extra_s=2 * round_trip_s)
 
     def _start_tenure(self, now: float) -> None:
         """Start the successor's minimum tenure, if this node has just left for a fault."""

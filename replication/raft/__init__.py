@@ -1,1 +1,1 @@
-"""Raft: elections, the log and its commit index. The only package that uses pysyncobj."""
+"""Raft: elections, the log and its commit index. Begin with `core.py`."""

@@ -1,10 +1,14 @@
-"""Raft, with pysyncobj's elections and our own replication.
+"""A Raft node. `RaftCore` passes each message, request and tick to one of its parts:
 
-pysyncobj 0.3.17 loses acknowledged writes in seven ways (`replication/DESIGN.md` names them).
-`Elections` keeps its election skeleton; `FollowerRole`, `LeaderRole` and `RaftCore` replace the
-rest: appending, acknowledging, applying, reading. None of them does I/O or uses an event loop:
-messages come in through `receive`, go out through the gate, time passes through `tick`, and the
-same code runs in a simulator.
+    SyncObjAdapter  upstream.py   term, vote and role; elections, the commit rule and check-quorum
+    Elections       elections.py  the pre-vote, the election timer, and which votes count
+    Follower        following.py  the receiver of AppendEntries
+    Leadership      leading.py    one term as the leader; it exists only during that term
+    Applier         applying.py   committed entries, into the state machine
+
+`DESIGN.md` leads from each rule of the Raft paper's figure 2 to its code and its test. No part does
+I/O or uses an event loop: messages come in through `receive`, go out through the gate, time passes
+through `tick`, and the same code runs in a simulator.
 
 Invariants:
 
@@ -23,51 +27,63 @@ Invariants:
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Callable, Collection
-from typing import Any, Protocol
+from collections.abc import Callable, Collection, Sized
+from operator import attrgetter
+from typing import Any, Final
 
-from ...common.health.leadership import Voter, may_succeed, successor_rank
-from ..config import Timing
+from ...common.health.leadership import Disk
+from ..config import Limits, Timing
 from ..errors import MembershipConflict
 from ..runtime import clock
-from .following import Machine
+from .applying import Applier, Machine
+from .bootstrap import Bootstrap
+from .context import RaftContext
+from .elections import Elections, ElectionTimeout
+from .following import Follower
 from .gate import Gate
 from .journal import RaftJournal
-from .leading import LeaderRole
-from .members import Config, Members, encode_config, is_one_step, next_automatic_change
-from .messages import Message, TimeoutNow
-from .progress import LeadershipTransfer, Progress
-from .upstream import CANDIDATE, COMMAND, MEMBERS, Hooks, Peer
+from .leading import Leadership, Proposal
+from .members import Config, Members, is_one_step
+from .messages import (
+    Alive,
+    AppendEntries,
+    AppendReply,
+    CommitNotice,
+    Message,
+    PreVoteReply,
+    PreVoteRequest,
+    SnapshotOffer,
+    TimeoutNow,
+    Vote,
+    VoteRequest,
+)
+from .progress import Progress
+from .read_index import OnReadIndex
+from .roster import Roster
+from .upstream import CANDIDATE, FOLLOWER, LEADER, Hooks, Peer, SyncObjAdapter
 
-logger = logging.getLogger(__name__)
-
-CAUGHT_UP_BYTES = 256 << 10
-"""The most log bytes that a node may lag and still be promoted to voter or chosen as successor."""
-COMMIT_NOTICE_S = 0.001
-"""Delay of a `CommitNotice`: an AppendEntries sent meanwhile carries the commit index anyway.
-
-A follower with waiting subscribers gets its notice at once.
-"""
 NO_MAJORITY = "the new voters would have no reachable majority"
 
 
-class Proposal(Protocol):
-    """The waiter for a proposed entry. Exactly one of its methods is called, once."""
-
-    def on_applied(self, result: Any) -> None: ...
-    def on_unknown_outcome(self) -> None:
-        """Report that leadership was lost: the entry may still be committed."""
+def _read_only(path: str) -> Any:
+    """Return a property for an attribute of a part. Reading it runs no Python code."""
+    return property(attrgetter(path))
 
 
-class RaftCore(LeaderRole):
-    """A complete Raft node: the roles, plus proposals, reads, membership and leadership transfer.
+class RaftCore:
+    """The interface of a Raft node. It owns the parts, and begins and ends each `Leadership`.
 
-    Owns the proposals that wait to be applied and the transfer in progress. Each proposal is
-    resolved exactly once: with its result after apply, or as unknown when leadership is lost. No
-    proposal is accepted during a transfer. It does no I/O and keeps the invariants in the module
-    docstring.
+    Callers change it only through its methods, and see none of pysyncobj's types.
     """
+
+    is_leader: bool = _read_only("_raft.is_leader")
+    synced: bool = _read_only("_applier.synced")
+    backlog: bool = _read_only("_applier.backlog")
+    applied_bytes: int = _read_only("_applier.applied_bytes")
+    sent: int = _read_only("_context.sequence")
+    disk_is_short: bool = _read_only("_context.disk.is_short")
+    disk_is_full: bool = _read_only("_context.disk.is_full")
+    subscribers: tuple[Sized, ...] = _read_only("_follower.subscribers")
 
     def __init__(
         self,
@@ -78,127 +94,86 @@ class RaftCore(LeaderRole):
         gate: Gate,
         machine: Machine,
     ) -> None:
-        self._waiting: dict[int, Proposal] = {}
-        """Proposals that are not applied yet, by Raft index."""
-        self.slow_peers: set[str] = set()
-        """The voters that become the successor only if no other can; set by `Handover`."""
-        self.unelectable_peers: set[str] = set()
-        """The voters that hear no majority; set by `Handover`."""
-        self._notice_at: float | None = None
-        self._transfer: LeadershipTransfer | None = None
-        self._has_next_step = False
-        """True if an automatic membership change is pending: a promotion or a new disk id."""
-        super().__init__(members, timing=timing, journal=journal, gate=gate, machine=machine)
-        self._raft.attach(
-            Hooks(
-                run_pre_vote=self._run_pre_vote,
-                request_vote=self._request_vote,
-                grant_vote=self._grant_vote,
-                begin_leadership=self._begin_leadership,
-                on_noop_appended=self._on_noop_appended,
-                end_leadership=self._on_leadership_lost,
-                send_heartbeats=self._send_heartbeats,
-                apply_committed=self._apply_committed,
-            )
+        self._led_at = clock.now()
+        """When this node last led with a majority; until then, when it started."""
+        self.node_id: Final = members.node_id
+        self.members: Final = members
+        self.timing: Final = timing
+        self.journal: Final = journal
+        self.gate: Final = gate
+        self.bootstrap: Final = Bootstrap(members, self.is_connected)
+
+        timeout = ElectionTimeout(members, timing)
+        self._raft = SyncObjAdapter(
+            Peer(self.node_id),
+            timing=timing,
+            wal=journal.wal,
+            commit_index=machine.applied_index,
+            election_timeout=timeout.choose_s,
         )
+        self._roster = Roster(members, self._raft)
+        self._context = RaftContext(
+            raft=self._raft,
+            journal=journal,
+            gate=gate,
+            members=members,
+            roster=self._roster,
+            timing=timing,
+            catchup_bytes_per_s=Limits().log_catchup_bytes_per_s,
+        )
+        self.snapshots: Final = self._context.snapshots
+        self._elections = Elections(self._context, self.bootstrap, timeout)
+        self._applier = Applier(self._context, machine, self._on_applied)
+        self._follower = Follower(self._context, self._elections, self._applier)
+        self._leadership: Leadership | None = None
+        self._ticks_eagerly = False
+        """True once entries were loaded or left unsent outside a leadership, until the next one."""
 
-    def next_wake(self) -> float:
-        """Return the time, by `clock.now`, at which the next tick is due at the latest."""
-        if self.is_leader:
-            due = min(self._raft.next_heartbeat_at, self._resume_at)
-            return due if self._notice_at is None else min(due, self._notice_at)
-        soon = clock.now() + 0.01
-        return max(self._raft.election_deadline, soon)
+        self._handlers: dict[type, Callable[[Peer, Any], bool | None]] = {
+            PreVoteRequest: self._elections.on_pre_vote_request,
+            PreVoteReply: self._elections.on_pre_vote_reply,
+            VoteRequest: self._elections.on_vote_request,
+            Vote: self._elections.on_vote,
+            TimeoutNow: self._elections.on_timeout_now,
+            AppendEntries: self._follower.on_append_entries,
+            CommitNotice: self._follower.on_commit_notice,
+            SnapshotOffer: self._follower.on_snapshot_offer,
+            AppendReply: self._on_append_reply,
+            Alive: self._on_alive,
+        }
+        """The handler of each message. It returns False if no tick has to follow."""
+        hooks = Hooks(
+            run_pre_vote=self._elections.run_pre_vote,
+            request_vote=self._elections.request_vote,
+            grant_vote=self._elections.grant_vote,
+            begin_leadership=self._begin_leadership,
+            on_noop_appended=lambda: self._leading().on_noop_appended(),
+            end_leadership=self._end_leadership,
+            send_heartbeats=lambda: self._leading().replicator.send_heartbeats(),
+            apply_committed=self._applier.apply_committed,
+        )
+        self._raft.attach(hooks)
 
-    # ---- proposals
-
-    @property
-    def is_transferring(self) -> bool:
-        """True during a leadership transfer: proposals stop so that the successor can catch up."""
-        return self._transfer is not None
+    # ---- proposals and reads
 
     def propose(self, command: bytes, proposal: Proposal) -> int:
         """Append `command` as the next entry and return its Raft index. On the leader only."""
-        assert self.is_leader
-        assert not self.is_transferring
-        index = self._wal.last_index + 1
-        self._wal.append(index, self._raft.term, COMMAND + command)
-        self._waiting[index] = proposal
-        self._kick = True
-        return index
+        assert self._leadership is not None, f"expected a leader, got a {self.state_name()}"
+        return self._leadership.propose(command, proposal)
 
-    @property
-    def has_many_waiting(self) -> bool:
-        """True if more than one entry proposed here is in flight."""
-        return len(self._waiting) > 1
+    def _on_applied(self, index: int, result: Any) -> None:
+        if self._leadership is not None:
+            self._leadership.on_applied(index, result)
 
-    def read_index(self, callback: Callable[[int | None], None]) -> None:
+    def read_index(self, callback: OnReadIndex) -> None:
         """Call `callback` with a Raft index that covers all acknowledged writes (ReadIndex).
 
         The callback gets None if this node is not the leader, or stops being it.
         """
-        if not self.is_leader or self._noop_index is None:
+        if self._leadership is None:
             callback(None)
-            return
-        # Until this term's no-op is committed, the commit index may lag behind the previous
-        # leader's (Raft, section 8).
-        self._reads.add(max(self._raft.commit_index, self._noop_index), self._sequence, callback)
-        self._kick = True
-
-    def hand_off_leadership(self, peer: str | None = None, *, extra_s: float = 0.0) -> bool:
-        """Stop accepting proposals, and transfer leadership once the target has the whole log.
-
-        The target is `peer`, else the best follower. The attempt ends after an election timeout
-        plus `extra_s`. Returns False if there is no target.
-        """
-        candidates = [node for node in self._counted & self._connected if peer in (None, node.id)]
-        if not self.is_leader or not candidates:
-            return False
-        until = clock.now() + self.timing.election_timeout_s_max + extra_s
-        self._transfer = LeadershipTransfer(max(candidates, key=self._preference), until)
-        return True
-
-    def resign(self) -> None:
-        """Stop leading without a successor, and give the others time to elect one."""
-        self._raft.step_down()
-        self._resigned_at = clock.now()
-        self.gate.reconnect()  # queued entries would count as heartbeats
-
-    def successor(self, among: Collection[str] | None = None) -> str | None:
-        """Return the id of the best follower to take over leadership now, or None.
-
-        The follower must be a connected voter that is caught up, and `may_lead`.
-        """
-        fit = [
-            node
-            for node in self._counted & self._connected
-            if self.may_lead(node.id)
-            and (among is None or node.id in among)
-            # Behind a slow link, much is in flight to every follower.
-            and (
-                self._is_caught_up(node.id)
-                or self._progress[node].acked >= self._raft.commit_index > 0
-            )
-        ]
-        return max(fit, key=self._preference).id if fit else None
-
-    def may_lead(self, peer: str) -> bool:
-        """Return whether this leader may hand over to a follower of its own accord."""
-        return may_succeed(self._as_voter(self._node(peer)), is_leader_short=self.disk_is_short)
-
-    def _preference(self, node: Peer) -> tuple[tuple[bool, ...], bool, int, str]:
-        is_fast = node.id not in self.slow_peers and self._is_caught_up(node.id)
-        return successor_rank(self._as_voter(node)), is_fast, self._progress[node].acked, node.id
-
-    def _as_voter(self, node: Peer) -> Voter:
-        member, progress = self.members.newest.get(node.id), self._progress[node]
-        return Voter(
-            node.id,
-            progress.is_short,
-            progress.is_full,
-            is_drained=member is not None and member.is_drained,
-            is_electable=node.id not in self.unelectable_peers,
-        )
+        else:
+            self._leadership.read_index(callback)
 
     # ---- messages
 
@@ -206,79 +181,110 @@ class RaftCore(LeaderRole):
         """Handle a message from an admitted peer; return whether a tick should follow."""
         if self.members.fenced_by is not None:
             return True
-        handler = self._HANDLERS.get(type(message))
-        return handler is not None and handler(self, self._node(peer), message) is not False
+        handler = self._handlers.get(type(message))
+        if handler is None:
+            return False
+        return handler(self._roster.peers[peer], message) is not False
 
-    def on_connected(self, peer: str) -> None:
-        """Record a new connection to `peer`; a leader resends the unacknowledged entries.
+    def _on_append_reply(self, node: Peer, reply: AppendReply) -> bool:
+        if reply.term > self._raft.term:
+            self._raft.step_down(reply.term)
+            return True
+        leadership = self._leadership
+        if leadership is None:
+            return False
+        is_accepted = leadership.replicator.on_append_reply(node, reply)
+        if not is_accepted:
+            return False
+        return bool(leadership.reads.waiting) or self.has_work()
 
-        Messages in flight on the old connection are lost.
-        """
-        super().on_connected(peer)
-        node = self._node(peer)
-        if self.is_leader and node in self._progress:
-            acked = self._progress[node].acked
-            self._next[node] = (acked or self._wal.last_index) + 1
-            self._kick = True
+    def _on_alive(self, node: Peer, message: Alive) -> bool:
+        if self._leadership is not None:
+            self._leadership.replicator.on_alive(node, message)
+        return False
 
-    def on_introduced(self, peer: str, disk_id: str) -> None:
-        is_new = self._disk_ids.get(peer) != disk_id
-        super().on_introduced(peer, disk_id)
-        if is_new and self._progress.pop(self._node(peer), None) is not None:
-            # Acknowledgements from the peer's previous disk do not apply to this one.
-            self._sync_progress()
+    # ---- the tick
+
+    def tick(self) -> None:
+        """Run the timers that are due, and act on the messages since the last tick."""
+        if self.members.fenced_by is not None:
+            self._retire()
+        previous_commit = self._raft.commit_index
+        if self._is_upstream_tick_due():
+            self._raft.tick()
+        if self._leadership is not None:
+            self._leadership.tick(has_committed=self._raft.commit_index > previous_commit)
+
+    def _is_upstream_tick_due(self) -> bool:
+        """Return whether pysyncobj has timers, votes, commits or apply to do; usually not."""
+        if self._applier.has_work():
+            return True
+        if self._leadership is not None:
+            is_heartbeat_due = clock.now() > self._raft.next_heartbeat_at
+            return is_heartbeat_due or self._leadership.replicator.may_commit()
+        return self._raft.role == CANDIDATE or clock.now() > self._raft.election_deadline
+
+    def has_work(self) -> bool:
+        """Return whether a tick would do something now, timers aside."""
+        if self._applier.has_work():
+            return True
+        if self._leadership is not None:
+            return self._leadership.has_work()
+        return self._ticks_eagerly
+
+    def next_wake(self) -> float:
+        """Return the time, by `clock.now`, at which the next tick is due at the latest."""
+        if self._leadership is None:
+            soon = clock.now() + 0.01
+            return max(self._raft.election_deadline, soon)
+        replicator = self._leadership.replicator
+        due = min(self._raft.next_heartbeat_at, replicator.resume_at)
+        return due if replicator.notice_at is None else min(due, replicator.notice_at)
+
+    # ---- the beginning and end of a leadership
 
     def _begin_leadership(self) -> None:
-        self._end_election()
-        self._progress = {}
-        self._sync_progress()
-        self._reads.fail()
-        self.is_leader = True
-        self._noop_index = self._wal.last_index + 1
+        self._elections.end_election()
+        self._leadership = Leadership(self._context, self._applier)
 
-    def _on_noop_appended(self) -> None:
-        if not self.members.is_known:
-            self._append_config(self.members.bootstrap_config(self._disk_ids))
-        self._kick = True
-        logger.info("became leader", extra={"term": self._raft.term, "index": self._noop_index})
-
-    def _on_applied(self, index: int, result: Any) -> None:
-        proposal = self._waiting.pop(index, None)
-        if proposal is not None:
-            proposal.on_applied(result)
-
-    def _on_leadership_lost(self) -> None:
-        self.is_leader = False
-        is_planned = self._transfer is not None and self._transfer.sent
-        event = "transferred leadership" if is_planned else "lost leadership"
-        logger.log(
-            logging.INFO if is_planned else logging.WARNING, event, extra={"term": self._raft.term}
-        )
+    def _end_leadership(self) -> None:
+        leadership = self._leading()
+        self._leadership = None  # first: `end` calls back into code that may use the core
+        self._ticks_eagerly = leadership.replicator.has_unsent
         # Not the current time: a frozen leader finds out long after another has taken over.
-        reply_times = sorted(
-            [
-                clock.now(),
-                *(self._raft.responded_at.get(node, 0.0) for node in self._raft.other_voters),
-            ]
-        )
-        self._led_at = max(self._led_at, reply_times[(len(reply_times) - 1) // 2])
-        self._transfer = self._notice_at = None
-        self._progress = {}
-        self._reads.fail()
-        waiting, self._waiting = self._waiting, {}
-        for proposal in waiting.values():
-            proposal.on_unknown_outcome()
+        self._led_at = max(self._led_at, leadership.tracker.majority_heard_at())
+        leadership.end()
 
-    # ---- members, on the leader
+    def _leading(self) -> Leadership:
+        assert self._leadership is not None, f"expected a leader, got a {self.state_name()}"
+        return self._leadership
+
+    def transfer_leadership(self, peer: str | None = None, *, extra_s: float = 0.0) -> bool:
+        """Stop accepting proposals, and transfer leadership once the target has the whole log.
+
+        The target is `peer`, else the best follower. The attempt ends after an election timeout
+        plus `extra_s`. Returns False if there is no target.
+        """
+        if self._leadership is None:
+            return False
+        return self._leadership.transfer.begin(peer, extra_s)
+
+    def resign(self) -> None:
+        """Stop leading without a successor, and give the others time to elect one."""
+        self._raft.step_down()
+        self._elections.on_resigned()
+        self.gate.reconnect()  # queued entries would count as heartbeats
+
+    def _retire(self) -> None:
+        """Step down and stop serving, because a new cluster has replaced and fenced this one."""
+        self._raft.step_down()
+        self.stop_serving()
+
+    # ---- members
 
     def may_change_members(self) -> bool:
-        """Return whether this leader has applied its no-op and the last change of members.
-
-        Without the no-op, an uncommitted change of an earlier leader could still win against ours.
-        """
-        if not self.is_leader or self._noop_index is None or self._transfer is not None:
-            return False
-        return bool(self._applied >= max(self.members.index, self._noop_index))
+        """Return whether this node leads, and no earlier change or transfer is in progress."""
+        return self._leadership is not None and self._leadership.may_change_members()
 
     def change_members(self, config: Config) -> None:
         """Append `config`, which takes effect at once. Raises MembershipConflict."""
@@ -288,164 +294,179 @@ class RaftCore(LeaderRole):
         if me is None or not me.is_voter or not is_one_step(self.members.newest, config):
             raise MembershipConflict("only one voter can change at a time, and not the leader")
         # Without a live majority nothing commits any more, not even the change back.
-        if not self._has_majority(config):
+        if not self._leading().tracker.has_majority(config):
             raise MembershipConflict(NO_MAJORITY)
-        self._append_config(config)
+        self._leading().append_config(config)
 
     def awaits_replies(self, config: Config, sequence: int) -> bool:
-        """Return whether `config` drops a voter, and the rest have yet to prove their majority.
+        """Return whether the voters in `config` have yet to prove their majority. Leader only."""
+        return self._leading().tracker.awaits_replies(config, sequence)
 
-        Only replies to messages after `sequence` prove it: a voter that has just crashed still
-        counts as recently heard. Once it no longer does, `change_members` refuses `config`.
-        """
-        voters = config.voters()
-        if len(voters) >= len(self.members.newest.voters()) or not self._has_majority(config):
-            return False
-        replied = {node.id for node in self._counted if self._progress[node].sequence > sequence}
-        return 2 * (1 + len(replied & voters.keys())) <= len(voters)
+    # ---- events of the network and the disk
 
-    def _has_majority(self, config: Config) -> bool:
-        """Return whether enough of the voters in `config` have responded recently to commit."""
-        horizon = clock.now() - self.timing.check_quorum_s
-        voters = config.voters()
-        alive = {node.id for node in self._counted if self._raft.responded_at[node] > horizon}
-        return 2 * (1 + len(alive & voters.keys())) > len(voters)
+    def on_connected(self, peer: str) -> None:
+        """Record that a connection to `peer` is open."""
+        node = self._roster.peers[peer]
+        self._roster.connected.add(node)
+        self._elections.campaign_soon_if_leaderless()
+        if self._leadership is not None:
+            self._leadership.replicator.on_connected(node)
 
-    def _append_config(self, config: Config) -> None:
-        index = self._wal.last_index + 1
-        self._wal.append(index, self._raft.term, MEMBERS + encode_config(config))
-        self.members.add(index, config)
-        self._adopt_config()
-        self._kick = True
-        roles = {member.id: member.role for member in config.members}
-        logger.info("changing membership", extra={"index": index, "members": roles})
+    def on_disconnected(self, peer: str) -> None:
+        """Record that the connection to `peer` broke."""
+        node = self._roster.peers[peer]
+        self.gate.forget(peer)
+        self._roster.connected.discard(node)
+        self._elections.on_disconnected(node)
 
-    def _adopt_config(self) -> None:
-        super()._adopt_config()
+    def on_introduced(self, peer: str, disk_id: str) -> None:
+        """Record the disk id that `peer` sent when it opened a connection."""
+        node = self._roster.peers[peer]
+        is_new_disk = self._roster.disk_ids.get(peer) != disk_id
+        self._roster.set_disk_id(peer, disk_id)
+        self._elections.campaign_soon_if_leaderless()
+        self._follower.on_introduced(node)
+        if is_new_disk and self._leadership is not None:
+            self._leadership.on_new_disk(node)
+
+    def on_still_receiving(self, peer: str) -> bool:
+        """Record that a part of a message has arrived; return False, since no tick is needed."""
+        self._follower.on_still_receiving(self._roster.peers[peer])
+        return False
+
+    def on_durable(self) -> None:
+        """Count the entries that an fsync has made durable on this node."""
+        if self._leadership is not None:
+            self._leadership.replicator.update_match_indexes()
+
+    def on_entries_loaded(self) -> None:
+        """Make the next tick use the entries that were just loaded from disk."""
+        if self._leadership is not None:
+            self._leadership.replicator.has_unsent = True
+        else:
+            self._ticks_eagerly = True
+
+    # ---- settings and measurements from the rest of the node
+
+    def update_timing(self) -> None:
+        """Pass the changed `timing` to pysyncobj."""
+        self._raft.update_timing()
+
+    def set_catchup_rate(self, bytes_per_s: float) -> None:
+        """Limit the rate at which a follower that is not needed for commits catches up."""
+        self._context.catchup_bytes_per_s = bytes_per_s
+
+    def set_disk_state(self, *, is_short: bool, is_full: bool, entry_room_bytes: float) -> None:
+        """Record this node's free space; `DiskState` defines the arguments."""
+        disk = self._context.disk
+        disk.is_short = is_short
+        disk.is_full = is_full
+        disk.entry_room_bytes = entry_room_bytes
+
+    def set_unfit_peers(self, *, slow: set[str], unelectable: set[str]) -> None:
+        """Record the voters to avoid as successors: slow ones, and those that hear no majority."""
+        self._context.slow_peers = slow
+        self._context.unelectable_peers = unelectable
+
+    def watch_subscribers(self, *tables: Sized) -> None:
+        """Ask the leader for commit notices without delay while any of `tables` has a reader."""
+        self._follower.subscribers = tables
+
+    def stop_serving(self) -> None:
+        """Clear `synced`: this node's state is outdated, and must serve no reads."""
+        self._applier.synced = False
+
+    # ---- the state of this node
+
+    def state_name(self) -> str:
+        names = {FOLLOWER: "follower", CANDIDATE: "candidate", LEADER: "leader"}
+        return names[self._raft.role]
+
+    def leader_id(self) -> str | None:
+        return self._raft.leader.id if self._raft.leader is not None else None
+
+    def term(self) -> int:
+        return self._raft.term
+
+    def commit_index(self) -> int:
+        return self._raft.commit_index
+
+    def applied_index(self) -> int:
+        return self._applier.applied_index
+
+    def silence_s(self) -> float:
+        """Return the seconds since a leader was last heard, or since the start; 0 on the leader."""
         if self.is_leader:
-            self._sync_progress()
+            return 0.0
+        return clock.now() - max(self._led_at, self._follower.accepted_at)
 
-    def _sync_progress(self) -> None:
-        """Add and remove `Progress` records so that they match the current membership."""
-        targets = self._raft.other_voters | self._learners
-        for node in targets - set(self._progress):
-            self._progress[node] = Progress()
-            self._next[node] = self._wal.last_index + 1
-            self._raft.responded_at[node] = clock.now()
-        for node in set(self._progress) - targets:
-            del self._progress[node]
-        # Voters are sent to first: appends wait for them.
-        in_order = sorted(self._progress.items(), key=lambda item: item[0] in self._learners)
-        self._progress = dict(in_order)
-        step = next_automatic_change(self.members.newest, self._disk_ids, lambda _: True)
-        self._has_next_step = step is not None
-        self.on_durable()
-        if self._transfer is not None and self._transfer.target not in self._raft.other_voters:
-            self._transfer = None
+    @property
+    def is_transferring(self) -> bool:
+        """True during a leadership transfer: proposals stop so that the successor can catch up."""
+        return self._leadership is not None and self._leadership.transfer.target is not None
 
-    def _is_caught_up(self, peer: str) -> bool:
-        progress = self._progress.get(self._node(peer))
-        if progress is None or progress.acked < self.members.index:
-            return False
-        missing = self.journal.bytes_between(progress.acked, self._wal.last_index)
-        return missing <= CAUGHT_UP_BYTES
+    @property
+    def has_many_waiting(self) -> bool:
+        """True if more than one entry proposed here is in flight."""
+        return self._leadership is not None and len(self._leadership.proposals) > 1
 
-    def _is_needed(self, node: Peer) -> bool:
-        """Return whether commits depend on `node`, or it is the leadership transfer's target."""
-        is_target = self._transfer is not None and self._transfer.target == node
-        return is_target or super()._is_needed(node)
+    @property
+    def has_followers(self) -> bool:
+        """True on a leader that has other members."""
+        return self._leadership is not None and bool(self._leadership.tracker.progress)
 
-    def _may_be_promoted(self, peer: str) -> bool:
-        """Return whether a learner has caught up, or its catch-up rounds are short enough.
+    # ---- the state of its peers
 
-        A remote learner always lags, so rounds below the minimum election timeout also qualify.
+    def is_connected(self, peer: str) -> bool:
+        return self._roster.peers[peer] in self._roster.connected
+
+    def connected_members(self) -> list[str]:
+        """Return the other members that are connected, the leader first."""
+        others = [member.id for member in self.members.newest.members if member.id != self.node_id]
+        others.sort(key=lambda peer: peer != self.leader_id())
+        return [peer for peer in others if self.is_connected(peer)]
+
+    def last_seen_s(self, peer: str) -> float | None:
+        """Return the seconds since `peer` was last heard from, or None if that is not tracked.
+
+        A leader tracks its followers' replies; a follower tracks only its leader.
         """
-        if self._is_caught_up(peer):
-            return True
-        progress = self._progress.get(self._node(peer))
-        if progress is None or progress.acked < self.members.index:
-            return False
-        taken_s = max(progress.round.previous_s, clock.now() - progress.round.began_at)
-        return taken_s < self.timing.election_timeout_s_min
-
-    def _append_automatic_change(self) -> None:
-        """Append the next automatic membership change, if any: a new disk id or a promotion."""
-        if self.may_change_members():
-            step = next_automatic_change(self.members.newest, self._disk_ids, self._may_be_promoted)
-            if step is not None:
-                self._append_config(step)
-
-    # ---- leading
-
-    def has_work(self) -> bool:
-        """Return whether a tick would do something now, timers aside."""
-        if super().has_work() or self._kick or self._transfer is not None:
-            return True
-        if not self.is_leader:
-            return False
-        return self._may_commit() or self._has_next_step
-
-    # ---- the tick
-
-    def tick(self) -> None:
-        """Run the timers that are due, and act on the messages since the last tick."""
-        if self.members.fenced_by is not None:
-            self._retire()
-        committed = self._raft.commit_index
-        if self._is_upstream_tick_due():
-            self._raft.tick()
-        if not self.is_leader:
-            return
-        if self._noop_index is not None and self._applied >= self._noop_index:
-            self.synced = True
-        if self._raft.commit_index > committed and self._notice_at is None:
-            self._notice_at = clock.now() + COMMIT_NOTICE_S
-        self._replicate_new_entries()
-        if self._reads.waiting:
-            self._reads.check(self._count_replied, self._is_quorum)
-        if self._has_next_step:
-            self._append_automatic_change()
-        if self._transfer is not None:
-            self._transfer_when_ready(self._transfer)
-
-    def _retire(self) -> None:
-        """Step down and stop serving, because a new cluster has replaced and fenced this one."""
-        self._raft.step_down()
-        self.synced = False
-
-    def _is_upstream_tick_due(self) -> bool:
-        """Return whether pysyncobj has timers, votes, commits or apply to do; usually not."""
-        if super().has_work():
-            return True
+        node = self._roster.peers[peer]
         if self.is_leader:
-            return clock.now() > self._raft.next_heartbeat_at or self._may_commit()
-        return self._raft.role == CANDIDATE or clock.now() > self._raft.election_deadline
+            responded_at = self._raft.responded_at.get(node)
+            return None if responded_at is None else clock.now() - responded_at
+        return clock.now() - self._elections.heard_at if node == self._raft.leader else None
 
-    def _replicate_new_entries(self) -> None:
-        round_needed = bool(self._reads.waiting) and self._reads.start_round(self._sequence)
-        if self._kick or round_needed or clock.now() >= self._resume_at:
-            self._kick, self._resume_at = False, float("inf")
-            for node in self._progress:
-                self._replicate(node, heartbeat=round_needed)
-            if all(
-                progress.notified_commit >= self._raft.commit_index
-                for progress in self._progress.values()
-            ):
-                self._notice_at = None
-        if self._notice_at is not None:
-            is_due = clock.now() >= self._notice_at
-            for node, progress in self._progress.items():
-                if is_due or progress.has_subscribers:
-                    self._notify_commit(node, progress)
-            if is_due:
-                self._notice_at = None
+    def match_index(self, peer: str) -> int | None:
+        """Return the Raft index that `peer` has acknowledged to this leader; None on a follower."""
+        progress = self._progress_of(peer)
+        return None if progress is None else progress.acked
 
-    def _transfer_when_ready(self, hand_off_leadership: LeadershipTransfer) -> None:
-        if clock.now() > hand_off_leadership.until:
-            self._transfer = None
-        elif (
-            not hand_off_leadership.sent
-            and self._progress[hand_off_leadership.target].acked == self._wal.last_index
-        ):
-            hand_off_leadership.sent = True
-            self.gate.post(hand_off_leadership.target.id, TimeoutNow(self._raft.term))
+    def last_disk(self, peer: str) -> Disk | None:
+        """Return the disk that this leader counts `peer` with; None on a follower."""
+        return self._progress_of(peer)
+
+    def _progress_of(self, peer: str) -> Progress | None:
+        if self._leadership is None:
+            return None
+        return self._leadership.tracker.progress.get(self._roster.peers[peer])
+
+    def all_replied(self, sequence: int) -> bool:
+        """Return whether every follower has replied to a message after `sequence`. Leader only."""
+        return self._leading().tracker.all_replied(sequence)
+
+    def all_caught_up(self) -> bool:
+        """Return whether this node leads, and every other member has all committed entries."""
+        return self.is_leader and self._leading().tracker.all_have(self._raft.commit_index)
+
+    def majority_has_room(self) -> bool:
+        """Return whether a majority has disk space above its reserve. Leader only."""
+        return self._leading().tracker.majority_has_room()
+
+    def successor(self, among: Collection[str] | None = None) -> str | None:
+        """Return the id of the best follower to take over now, or None. Leader only."""
+        return self._leading().transfer.successor(among)
+
+    def may_lead(self, peer: str) -> bool:
+        """Return whether `peer` is fit to succeed this node. Leader only."""
+        return self._leading().transfer.may_lead(peer)

@@ -6,6 +6,8 @@ the engine loads them on a worker thread and hands them to `add_loaded`.
 
 from __future__ import annotations
 
+from operator import attrgetter
+
 from ...storage.wal.wal import Entry, Wal
 
 LOADED_CHUNKS_MAX = 16
@@ -18,6 +20,11 @@ class RaftJournal:
     Owns the cold entries that are requested or loaded. A truncation discards them and increments
     `generation`, so that a load that began earlier cannot supply stale entries.
     """
+
+    # The gate reads these for each message, and `attrgetter` runs no Python code.
+    position = property(attrgetter("wal.lsn"))
+    """The log sequence number of the last WAL write, durable or not."""
+    durable_position = property(attrgetter("wal.durable_lsn"))
 
     def __init__(self, wal: Wal) -> None:
         self.wal = wal
@@ -39,15 +46,6 @@ class RaftJournal:
     def base_index(self) -> int:
         """Raft index just before the first entry kept."""
         return self.wal.first_index - 1
-
-    @property
-    def position(self) -> int:
-        """The log sequence number of the last WAL write, durable or not."""
-        return self.wal.lsn
-
-    @property
-    def durable_position(self) -> int:
-        return self.wal.durable_lsn
 
     def term_at(self, index: int) -> int:
         return self.wal.term_at(index)

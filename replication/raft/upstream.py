@@ -169,7 +169,7 @@ class SyncObjAdapter(SyncObj):  # type: ignore[misc]
 
     # ---- what we call in pysyncobj
 
-    tick: Callable[..., None] = SyncObj.doTick
+    tick: Callable[..., None] = SyncObj._onTick
     """Run the election timer, the commit rule, check-quorum, apply and heartbeats, in order."""
 
     def election_timeout_s(self) -> float:
@@ -311,9 +311,6 @@ class _Journal(Journal):  # type: ignore[misc]
 
     def setRaftCommitIndex(self, raftCommitIndex: int) -> None:  # noqa: N802, N803
         """Store nothing: after a restart the leader sends the commit index."""
-
-    def onOneSecondTimer(self) -> None:  # noqa: N802
-        """Do nothing: there are no background writes."""
 
     def __getitem__(self, item: int) -> tuple[bytes, int, int]:
         if item == -1:

@@ -15,7 +15,7 @@ from cute_logger.replication import levels
 from cute_logger.replication.api.groups import check_jobs_level
 from cute_logger.replication.engine.forced_recovery import force
 from cute_logger.replication.errors import MembershipConflict, NotReady
-from cute_logger.replication.raft.core import RaftCore
+from cute_logger.replication.raft.progress import Tracker
 from cute_logger.replication.replica import Replica
 from support.doctor import ignoring_latency
 from support.replicas import Cluster, MakeCluster
@@ -97,7 +97,7 @@ async def test_doctor_is_not_satisfied_until_a_recovered_cluster_has_its_voters(
     await empty(cluster, *others)
     force(str(cluster.folder_of(leader.id)), leader.id, cluster.addresses, cluster_id)
     with monkeypatch.context() as patch:
-        patch.setattr(RaftCore, "_may_be_promoted", lambda self, peer: False)
+        patch.setattr(Tracker, "may_be_promoted", lambda self, peer: False)
         await cluster.start()
         leader = await cluster.leader()
         joining = "is catching up, and has no vote yet; no failure can be tolerated until then"
@@ -111,7 +111,7 @@ async def test_doctor_only_notes_a_node_that_joins_a_cluster_with_a_spare_voter(
 ) -> None:
     cluster = await make_cluster()
     leader = await cluster.leader()
-    monkeypatch.setattr(RaftCore, "_may_be_promoted", lambda self, peer: False)
+    monkeypatch.setattr(Tracker, "may_be_promoted", lambda self, peer: False)
     await cluster.start_new("n4")
     adding = asyncio.create_task(
         leader.members.add("n4", cluster.addresses["n4"], None, timeout_s=600)

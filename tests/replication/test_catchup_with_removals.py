@@ -115,7 +115,7 @@ async def test_fetch_finishes_when_no_segment_can_be_kept(
 
     def post_with_heartbeat(peer: str, message: SnapshotData) -> None:
         post(peer, message)
-        core._offer_snapshot(SimpleNamespace(id=peer), heartbeat=True)
+        core._leadership.replicator._offer_snapshot(SimpleNamespace(id=peer), heartbeat=True)
 
     monkeypatch.setattr(snapshots, "_post", post_with_heartbeat)
     await fetch.remove()

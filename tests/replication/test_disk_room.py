@@ -110,7 +110,7 @@ async def test_full_follower_accepts_no_entries_and_catches_up_later(
     full = next(node for node in cluster.running.values() if node is not leader)
     disks.free = {full.id: RESERVE // 100}
     await until(lambda: full._engine.core.disk_is_full, "the disk to be full")
-    progress = leader._engine.core._progress.values()
+    progress = leader._engine.core._leadership.tracker.progress.values()
     await until(lambda: any(each.is_full for each in progress), "the leader to hear of it")
     has = full.status.applied_index
     for number in range(20):

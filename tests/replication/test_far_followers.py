@@ -38,7 +38,9 @@ async def with_paced_voter(
         last = await cluster.append(bytes(MIB // 16))
     await cluster.start(slow)
     core = leader._engine.core
-    await until(lambda: clock.now() + 10 < core._resume_at < math.inf, "a pause")
+    await until(
+        lambda: clock.now() + 10 < core._leadership.replicator.resume_at < math.inf, "a pause"
+    )
     assert (core.match_index(slow) or 0) < last.index
     return cluster, leader, slow, other
 
@@ -98,13 +100,13 @@ async def test_a_voter_is_not_paced_while_appends_wait_for_it(
     cluster, leader, slow, other = await with_paced_voter(make_cluster, monkeypatch)
     core, engine = leader._engine.core, cluster.running[other]._engine
     if trouble == "hands over":
-        assert core.hand_off_leadership(slow)
+        assert core.transfer_leadership(slow)
         await until(lambda: cluster.running[slow].status.is_leader, "the hand-over", 30)
         return
     with monkeypatch.context() as patch:
         if trouble == "is full":
             patch.setattr(engine.background.capacity, "is_full", lambda: True)
-            await until(lambda: core._progress[core._node(other)].is_full, "the leader to know")
+            await until(lambda: core.last_disk(other).is_full, "the leader to know")
         else:
             patch.setattr(engine.core.gate, "release", lambda: None)
         await leader.writes.append(append_of(b"needs the slow one"), timeout_s=30)

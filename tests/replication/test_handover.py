@@ -91,13 +91,16 @@ class Node:
     def applied_index(self) -> int:
         return self.applied
 
+    def set_unfit_peers(self, *, slow: set[str], unelectable: set[str]) -> None:
+        self.slow_peers = slow
+
     def may_lead(self, peer: str) -> bool:
         return True
 
     def successor(self, among: Any) -> str:
         return min(among)
 
-    def hand_off_leadership(self, peer: str, extra_s: float) -> None:
+    def transfer_leadership(self, peer: str, extra_s: float) -> None:
         self.cluster.leader = self.cluster.nodes[peer]
         self.cluster.transfers.append(self.cluster.now)
 
@@ -286,7 +289,7 @@ def test_follower_with_outages_is_the_last_choice_as_successor(cluster) -> None:
 def test_gap_in_the_evidence_does_not_delay_stepping_down(cluster) -> None:
     leader, resigned_at = cluster.leader, []
     leader.journal = SimpleNamespace(last_index=1)
-    leader.hand_off_leadership = lambda peer, extra_s: None
+    leader.transfer_leadership = lambda peer, extra_s: None
     leader.resign = lambda: resigned_at.append(cluster.now)
     leader.flush_s = 0.3
     while leader.reports.service.handover_reason is None:

@@ -97,10 +97,10 @@ async def test_failed_leadership_transfer_does_not_lose_the_next_tick(
     await asyncio.sleep(2 * engine_module.TICK_S)  # a tick is due
     monkeypatch.setattr(engine_module, "TICK_S", 3600.0)  # and no other will be
 
-    assert engine.core.hand_off_leadership(target)
+    assert engine.core.transfer_leadership(target)
     with pytest.raises(NoLeader):
         await leader.writes.append(append_of(b"refused"), timeout_s=60)
-    engine.core._transfer = None  # as at its deadline
+    engine.core._leadership.transfer.cancel()  # as at its deadline
     began = engine.clocks.log_ms()
     await leader.writes.append(append_of(b"second"), timeout_s=60)
     newest = engine.machine.streams["s"].segments.newest()

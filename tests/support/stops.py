@@ -19,7 +19,7 @@ from cute_logger.replication.api.probe import WriteProbe
 from cute_logger.replication.api.status import Status
 from cute_logger.replication.engine import background
 from cute_logger.replication.levels import NEWEST_LEVEL, build_version
-from cute_logger.replication.raft import core
+from cute_logger.replication.raft import transfer
 from cute_logger.replication.raft.members import with_drained
 from cute_logger.replication.state.commands import CreateStream
 from cute_logger.testing.sim.engine.checks.history import History
@@ -218,9 +218,9 @@ def rehearsal(case: Case, seed: int, *, is_released: bool = False) -> Iterator[R
     with pytest.MonkeyPatch.context() as patch, TemporaryDirectory() as scratch, gc_disabled():
         patch.setattr(background, "PERIOD_S", 0.1)  # idle polls would take most of the time
         if is_released:
-            patch.setattr(core, "successor_rank", lambda voter: not voter.is_drained)
+            patch.setattr(transfer, "successor_rank", lambda voter: not voter.is_drained)
             patch.setattr(
-                core, "may_succeed", lambda voter, **_: not (voter.is_short or voter.is_drained)
+                transfer, "may_succeed", lambda voter, **_: not (voter.is_short or voter.is_drained)
             )
         world = Cluster(seed, mode, 0, scratch)
         world.network.late_share = 0.0

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from cute_logger.storage.errors import DamagedBatch
 
 from ...raft.messages import SnapshotData, SnapshotRead
-from ...raft.progress import SnapshotMark
+from ...raft.snapshot_offers import SnapshotMark
 from ..disk.work_context import WorkContext
 from .catchup import Catchup
 from .source import SegmentSource, SnapshotSource
@@ -73,17 +73,17 @@ class SnapshotExchange:
     def poll(self) -> None:
         """Pin a snapshot for the core to offer, and act on an offer that it has received."""
         core, source, catchup = self._core, self._source, self._catchup
-        if core.needs_snapshot:
-            core.needs_snapshot = False
+        if core.snapshots.take_request():
             source.pin()
         source.poll()
         if source.pinned is not None and core.all_caught_up():
             source.release()  # a pinned snapshot pauses compaction
         pinned = source.pinned
-        core.snapshot = None
-        if pinned is not None:
-            core.snapshot = SnapshotMark(pinned.index, pinned.term, pinned.size)
-        offered, core.offered = core.offered, None
+        if pinned is None:
+            core.snapshots.withdraw()
+        else:
+            core.snapshots.offer(SnapshotMark(pinned.index, pinned.term, pinned.size))
+        offered = core.snapshots.take_received()
         if offered is not None:
             catchup.on_offer(*offered)
         if catchup.index is not None and core.commit_index() >= catchup.index:
@@ -96,12 +96,13 @@ class SnapshotExchange:
     def on_read(self, peer: str, request: SnapshotRead) -> None:
         def callback(data: bytes | None) -> None:
             if self._source.pinned is None:
-                self._core.snapshot = None  # or it would be offered until the next poll
+                self._core.snapshots.withdraw()  # or it would be offered until the next poll
             self._post(peer, SnapshotData(request.request, data))
 
         self._source.serve(peer, request, callback)
 
     def on_data(self, peer: str, message: SnapshotData) -> None:
-        if message.data is None and self._core.offered and self._core.offered[0] == peer:
-            self._core.offered = None  # this earlier offer may be of the snapshot that is gone
+        if message.data is None:
+            # An earlier offer may be of the snapshot that is gone.
+            self._core.snapshots.discard_received(peer)
         self._catchup.on_data(peer, message)

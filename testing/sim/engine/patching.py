@@ -13,8 +13,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from cute_logger.replication.engine import forced_recovery, link_load, log_writer
-from cute_logger.replication.raft import core as raft
-from cute_logger.replication.raft import following, leading, upstream
+from cute_logger.replication.raft import applying, leading, progress, upstream
 from cute_logger.replication.raft.upstream import Peer
 from cute_logger.replication.runtime import clock, descriptors, mapped_reads, memory
 from cute_logger.replication.state import machine as machine_module
@@ -28,8 +27,8 @@ from cute_logger.storage.wal import flush
 BOUNDS: list[tuple[Any, str, Any]] = [
     (leading, "BATCH_BYTES", 4 << 10),
     (leading, "WINDOW_BYTES", 24 << 10),
-    (raft, "CAUGHT_UP_BYTES", 2 << 10),
-    (following, "APPLY_BYTES", 16 << 10),
+    (progress, "CAUGHT_UP_BYTES", 2 << 10),
+    (applying, "APPLY_BYTES", 16 << 10),
     (log_writer, "LOAD_BYTES", 4 << 10),
     (link_load, "ASSUMED_BYTES_PER_S", 1 << 10),
     (link_load, "PROBE_BYTES_MIN", 2 << 10),

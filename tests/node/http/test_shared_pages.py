@@ -105,7 +105,7 @@ async def test_page_is_kept_only_once_its_position_is_read_again(node, lasting_p
 
 async def test_leader_knows_which_follower_has_subscribers(cluster) -> None:
     def subscribed() -> list[str]:
-        progress = leader.replica._engine.core._progress
+        progress = leader.replica._engine.core._leadership.tracker.progress
         return [peer.id for peer, each in progress.items() if each.has_subscribers]
 
     leader, node, _ = cluster

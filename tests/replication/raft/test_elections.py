@@ -9,7 +9,8 @@ import pytest
 
 from cute_logger.replication.config import Timing
 from cute_logger.replication.raft import gate as gate_module
-from cute_logger.replication.raft.core import RaftCore
+from cute_logger.replication.raft.elections import Elections, ElectionTimeout
+from cute_logger.replication.raft.leading import Replicator
 from cute_logger.replication.raft.members import Config, Member, Members
 from cute_logger.replication.raft.messages import (
     Alive,
@@ -20,7 +21,6 @@ from cute_logger.replication.raft.messages import (
     Vote,
     VoteRequest,
 )
-from cute_logger.replication.runtime import clock
 from cute_logger.storage.wal.wal import Wal
 from support.raft_rules import PEERS, SOON_S, TIMEOUT_S, RaftNode, broken_by
 
@@ -129,7 +129,7 @@ def test_own_vote_is_durable_before_votes_are_requested(node: RaftNode) -> None:
 
 
 def timer_is_not_shortened(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(RaftCore, "_campaign_soon_if_leaderless", lambda self: None)
+    patch.setattr(Elections, "campaign_soon_if_leaderless", lambda self: None)
 
 
 @broken_by(timer_is_not_shortened)
@@ -140,7 +140,7 @@ def test_connected_majority_without_a_leader_campaigns_early(node: RaftNode) -> 
 
 
 def lowest_id_campaigns_first(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(RaftCore, "_rank", lambda self, leader: 0)
+    patch.setattr(ElectionTimeout, "_rank", lambda self, leader: 0)
 
 
 @broken_by(lowest_id_campaigns_first)
@@ -156,12 +156,7 @@ def test_node_after_the_last_leader_campaigns_first(node: RaftNode) -> None:
 
 
 def any_connection_shortens_the_timer(patch: pytest.MonkeyPatch) -> None:
-    def campaign_soon(self: RaftCore) -> None:
-        self._raft.election_deadline = min(
-            self._raft.election_deadline, clock.now() + self._campaign_delay_s()
-        )
-
-    patch.setattr(RaftCore, "_campaign_soon_if_leaderless", campaign_soon)
+    patch.setattr(Elections, "campaign_soon_if_leaderless", Elections._campaign_soon)
 
 
 @broken_by(any_connection_shortens_the_timer)
@@ -191,10 +186,10 @@ def test_no_early_campaign_while_an_initial_member_is_missing(node: RaftNode) ->
 
 
 def duplicate_votes_count(patch: pytest.MonkeyPatch) -> None:
-    def on_vote(self: RaftCore, node: Any, vote: Vote) -> None:
+    def on_vote(self: Elections, node: Any, vote: Vote) -> None:
         self._raft.count_vote(node, vote)
 
-    patch.setitem(RaftCore._HANDLERS, Vote, on_vote)
+    patch.setattr(Elections, "on_vote", on_vote)
 
 
 @broken_by(duplicate_votes_count)
@@ -206,12 +201,12 @@ def test_duplicate_vote_counts_once(node: RaftNode) -> None:
 
 
 def vote_term_is_ignored(patch: pytest.MonkeyPatch) -> None:
-    original = RaftCore._on_vote
+    original = Elections.on_vote
 
-    def on_vote(self: RaftCore, node: Any, vote: Vote) -> None:
+    def on_vote(self: Elections, node: Any, vote: Vote) -> None:
         original(self, node, Vote(self._raft.term))
 
-    patch.setitem(RaftCore._HANDLERS, Vote, on_vote)
+    patch.setattr(Elections, "on_vote", on_vote)
 
 
 @broken_by(vote_term_is_ignored)
@@ -223,16 +218,16 @@ def test_vote_from_another_term_is_ignored(node: RaftNode) -> None:
 
 
 def logs_are_not_compared(patch: pytest.MonkeyPatch) -> None:
-    original = RaftCore._on_vote_request
+    original = Elections.on_vote_request
 
-    def on_vote_request(self: RaftCore, node: Any, request: VoteRequest) -> None:
-        last = self.journal
+    def on_vote_request(self: Elections, node: Any, request: VoteRequest) -> None:
+        last = self._journal
         request = msgspec.structs.replace(
             request, last_index=last.last_index, last_term=last.last_term
         )
         original(self, node, request)
 
-    patch.setitem(RaftCore._HANDLERS, VoteRequest, on_vote_request)
+    patch.setattr(Elections, "on_vote_request", on_vote_request)
 
 
 @broken_by(logs_are_not_compared)
@@ -246,7 +241,7 @@ def test_vote_is_denied_to_a_less_up_to_date_log(node: RaftNode) -> None:
 
 
 def keepalive_is_ignored(patch: pytest.MonkeyPatch) -> None:
-    patch.delitem(RaftCore._HANDLERS, Alive)
+    patch.setattr(Replicator, "on_alive", lambda self, node, message: None)
 
 
 @broken_by(keepalive_is_ignored)

@@ -8,15 +8,11 @@ from typing import Any
 import pytest
 
 from cute_logger.replication.raft.bootstrap import Bootstrap
-from cute_logger.replication.raft.core import RaftCore
+from cute_logger.replication.raft.leading import Replicator
 from cute_logger.replication.raft.members import Config, Member, Members, with_member
-from cute_logger.replication.raft.messages import (
-    PROTOCOL,
-    AppendReply,
-    Hello,
-    Vote,
-    VoteRequest,
-)
+from cute_logger.replication.raft.messages import PROTOCOL, AppendReply, Hello, Vote, VoteRequest
+from cute_logger.replication.raft.progress import Tracker
+from cute_logger.replication.raft.roster import Roster
 from cute_logger.replication.transport.admission import admission_refusal
 from cute_logger.testing.sim.engine.world.disk import SimDisk
 from support.mutations.members import majority_bootstraps
@@ -55,14 +51,14 @@ def test_no_bootstrap_while_a_peer_has_data(node: RaftNode) -> None:
 
 
 def learners_count_as_voters(patch: pytest.MonkeyPatch) -> None:
-    original = RaftCore._count_reply
+    original = Replicator._update_match_index
 
-    def count(self: RaftCore, node: Any, progress: Any) -> None:
+    def count(self: Replicator, node: Any, progress: Any) -> None:
         original(self, node, progress)
-        for voter in self._raft.other_voters if node in self._learners else ():
+        for voter in self._roster.voters if node in self._roster.learners else ():
             self._raft.match_index[voter] = max(self._raft.match_index[voter], progress.acked)
 
-    patch.setattr(RaftCore, "_count_reply", count)
+    patch.setattr(Replicator, "_update_match_index", count)
 
 
 @broken_by(learners_count_as_voters)
@@ -80,11 +76,10 @@ def test_learner_does_not_count_toward_a_majority(node: RaftNode) -> None:
 
 
 def any_disk_counts(patch: pytest.MonkeyPatch) -> None:
-    def count_all(self: RaftCore) -> None:
-        self._counted = set(self._raft.other_voters)
+    def count_all(self: Roster) -> None:
+        self.counted = set(self.voters)
 
-    patch.setattr(RaftCore, "_update_voters", count_all)
-    patch.setattr(RaftCore, "on_introduced", lambda self, peer, disk_id: None)
+    patch.setattr(Roster, "_update_counted", count_all)
 
 
 @broken_by(any_disk_counts)
@@ -126,7 +121,7 @@ def test_candidate_is_admitted_while_its_removal_is_uncommitted(node: RaftNode) 
 
 
 def learners_are_always_caught_up(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(RaftCore, "_is_caught_up", lambda self, peer: True)
+    patch.setattr(Tracker, "is_caught_up", lambda self, peer: True)
 
 
 @broken_by(learners_are_always_caught_up)

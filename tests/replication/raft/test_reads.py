@@ -8,6 +8,7 @@ import pytest
 
 from cute_logger.replication.raft.core import RaftCore
 from cute_logger.replication.raft.gate import Gate
+from cute_logger.replication.raft.leading import Leadership
 from cute_logger.replication.raft.messages import (
     AppendEntries,
     AppendReply,
@@ -15,11 +16,12 @@ from cute_logger.replication.raft.messages import (
     ReadIndexRequest,
 )
 from cute_logger.replication.raft.read_barrier import ASK_AGAIN_S, LATE_S, ReadBarrier
+from cute_logger.replication.raft.roster import Roster
 from support.raft_rules import RaftNode, broken_by
 
 
 def two_of_five_are_a_majority(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(RaftCore, "_is_quorum", lambda self, count: count >= 2)
+    patch.setattr(Roster, "is_quorum", lambda self, count: count >= 2)
 
 
 @broken_by(two_of_five_are_a_majority)
@@ -38,14 +40,14 @@ def test_read_index_waits_for_a_majority(node: RaftNode) -> None:
 
 
 def read_index_is_the_commit_index(patch: pytest.MonkeyPatch) -> None:
-    original = RaftCore.read_index
+    original = Leadership.read_index
 
-    def read_index(self: RaftCore, callback: Callable[[int | None], None]) -> None:
+    def read_index(self: Leadership, callback: Callable[[int | None], None]) -> None:
         noop, self._noop_index = self._noop_index, 0
         original(self, callback)
         self._noop_index = noop
 
-    patch.setattr(RaftCore, "read_index", read_index)
+    patch.setattr(Leadership, "read_index", read_index)
 
 
 @broken_by(read_index_is_the_commit_index)

@@ -9,8 +9,10 @@ import msgspec
 import pytest
 
 from cute_logger.replication.raft.core import RaftCore
+from cute_logger.replication.raft.following import Follower
 from cute_logger.replication.raft.gate import Gate
 from cute_logger.replication.raft.journal import RaftJournal
+from cute_logger.replication.raft.leading import Replicator
 from cute_logger.replication.raft.members import Config, Member, Members, encode_config
 from cute_logger.replication.raft.messages import (
     Alive,
@@ -60,7 +62,7 @@ def test_nothing_of_a_leadership_outlives_its_term(node: RaftNode) -> None:
     index = node.core.propose(b"x", proposal)
     node.replicate_to("n3")
     node.core.read_index(read_indexes.append)
-    assert node.core.hand_off_leadership("n4")
+    assert node.core.transfer_leadership("n4")
     node.follow(term + 1)
     assert proposal.outcomes == ["unknown"]
     assert read_indexes == [None]
@@ -105,7 +107,7 @@ def reply_term_is_ignored(patch: pytest.MonkeyPatch) -> None:
     def on_append_reply(self: RaftCore, node: Any, reply: AppendReply) -> None:
         original(self, node, msgspec.structs.replace(reply, term=self._raft.term))
 
-    patch.setitem(RaftCore._HANDLERS, AppendReply, on_append_reply)
+    patch.setattr(RaftCore, "_on_append_reply", on_append_reply)
 
 
 @broken_by(reply_term_is_ignored)
@@ -154,13 +156,13 @@ def test_leader_commits_only_after_its_own_fsync(node: RaftNode) -> None:
 
 
 def every_append_truncates(patch: pytest.MonkeyPatch) -> None:
-    def append_new(self: RaftCore, node: object, entries: list[Entry]) -> None:
+    def append_new(self: Follower, node: object, entries: list[Entry]) -> None:
         if entries:
-            if entries[0].index <= self.journal.last_index:
-                self.journal.truncate(entries[0].index)
-            self.journal.extend(entries)
+            if entries[0].index <= self._journal.last_index:
+                self._journal.truncate(entries[0].index)
+            self._journal.extend(entries)
 
-    patch.setattr(RaftCore, "_append_new", append_new)
+    patch.setattr(Follower, "_append_new", append_new)
 
 
 @broken_by(every_append_truncates)
@@ -192,15 +194,15 @@ def test_bootstrap_entry_is_never_overwritten(node: RaftNode) -> None:
 
 
 def unverified_entries_commit(patch: pytest.MonkeyPatch) -> None:
-    original = RaftCore._on_append
+    original = Follower.on_append_entries
 
-    def on_append(self: RaftCore, node: Any, message: AppendEntries) -> None:
+    def on_append(self: Follower, node: Any, message: AppendEntries) -> None:
         original(self, node, message)
         self._raft.commit_index = max(
-            self._raft.commit_index, min(message.commit_index, self.journal.last_index)
+            self._raft.commit_index, min(message.commit_index, self._journal.last_index)
         )
 
-    patch.setitem(RaftCore._HANDLERS, AppendEntries, on_append)
+    patch.setattr(Follower, "on_append_entries", on_append)
 
 
 @broken_by(unverified_entries_commit)
@@ -212,13 +214,13 @@ def test_follower_commits_only_up_to_the_last_new_entry(node: RaftNode) -> None:
 
 
 def commit_notice_is_not_checked(patch: pytest.MonkeyPatch) -> None:
-    def on_commit_notice(self: RaftCore, node: Any, notice: CommitNotice) -> bool:
+    def on_commit_notice(self: Follower, node: Any, notice: CommitNotice) -> bool:
         self._raft.commit_index = max(
-            self._raft.commit_index, min(notice.commit_index, self.journal.last_index)
+            self._raft.commit_index, min(notice.commit_index, self._journal.last_index)
         )
         return True
 
-    patch.setitem(RaftCore._HANDLERS, CommitNotice, on_commit_notice)
+    patch.setattr(Follower, "on_commit_notice", on_commit_notice)
 
 
 @broken_by(commit_notice_is_not_checked)
@@ -243,7 +245,7 @@ def test_commit_notice_from_a_stale_leader_is_ignored(node: RaftNode) -> None:
 
 
 def commit_notice_is_not_sent(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(RaftCore, "_notify_commit", lambda self, node, progress: None)
+    patch.setattr(Replicator, "_notify_commit", lambda self, node, progress: None)
 
 
 @broken_by(commit_notice_is_not_sent)
@@ -275,7 +277,7 @@ def test_only_followers_with_subscribers_get_the_commit_index_at_once(node: Raft
 
 
 def only_committed_entries_match(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(RaftCore, "_matching_index", RaftCore.commit_index)
+    patch.setattr(Follower, "_matching_index", lambda self: self._raft.commit_index)
 
 
 @broken_by(only_committed_entries_match)
@@ -293,13 +295,13 @@ def test_rejection_keeps_next_index_above_acknowledged_entries(node: RaftNode) -
 
 
 def stale_leader_gets_no_reply(patch: pytest.MonkeyPatch) -> None:
-    original = RaftCore._on_append
+    original = Follower.on_append_entries
 
-    def on_append(self: RaftCore, node: Any, message: AppendEntries) -> None:
+    def on_append(self: Follower, node: Any, message: AppendEntries) -> None:
         if message.term >= self._raft.term:
             original(self, node, message)
 
-    patch.setitem(RaftCore._HANDLERS, AppendEntries, on_append)
+    patch.setattr(Follower, "on_append_entries", on_append)
 
 
 @broken_by(stale_leader_gets_no_reply)

@@ -11,9 +11,9 @@ from cute_logger.replication.engine import flush_times, handover
 from cute_logger.replication.engine.flush_times import FlushTimes
 from cute_logger.replication.engine.latencies import Latencies
 from cute_logger.replication.engine.link_load import LinkLoad
-from cute_logger.replication.raft.elections import Elections
+from cute_logger.replication.raft.elections import ElectionTimeout
 from cute_logger.replication.raft.gate import Gate
-from cute_logger.replication.raft.leading import LeaderRole
+from cute_logger.replication.raft.progress import Tracker
 from cute_logger.testing.sim.engine import liveness
 from support.mutations.registry import mutation
 
@@ -67,19 +67,19 @@ def _majority_needs_a_slow_link(patch: pytest.MonkeyPatch) -> None:
 
 @mutation(
     "an election does not wait for a slow link",
-    "Elections._on_pre_vote_reply",
+    "Elections.on_pre_vote_reply",
     "liveness",
     is_rare=True,
     provoke=_majority_needs_a_slow_link,
 )
 def late_pre_votes_are_ignored(patch: pytest.MonkeyPatch) -> None:
     never = property(lambda self: False, lambda self, value: None)
-    patch.setattr(Elections, "_has_late_voter", never, raising=False)
+    patch.setattr(ElectionTimeout, "is_doubled", never, raising=False)
 
 
-@mutation("a linearizable read waits for all voters", "LeaderRole._count_replied", "liveness")
+@mutation("a linearizable read waits for all voters", "Tracker.count_replied", "liveness")
 def reads_need_all_voters(patch: pytest.MonkeyPatch) -> None:
-    count = LeaderRole._count_replied
+    count = Tracker.count_replied
     patch.setattr(
-        LeaderRole, "_count_replied", lambda self, sent: count(self, sent) * self.all_replied(sent)
+        Tracker, "count_replied", lambda self, sent: count(self, sent) * self.all_replied(sent)
     )

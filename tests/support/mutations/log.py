@@ -11,7 +11,10 @@ import pytest
 from cute_logger.replication.engine.batcher import Entry as ProposedEntry
 from cute_logger.replication.engine.log_writer import LogWriter
 from cute_logger.replication.errors import NoLeader
+from cute_logger.replication.raft.applying import Applier
 from cute_logger.replication.raft.core import RaftCore
+from cute_logger.replication.raft.elections import Elections
+from cute_logger.replication.raft.following import Follower
 from cute_logger.replication.raft.gate import Gate
 from cute_logger.replication.raft.messages import (
     AppendEntries,
@@ -74,16 +77,16 @@ def all_is_durable(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Wal, "durable_index", claimed, raising=False)
 
 
-@mutation("apply passes the durable index", "RaftCore._apply_committed", ALONE)
+@mutation("apply passes the durable index", "Applier.apply_committed", ALONE)
 def _(patch: pytest.MonkeyPatch) -> None:
-    original = RaftCore._apply_committed
+    original = Applier.apply_committed
 
-    def apply(self: RaftCore) -> None:
+    def apply(self: Applier) -> None:
         with pytest.MonkeyPatch.context() as inner:
             all_is_durable(inner)
             original(self)
 
-    patch.setattr(RaftCore, "_apply_committed", apply)
+    patch.setattr(Applier, "apply_committed", apply)
 
 
 @mutation("the write-ahead log is not fsynced", "WalWriter.write", "power")
@@ -103,27 +106,29 @@ def _(patch: pytest.MonkeyPatch) -> None:
 # ---- the log
 
 
-@mutation("the commit index moves beyond what was verified", "RaftCore._on_append", "network")
+@mutation(
+    "the commit index moves beyond what was verified", "Follower.on_append_entries", "network"
+)
 def _(patch: pytest.MonkeyPatch) -> None:
-    original = RaftCore._on_append
+    original = Follower.on_append_entries
 
-    def on_append(self: RaftCore, node: object, message: AppendEntries) -> None:
+    def on_append(self: Follower, node: object, message: AppendEntries) -> None:
         original(self, node, message)
         if message.term >= self._raft.term:
             self._raft.commit_index = max(
-                self._raft.commit_index, min(message.commit_index, self.journal.last_index)
+                self._raft.commit_index, min(message.commit_index, self._journal.last_index)
             )
 
-    _handle(patch, AppendEntries, on_append)
+    patch.setattr(Follower, "on_append_entries", on_append)
 
 
-@mutation("the entry before is not compared", "RaftCore._on_append", "network", is_rare=True)
+@mutation("the entry before is not compared", "Follower.on_append_entries", "network", is_rare=True)
 def _(patch: pytest.MonkeyPatch) -> None:
-    original = RaftCore._on_append
+    original = Follower.on_append_entries
 
-    def on_append(self: RaftCore, node: object, message: AppendEntries) -> None:
-        if self.journal.base_index <= message.prev_index <= self.journal.last_index:
-            term = self.journal.term_at(message.prev_index)
+    def on_append(self: Follower, node: object, message: AppendEntries) -> None:
+        if self._journal.base_index <= message.prev_index <= self._journal.last_index:
+            term = self._journal.term_at(message.prev_index)
             message = AppendEntries(
                 message.term,
                 message.sequence,
@@ -134,34 +139,34 @@ def _(patch: pytest.MonkeyPatch) -> None:
             )
         original(self, node, message)
 
-    _handle(patch, AppendEntries, on_append)
+    patch.setattr(Follower, "on_append_entries", on_append)
 
 
-@mutation("a follower acknowledges its whole log", "RaftCore._reply", "network", is_rare=True)
+@mutation("a follower acknowledges its whole log", "Follower._reply", "network", is_rare=True)
 def _(patch: pytest.MonkeyPatch) -> None:
-    original = RaftCore._reply
+    original = Follower._reply
 
     def reply(
-        self: RaftCore, node: Any, message: AppendEntries, next_index: int, *, success: bool
+        self: Follower, node: Any, message: AppendEntries, next_index: int, *, success: bool
     ) -> None:
         if success:
-            next_index = self.journal.last_index + 1
+            next_index = self._journal.last_index + 1
         original(self, node, message, next_index, success=success)
 
-    patch.setattr(RaftCore, "_reply", reply)
+    patch.setattr(Follower, "_reply", reply)
 
 
 @mutation(
     "votes go to whoever asks first, whatever its log",
-    "RaftCore._on_pre_vote_request",
+    "Elections.on_pre_vote_request",
     "crashes",
 )
 def _(patch: pytest.MonkeyPatch) -> None:
-    def on_pre_vote_request(self: RaftCore, node: Any, request: PreVoteRequest) -> None:
+    def on_pre_vote_request(self: Elections, node: Any, request: PreVoteRequest) -> None:
         granted = request.term >= self._raft.term and not self._leader_is_fresh()
-        self.gate.post(node.id, PreVoteReply(self._raft.term, request.round, granted))
+        self._gate.post(node.id, PreVoteReply(self._raft.term, request.round, granted))
 
-    _handle(patch, PreVoteRequest, on_pre_vote_request)
+    patch.setattr(Elections, "on_pre_vote_request", on_pre_vote_request)
     patch.setattr(SyncObjAdapter, "_SyncObj__getCurrentLogTerm", lambda self: 0)
     patch.setattr(SyncObjAdapter, "_SyncObj__getCurrentLogIndex", _index_zero_for_votes)
 
@@ -259,10 +264,6 @@ def _(patch: pytest.MonkeyPatch) -> None:
             original(self, flush, done)
 
     patch.setattr(LogWriter, "_finish_flush", flushed)
-
-
-def _handle(patch: pytest.MonkeyPatch, kind: type, handler: Callable[..., None]) -> None:
-    patch.setitem(RaftCore._HANDLERS, kind, handler)
 
 
 def _index_zero_for_votes(self: SyncObjAdapter) -> int:

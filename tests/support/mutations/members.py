@@ -11,15 +11,17 @@ import pytest
 from cute_logger.replication.engine import recovery
 from cute_logger.replication.raft import core as raft
 from cute_logger.replication.raft.bootstrap import Bootstrap
-from cute_logger.replication.raft.core import RaftCore
+from cute_logger.replication.raft.leading import Leadership
 from cute_logger.replication.raft.members import Members
 from cute_logger.replication.state.sections import Snapshot
 from support.mutations.registry import mutation
 
 
-@mutation("two changes of members at once", "RaftCore.may_change_members", "members", is_rare=True)
+@mutation(
+    "two changes of members at once", "Leadership.may_change_members", "members", is_rare=True
+)
 def _(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(RaftCore, "may_change_members", lambda self: self.is_leader)
+    patch.setattr(Leadership, "may_change_members", lambda self: True)
     patch.setattr(raft, "is_one_step", lambda old, new: True)
 
 
