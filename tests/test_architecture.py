@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from importlib import import_module
 from pathlib import Path
 
 import pytest
@@ -50,13 +51,29 @@ def test_architecture_map_lists_exactly_the_existing_folders() -> None:
 
 def test_tour_names_only_what_its_files_define() -> None:
     tour = section("A tour of the core")
-    files = [ROOT / path for path in re.findall(r"\]\((\S+\.py)\)", tour)]
+    files = [ROOT / path for path in re.findall(r"\]\((?!tests/)(\S+\.py)\)", tour)]
     source = "".join(file.read_text() for file in files)
     defined = set(re.findall(r"^ *(?:class|def|async def) (\w+)", source, re.MULTILINE))
     named = {name for each in re.findall(r"`([\w.]+)`", tour) for name in each.split(".")}
-    assert len(files) == 15
+    assert len(files) == 16
     assert named
-    assert named <= defined
+    assert named - defined == {"SyncObj", "_onTick"}  # these are pysyncobj's
+
+
+def test_figure_2_table_names_existing_code_and_tests() -> None:
+    page = (ROOT / "replication/raft/DESIGN.md").read_text()
+    table = page.split("| rule | code | test |\n|---|---|---|\n")[1].split("\n\n")[0]
+    tests = "".join(file.read_text() for file in (ROOT / "tests/replication/raft").glob("*.py"))
+    classes = {}
+    for file in (ROOT / "replication/raft").glob("[a-z]*.py"):
+        classes |= vars(import_module(f"cute_logger.replication.raft.{file.stem}"))
+    for row in table.splitlines():
+        _, code_cell, test_cell = row.replace("`", "").strip("| ").split(" | ")
+        for name in code_cell.split(", "):
+            owner, attribute = name.split(".")
+            assert hasattr(classes[owner], attribute), name
+        for name in test_cell.split(", "):
+            assert f"def {name}(" in tests, name
 
 
 def test_each_where_do_i_change_row_names_one_file() -> None:
