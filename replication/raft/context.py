@@ -1,4 +1,4 @@
-"""What the parts of a Raft node share, in every role and term."""
+"""The state that the parts of a Raft node share, in every role and term."""
 
 from __future__ import annotations
 

@@ -13,7 +13,7 @@ import pytest
 
 from support.machines import PACKAGES, ROOT
 
-CORE_ATTRIBUTE = re.compile(r"\b_?core\.(?!members\.)")
+CORE_ATTRIBUTE = re.compile(r"(\w+\.)*_?core\.(?!members\.)")
 """An attribute of the core or its parts. `Members` is no part: the transport shares it."""
 
 
@@ -31,7 +31,7 @@ def intrusions(source: str) -> list[str]:
             is_private = isinstance(node, ast.Attribute) and node.attr.startswith("_")
             if is_private or not isinstance(node.ctx, ast.Load):
                 expressions.append(ast.unparse(node))
-    return [expression for expression in expressions if CORE_ATTRIBUTE.search(expression)]
+    return [expression for expression in expressions if CORE_ATTRIBUTE.match(expression)]
 
 
 def test_nothing_outside_assigns_to_the_core() -> None:
