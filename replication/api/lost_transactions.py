@@ -44,7 +44,7 @@ class LostTransactions:
             self._period_ends_at = clock.now() + PERIOD_S
             self._lines = 0
         self._lines += 1
-        facts = asdict(loss)
+        facts = asdict(loss) | {"reason": loss.reason.value}
         if self._lines > LINES_MAX:
             facts = rate_limited(**facts)
         logger.warning("lost a Kafka transaction", extra=facts)

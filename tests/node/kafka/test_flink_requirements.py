@@ -1,4 +1,4 @@
-"""What Flink's sink needs: long timeouts, listings of transactions, and reports of lost ones."""
+"""Long timeouts, listings of transactions and reports of lost ones, which Flink needs."""
 
 from __future__ import annotations
 
@@ -233,4 +233,4 @@ async def test_replay_after_a_crash_reports_no_loss_again(tmp_path: Any) -> None
         await cluster.leader()
         async with kafka(address) as end:
             assert await states(end) == {"sink": "CompleteAbort"}
-    assert (tmp_path / "n1.log").read_text().count("lost a Kafka transaction") == 1
+    assert (tmp_path / "n1.log").read_text().count("transaction reason='timeout'") == 1
