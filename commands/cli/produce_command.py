@@ -9,21 +9,30 @@ import re
 import shlex
 import sys
 from collections import deque
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
-from contextlib import aclosing, nullcontext
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Sequence
+from contextlib import aclosing, contextmanager, nullcontext
 from dataclasses import dataclass, field
+from typing import Any
 
 import click
 
-from ...client import BatchingProducer, CuteError, MixedOutcome, OutcomeUnknown, UnknownStream
+from ...client import (
+    AsyncClient,
+    BatchingProducer,
+    CuteError,
+    MixedOutcome,
+    OutcomeUnknown,
+    UnknownStream,
+)
 from ..platforms.console import END_OF_INPUT_KEYS
 from ..platforms.paths import with_slashes
 from .connect import async_command, connected_client, json_option, server_option, stream_argument
 from .lines import open_input, read_lines
 from .option_types import LocalPath
 from .output import Counter, print_json, progress
+from .produce_plan import BATCH_RECORDS_MAX, AtomicAppend, ProduceOptions, ProducePlan, plan_produce
 from .transfer.fields import FieldExtractor
-from .transfer.line_records import LineRecords, parse_separator
+from .transfer.line_records import LineRecords
 from .transfer.rows import open_rows, rows_option
 
 ATOMIC_BYTES_MAX = 16 * 1024 * 1024
@@ -156,7 +165,9 @@ class ProduceTotals:
     type=click.Choice(["zstd", "lz4"], case_sensitive=False),
     help="Compress batches before they are sent; they are stored compressed.",
 )
-@click.option("--batch", type=click.IntRange(1, 10_000), help="Maximum records per batch.")
+@click.option(
+    "--batch", type=click.IntRange(1, BATCH_RECORDS_MAX), help="Maximum records per batch."
+)
 @click.option(
     "--if-offset",
     type=click.IntRange(min=0),
@@ -169,24 +180,7 @@ class ProduceTotals:
 @server_option
 @json_option
 @async_command
-async def produce(
-    stream: str,
-    file: str,
-    words: tuple[str, ...],
-    values: tuple[str, ...],
-    key_sep: str | None,
-    is_raw: bool,
-    is_rows: bool,
-    key_field: str | None,
-    time_field: str | None,
-    compression: str | None,
-    batch: int | None,
-    if_offset: int | None,
-    idempotency_key: str | None,
-    create: bool,
-    server: str | None,
-    as_json: bool,
-) -> None:
+async def produce(stream: str, server: str | None, as_json: bool, **given: Any) -> None:
     """Append each line of FILE (or stdin) to STREAM. A line can contain any byte except newline.
     Other arguments are the TEXT of one record, but a single one that is a path, or ends like a data
     file (events.ndjson, *.csv), must exist. Scripts should pass text with --value.
@@ -196,66 +190,55 @@ async def produce(
 
     Prints the count and the first and last offset of the acknowledged records.
     """
-    is_atomic = if_offset is not None or idempotency_key is not None
-    if is_atomic and batch is not None:
-        raise click.UsageError("--batch cannot be used with --if-offset or --idempotency-key")
-    if is_rows and (is_raw or key_sep is not None):
-        raise click.UsageError("--rows cannot be used with --raw or --key-sep")
-    fields = None
-    if key_field is not None or time_field is not None:
-        if key_sep is not None:
-            raise click.UsageError("--key-field and --time-field cannot be used with --key-sep")
-        fields = FieldExtractor(key_field, time_field, is_rows=is_rows)
-    check = None if fields is None else fields.record_of
-    if values and (file != "-" or words or is_rows):
-        raise click.UsageError("--value cannot be used with FILE, TEXT or --rows")
+    options = ProduceOptions(**given)
+    plan = plan_produce(options)
     notes: list[str] = []
-    text = None if values else argument_text(file, words, is_rows=is_rows, note=notes.append)
-    texts = values if text is None else (text,)
-    separator = None if key_sep is None else parse_separator(key_sep)
-    records = LineRecords(separator, fields, file, is_raw=is_raw or is_rows or bool(values))
+    texts = _argument_texts(options, notes.append)
+    fields = None
+    if options.has_fields:
+        fields = FieldExtractor(options.key_field, options.time_field, is_rows=options.is_rows)
+    records = LineRecords(plan.separator, fields, options.file, is_raw=plan.is_verbatim)
     tally = ProduceTotals(stream)
     async with connected_client(server) as client:
         with (
-            nullcontext(-1) if texts else open_input(file) as descriptor,
-            open_rows(descriptor, check)
-            if is_rows and not texts
-            else nullcontext(descriptor) as source,
+            _open_lines(options, texts, fields, records.forms) as lines,
             progress("produced") as count_more,
         ):
             try:
-                found = (
-                    _argument_lines(texts)
-                    if texts
-                    else read_lines(source, is_raw=is_raw, forms=records.forms)
-                )
-                async with aclosing(found) as lines:
-                    if is_atomic:
-                        receipt = await client.produce(
-                            stream,
-                            records.convert(await _collect_lines(lines)),
-                            if_offset=if_offset,
-                            idempotency_key=idempotency_key,
-                            compression=compression,
-                            create=create,
-                        )
-                        tally.add(range(receipt.first_offset, receipt.last_offset + 1))
-                    else:
-                        producer = client.producer(
-                            stream,
-                            batch_records=batch or 10_000,
-                            compression=compression,
-                            create=create,
-                        )
-                        await _append_each(producer, tally, lines, records, count_more)
+                async with aclosing(lines):
+                    await _append(client, plan, lines, records, tally, count_more)
             finally:
                 records.finish()
                 if notes and not tally.found_no_stream:
                     _print_note(*notes)
-                if not is_atomic or tally.count:
+                if tally.count or not isinstance(plan.appends, AtomicAppend):
                     tally.print(as_json=as_json)
     if tally.failure is not None:
         raise tally.failure
+
+
+def _argument_texts(options: ProduceOptions, note: Callable[[str], None]) -> Sequence[str]:
+    """Return the values on the command line; none if the input is a file or stdin."""
+    if options.values:
+        return options.values
+    text = argument_text(options.file, options.words, is_rows=options.is_rows, note=note)
+    return () if text is None else (text,)
+
+
+@contextmanager
+def _open_lines(
+    options: ProduceOptions, texts: Sequence[str], fields: FieldExtractor | None, forms: list[str]
+) -> Iterator[AsyncGenerator[list[bytes], None]]:
+    """Open the input, and yield its lines in portions. `forms` gets the names of its encodings."""
+    if texts:
+        yield _argument_lines(texts)
+        return
+    check = None if fields is None else fields.record_of
+    with (
+        open_input(options.file) as descriptor,
+        open_rows(descriptor, check) if options.is_rows else nullcontext(descriptor) as source,
+    ):
+        yield read_lines(source, is_raw=options.is_raw, forms=forms)
 
 
 def _print_note(text: str) -> None:
@@ -304,6 +287,35 @@ def _is_json_document(text: str) -> bool:
 
 async def _argument_lines(texts: Sequence[str]) -> AsyncGenerator[list[bytes], None]:
     yield [*map(os.fsencode, texts)]
+
+
+async def _append(
+    client: AsyncClient,
+    plan: ProducePlan,
+    lines: AsyncIterator[list[bytes]],
+    records: LineRecords,
+    tally: ProduceTotals,
+    count_more: Counter,
+) -> None:
+    """Append the lines as planned, and add the outcomes to `tally`."""
+    if isinstance(plan.appends, AtomicAppend):
+        receipt = await client.produce(
+            tally.stream,
+            records.convert(await _collect_lines(lines)),
+            if_offset=plan.appends.if_offset,
+            idempotency_key=plan.appends.idempotency_key,
+            compression=plan.compression,
+            create=plan.create,
+        )
+        tally.add(range(receipt.first_offset, receipt.last_offset + 1))
+    else:
+        producer = client.producer(
+            tally.stream,
+            batch_records=plan.appends.batch_records,
+            compression=plan.compression,
+            create=plan.create,
+        )
+        await _append_each(producer, tally, lines, records, count_more)
 
 
 async def _append_each(
