@@ -140,6 +140,7 @@ class ProduceTotals:
     multiple=True,
     help="Append TEXT as one record, whatever it looks like; can be repeated.",
 )
+@click.option("--key", metavar="KEY", help="Give every record this key.")
 @click.option(
     "--key-sep",
     metavar="SEP",
@@ -197,7 +198,9 @@ async def produce(stream: str, server: str | None, as_json: bool, **given: Any) 
     fields = None
     if options.has_fields:
         fields = FieldExtractor(options.key_field, options.time_field, is_rows=options.is_rows)
-    records = LineRecords(plan.separator, fields, options.file, is_raw=plan.is_verbatim)
+    records = LineRecords(
+        plan.separator, fields, options.file, is_raw=plan.is_verbatim, key=plan.key
+    )
     tally = ProduceTotals(stream)
     async with connected_client(server) as client:
         with (

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from dataclasses import dataclass
 from typing import Final
 
@@ -19,6 +20,7 @@ class ProduceOptions:
     file: str = "-"
     words: tuple[str, ...] = ()
     values: tuple[str, ...] = ()
+    key: str | None = None
     key_sep: str | None = None
     is_raw: bool = False
     is_rows: bool = False
@@ -57,6 +59,8 @@ class ProducePlan:
     appends: AtomicAppend | BatchedAppends
     compression: str | None
     create: bool
+    key: bytes | None
+    """The key of every record."""
     separator: bytes | None
     """The bytes between a line's key and its value."""
     is_verbatim: bool
@@ -71,6 +75,7 @@ def plan_produce(options: ProduceOptions) -> ProducePlan:
         appends,
         compression=options.compression,
         create=options.create,
+        key=_plan_key(options),
         separator=None if options.key_sep is None else parse_separator(options.key_sep),
         is_verbatim=options.is_raw or options.is_rows or bool(options.values),
     )
@@ -82,6 +87,16 @@ def _plan_appends(options: ProduceOptions) -> AtomicAppend | BatchedAppends:
     if options.batch is not None:
         raise click.UsageError("--batch cannot be used with --if-offset or --idempotency-key")
     return AtomicAppend(options.if_offset, options.idempotency_key)
+
+
+def _plan_key(options: ProduceOptions) -> bytes | None:
+    if options.key is None:
+        return None
+    if options.key_sep is not None or options.key_field is not None:
+        raise click.UsageError("--key cannot be used with --key-sep or --key-field")
+    if not options.key:  # usually an unset variable of the shell
+        raise click.UsageError("--key: must not be empty")
+    return os.fsencode(options.key)
 
 
 def _check_input(options: ProduceOptions) -> None:

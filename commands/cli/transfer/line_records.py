@@ -7,6 +7,7 @@ import re
 from typing import Final
 
 import click
+from msgspec.structs import replace
 
 from cute_logger.client import Record
 
@@ -21,15 +22,22 @@ class LineRecords:
     """A converter of lines to records, in order. Each warning goes to stderr once."""
 
     def __init__(
-        self, separator: bytes | None, fields: FieldExtractor | None, file: str, *, is_raw: bool
+        self,
+        separator: bytes | None,
+        fields: FieldExtractor | None,
+        file: str,
+        *,
+        is_raw: bool,
+        key: bytes | None = None,
     ) -> None:
         """Set up for the input `file`. With `separator` a line is KEY SEPARATOR VALUE, with
-        `fields` a JSON object.
+        `fields` a JSON object. `key` is the key of every record.
         """
         self.forms: list[str] = []
         """Names of the input encodings that were decoded, such as gzip; filled by `read_lines`."""
         self._separator = separator
         self._fields = fields
+        self._key = key
         self._file = file
         self._is_raw = is_raw
         self._is_windows: bool | None = None
@@ -54,8 +62,13 @@ class LineRecords:
         numbered = enumerate(lines, self._count + 1)
         self._count += len(lines)
         if self._fields is None:
-            return [*lines]
-        return [self._fields.record_of(line, number) for number, line in numbered if line.strip()]
+            return [*lines] if self._key is None else [Record(line, self._key) for line in lines]
+        records = (
+            self._fields.record_of(line, number) for number, line in numbered if line.strip()
+        )
+        if self._key is None:
+            return [*records]
+        return [replace(record, key=self._key) for record in records]
 
     def finish(self) -> None:
         """Report on stderr the total numbers of lines without a separator and of skipped blank

@@ -20,6 +20,25 @@ async def test_every_line_is_a_record(node: ScriptedNode) -> None:
     assert (done.code, done.stdout) == (0, b"count=4 first_offset=0 last_offset=3\n")
 
 
+@pytest.mark.parametrize(
+    ("words", "stdin", "count"),
+    [
+        ([], b"a\n\nb\n", 3),
+        (["two", "apples"], b"", 1),
+        (["--value=a", "--value=b", "--idempotency-key=once"], b"", 2),
+        (["--rows"], b"name,count\npear,1\n", 1),
+        (["--time-field=at"], b'{"at": "2025-01-31T12:00:00Z"}\n', 1),
+    ],
+)
+async def test_every_record_gets_the_given_key(
+    node: ScriptedNode, words: list[str], stdin: bytes, count: int
+) -> None:
+    done = await cute_here("produce", "s", "--key=Köln", *words, "--server", node.url, stdin=stdin)
+    assert done.code == 0
+    records = [record for body in node.appends for record in body["records"]]
+    assert [record["key"] for record in records] == ["Köln".encode()] * count
+
+
 async def test_the_key_ends_at_the_first_separator(node: ScriptedNode) -> None:
     done = await cute_here(
         "produce", "s", "--key-sep", ":", "--server", node.url, stdin=b"k:v:w\nx\n:\n"

@@ -27,6 +27,9 @@ def test_a_condition_or_an_idempotency_key_makes_one_append() -> None:
         (ProduceOptions(time_field="at", key_sep=":"), "--time-field cannot"),
         (ProduceOptions(values=("a",), file="b"), "--value cannot"),
         (ProduceOptions(key_sep=""), "--key-sep: must not be empty"),
+        (ProduceOptions(key=""), "--key: must not be empty"),
+        (ProduceOptions(key="k", key_sep=":"), "--key cannot"),
+        (ProduceOptions(key="k", key_field="id"), "--key cannot"),
     ],
 )
 def test_invalid_options_are_refused(options: ProduceOptions, message: str) -> None:

@@ -59,6 +59,19 @@ async def import_kcat_dump(run: Run) -> None:
 
 
 @operation()
+async def produce_with_key(run: Run) -> None:
+    partition = await run.partition()
+    key = run.random.choice(["c1", "ü 😀"])
+    contents = []
+    for _ in range(run.random.choice([1, 3, 25])):
+        content = stamped(run.random, Content(key.encode(), b"", ()))
+        contents.append(content._replace(value=b'{"at": %d}' % content.timestamp))
+    lines = b"\n".join(content.value for content in contents)
+    await run.cute("produce", partition.name, "--key", key, "--time-field=at", stdin=lines)
+    run.model.write(each_to(partition, contents))
+
+
+@operation()
 async def import_titled_csv(run: Run) -> None:
     """Load a CSV file with a title: each row below the header is a record, and nothing else is."""
     partition, random = await run.partition(), run.random
