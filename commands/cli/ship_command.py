@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
 from datetime import tzinfo
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
 import click
@@ -45,6 +45,7 @@ _MARKS = ("undated", "redated", "recoded", "cut")
 @click.command(
     epilog="Examples: cute ship logs '/var/log/shop/*.log' --create --follow"
     "  some-program | cute ship logs -"
+    "  docker compose logs --timestamps | cute ship logs - --compose"
     "  cute ship logs --journal --unit nginx --follow"
 )
 @stream_argument
@@ -89,6 +90,11 @@ _MARKS = ("undated", "redated", "recoded", "cut")
     multiple=True,
     help="Regular expression (RE2) whose named groups become fields. Can be repeated.",
 )
+@click.option(
+    "--compose",
+    is_flag=True,
+    help="Read the output of `docker compose logs`: each line gets its time, level and service.",
+)
 @click.option("--journal", is_flag=True, help="Send systemd's journal instead of files.")
 @click.option(
     "units",
@@ -117,6 +123,7 @@ def ship(
     undated: str,
     fields: tuple[tuple[str, Any], ...],
     patterns: tuple[Pattern, ...],
+    compose: bool,
     journal: bool,
     units: tuple[str, ...],
     directory: str | None,
@@ -130,6 +137,8 @@ def ship(
     STREAM.positions, so the next run continues where this one ended, also after a rotation.
     """
     _check_input(files, journal, units, directory)
+    if compose and journal:
+        raise click.UsageError("--compose applies to files or a pipe, not to the journal")
     if undated == "file" and (journal or "-" in files):
         raise click.UsageError("--undated file applies to files, not to a pipe or the journal")
     for name in sorted(dict(fields).keys() & {"time", "host"}):
@@ -145,6 +154,8 @@ def ship(
         dates_by_file=undated == "file",
         patterns=patterns,
         fields=dict(fields),
+        is_compose=compose,
+        on_compose_lines=None if compose else cache(_suggest_compose),  # once per run
     )
     try:
         checked_stream(stream)
@@ -209,6 +220,13 @@ def _print_summary(sender: Sender, stream: str, as_json: bool) -> None:
 
 def _warn(text: str) -> None:
     print(f"cute: {escape_controls(text)}", file=sys.stderr, flush=True)
+
+
+def _suggest_compose() -> None:
+    _warn(
+        "some lines look like the output of `docker compose logs`;"
+        " use --compose to get their time, level and service"
+    )
 
 
 def _run(send: Callable[[], None], follow: bool) -> int | None:

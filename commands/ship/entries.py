@@ -5,12 +5,12 @@ from __future__ import annotations
 import codecs
 import re
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import tzinfo
 from enum import IntEnum
-from itertools import chain
+from itertools import chain, islice
 from typing import Any, Final
 
 import msgspec
@@ -21,13 +21,17 @@ from cute_logger.common.log_lines import add_fields
 from cute_logger.common.plain_text import NotPlainText, to_plain_text
 from cute_logger.common.units import KiB, MiB
 from cute_logger.node.log_lines.fields import EPOCH, MICROSECOND, NAME_CHARS_MAX, as_text
+from cute_logger.node.log_lines.formats import CRASH
 from cute_logger.node.log_lines.recognition import Entry, RecognizingConverter
 from cute_logger.node.log_lines.times import Clock
 from cute_logger.node.log_lines.unicode import BEGINNINGS
 from cute_logger.storage.batches.record import Row
 
+from .access_logs import add_request
+from .compose_prefix import is_compose_line
 from .crashes import split_crashes
-from .text_fields import Pattern, request_fields
+from .exceptions import exception_type
+from .text_fields import Pattern
 
 _PYTHON: Final = b"Traceback (most recent call last):"
 _PYTHON_GROUP: Final = b"  + Exception Group " + _PYTHON
@@ -46,6 +50,8 @@ _RESUMED: Final = re.compile(rb"\s++at \S|During handling of the above|The above
 _MESSAGE_LINES_MAX: Final = 10
 _CONTROL: Final = re.compile(rb"\0++|[\x01-\x06\x0e-\x19\x1c\x1d]")
 _PIECE_BYTES_MIN: Final = 64
+_BAR: Final = ord("|")
+_COMPOSE_SAMPLE_LINES: Final = 50
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,6 +69,10 @@ class Source:
     patterns: Sequence[Pattern] = ()
     fields: Mapping[str, Any] = field(default_factory=dict)
     """Values for the fields that a line lacks."""
+    is_compose: bool = False
+    """Whether the lines are the output of `docker compose logs`."""
+    on_compose_lines: Callable[[], None] | None = None
+    """A function to call when lines look like that output."""
 
 
 def checked_encoding(name: str) -> str:
@@ -157,14 +167,31 @@ class EntryReader(RecognizingConverter):
         is_capped = len(lines) == lines_max
         if flush is Flush.ALL and rest and not is_capped:
             lines.append(rest)
-        texts = [line.removesuffix(b"\r") for line in self._recode(lines)]
+        texts = self._recode(lines)
+        if b"\r" in data:
+            texts = [text.removesuffix(b"\r") for text in texts]
+        if _BAR in data:
+            self._report_compose_lines(texts)
         count = self._join(texts, Flush.ENTRIES if is_capped else flush)
         if not count and (is_full or is_capped):
             if not lines:
                 return self._add_beginning(data)
-            count = self._join(texts, Flush.ALL)
+            count = self._join_full_window(texts)
         newline = len("\n".encode(self._wide or "ascii"))
         return min(len(data), sum(map(len, lines[:count])) + count * newline)
+
+    def read_settled(self, data: bytes, size: int) -> int:
+        """Add the entries that have waited long enough, in the first `size` bytes of `data`.
+
+        Return their size in bytes. Only interleaved input has any that `read` has left.
+        """
+        return 0
+
+    def _report_compose_lines(self, lines: list[bytes]) -> None:
+        if report := self._options.on_compose_lines:
+            candidates = (line for line in lines if _BAR in line)
+            if any(map(is_compose_line, islice(candidates, _COMPOSE_SAMPLE_LINES))):
+                report()
 
     def _split(self, data: bytes, count: int) -> list[bytes]:
         if not self._wide:
@@ -188,6 +215,16 @@ class EntryReader(RecognizingConverter):
 
     def _join(self, lines: list[bytes], flush: Flush) -> int:
         """Add the complete entries, and return the number of their lines."""
+        groups, count = self._group([*map(self.unwrap, lines)], flush)
+        self._add_groups(groups)
+        return count
+
+    def _join_full_window(self, lines: list[bytes]) -> int:
+        """Add entries although none is known to be complete; return the number of their lines."""
+        return self._join(lines, Flush.ALL)
+
+    def _group(self, lines: list[Entry], flush: Flush) -> tuple[list[list[Entry]], int]:
+        """Recognize the lines; return those of each complete entry, and their number."""
         groups: list[list[Entry]] = []
         partial: dict[str, list[Entry]] = {}
         """The parts of a container's split line, for stdout and stderr."""
@@ -196,7 +233,7 @@ class EntryReader(RecognizingConverter):
         for number, line in enumerate(lines):
             if not partial:
                 start, is_first = number, True
-            entry = self.unwrap(line)
+            entry = line
             if entry.is_partial or (partial and _stream(entry) in partial):
                 partial.setdefault(_stream(entry), []).append(entry)
                 if entry.is_partial:
@@ -222,8 +259,7 @@ class EntryReader(RecognizingConverter):
             complete, count = len(groups), len(lines)
         elif flush is Flush.LINES and is_first:
             complete, count = len(groups), start
-        self._add_groups(groups[:complete])
-        return count
+        return groups[:complete], count
 
     def _add_groups(self, groups: list[list[Entry]]) -> None:
         for lines in groups:
@@ -248,9 +284,13 @@ class EntryReader(RecognizingConverter):
         if type(text) is str:
             for pattern in options.patterns:
                 ms = self._add_match(pattern(text), line, ms, marks)
-            if '" ' in text and (entry.fields is None or entry.journal):
-                request = request_fields(text)
-                line |= request if line.keys().isdisjoint(request) else request | line
+            if entry.fields is None or entry.journal:
+                if '" ' in text:
+                    prefix = entry.header or entry.wrapper or entry.journal or entry.container
+                    add_request(line, text, options.fields, prefix is not None)
+                may_be_crash = "level" in line and not (entry.header and entry.header.level)
+                if "\n" in text or (may_be_crash and CRASH.match(entry.raw)):
+                    self._add_exception_type(line, text)
         if entry.header and entry.header.host:
             line.setdefault("syslog.host", entry.header.host)
         if options.fields or options.patterns:
@@ -265,6 +305,10 @@ class EntryReader(RecognizingConverter):
             line["time"] = EPOCH + ms * 1000 * MICROSECOND
         self._previous_ms = ms
         return ms
+
+    def _add_exception_type(self, line: dict[str, Any], text: str) -> None:
+        if "exception.type" not in self._options.fields and (name := exception_type(text)):
+            line.setdefault("exception.type", name)
 
     def _add_match(
         self, found: dict[str, Any], line: dict[str, Any], ms: int | None, marks: list[str]

@@ -21,6 +21,7 @@ from cute_logger.common.units import KiB, MiB
 from cute_logger.node.log_lines.times import Clock
 
 from ..platforms.log_files import Writers
+from .compose import reader_class
 from .copies import Copies
 from .entries import Batch, EntryReader, Flush, Source, check_text
 from .files import (
@@ -389,7 +390,9 @@ class FileSender(ResumingSender):
             check_text(head)
         file.sync()
         clock = self._clock_at(file, position, head)
-        reader = EntryReader(self._batch, self._source, file.listed.name, head, clock)
+        reader = reader_class(self._source)(
+            self._batch, self._source, file.listed.name, head, clock
+        )
         size, end = window // 8, sys.maxsize if file.is_gzip else file.length()
         while (offset := position.offset) < end:
             # One read has both old and new bytes, so a truncation cannot come between them.
@@ -401,6 +404,7 @@ class FileSender(ResumingSender):
             taken = reader.read(data[old:], Flush.ENTRIES)
             if is_at_end and not taken:
                 taken = self._read_end(file, reader, data[old:], is_rotated)
+                taken = taken or _read_settled(file, reader, data[old:], offset)
             if taken:
                 data, size = data[: old + taken], window // 8
                 heads = head_checksums(data) if old == offset else position.heads
@@ -434,7 +438,7 @@ class FileSender(ResumingSender):
         zone = self._source.zone
         trial = Clock(zone, file.written_at, position.minute_s)
         if trial.was_just_set_back():
-            reader = EntryReader(Batch(), self._source, None, head, trial)
+            reader = reader_class(self._source)(Batch(), self._source, None, head, trial)
             step = max(1, (file.length() - position.offset) // _CLOCK_SAMPLES // KiB // 4) * 4 * KiB
             for offset in range(position.offset, file.length(), step):
                 reader.read(file.read(offset, 4 * KiB), Flush.LINES)
@@ -492,6 +496,12 @@ def error_text(error: Exception) -> str:
     if isinstance(error, NotPlainText) and error.program:
         return f"{error}: unpack it with {error.program}"
     return getattr(error, "strerror", None) or str(error)
+
+
+def _read_settled(file: LogFile, reader: EntryReader, data: bytes, offset: int) -> int:
+    """Read the entries after `offset` that have waited long enough; return the bytes taken."""
+    settled = file.growth.sample(offset + len(data), TRACEBACK_S) - offset
+    return reader.read_settled(data, settled) if settled > 0 else 0
 
 
 def _is_sent(file: LogFile, position: Position) -> bool:

@@ -20,6 +20,7 @@ from cute_logger.common.plain_text import GZIP, NotPlainText, decompress_gzip
 from cute_logger.common.units import KiB
 
 from ..platforms.log_files import Writers, flush_file, inode_name
+from .growth import Growth
 
 CHECKED_BYTES: Final = 64 * KiB
 """Bytes that identify a file, both at its beginning and before a position."""
@@ -170,6 +171,7 @@ class LogFile:
         self.damage: NotPlainText | None = None
         """The reason why the gzip data ended early."""
         self.version = (-1, 0, 0)
+        self.growth = Growth()
         self.descriptor: int | None = None
         if keeps_open:
             self.keep_open()

@@ -16,7 +16,9 @@ from cute_logger.common.plain_text import GZIP, NotPlainText, decompress_gzip
 from cute_logger.common.units import KiB
 from cute_logger.node.log_lines.times import Clock
 
-from .entries import Batch, EntryReader, Flush, Source, check_text
+from .compose import reader_class
+from .entries import Batch, Flush, Source, check_text
+from .growth import Growth
 from .sender import POLL_S, TRACEBACK_S, Sender
 
 
@@ -90,18 +92,25 @@ def convert_chunks(
     rest = head = b""
     read_at, clock = time.monotonic(), Clock(source.zone, written_at)
     reader = None
+    growth = Growth()
+    received = 0
     for chunk in chain(_decompressed(chunks), [None]):
         if chunk:
             if not head:
                 check_text(head := chunk)
             rest, read_at = rest + chunk, time.monotonic()
+            received += len(chunk)
         flush = Flush.LINES if time.monotonic() >= read_at + TRACEBACK_S else Flush.ENTRIES
         if reader is None or not source.dates_by_file or chunk is head:  # a new arrival time
-            reader = EntryReader(batch, source, file, head, clock)
+            reader = reader_class(source)(batch, source, file, head, clock)
         while size := reader.read(rest[: batch.window], Flush.ALL if chunk is None else flush):
             rest = rest[size:]
             yield size
         if not chunk:
+            settled = growth.sample(received, TRACEBACK_S) - (received - len(rest))
+            if settled > 0 and (size := reader.read_settled(rest, settled)):
+                rest = rest[size:]
+                yield size
             yield 0
 
 

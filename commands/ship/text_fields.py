@@ -1,4 +1,4 @@
-"""Fields from a line's text and from options: access logs, `--pattern` and `--field`."""
+"""Fields from the options `--pattern` and `--field`."""
 
 from __future__ import annotations
 
@@ -10,33 +10,13 @@ from msgspec import Raw
 
 from cute_logger.common.log_levels import LEVELS, normalized_level
 from cute_logger.common.units import quote_short
-from cute_logger.node.log_lines.formats import COLOR, level_named
+from cute_logger.node.log_lines.formats import level_named
 
 Pattern = Callable[[str], dict[str, Any]]
 """A function that returns the fields in a text."""
 
-_REQUEST: Final = re.compile(
-    r'[^"]*+(?<=[\]-] )"(?:([A-Z-]++) ([^ ]++) HTTP/[0-9.]++'
-    r'|(?<=[+-]\d{4}\] ")(?>[^"\\]++|\\.)*+)'  # a malformed request has a status too
-    r'" ([1-5]\d\d)(?: ([0-9]{1,18}+)(?!\S)|\b)',
-    re.ASCII,
-)
 _NUMBER: Final = re.compile(r"-?(?:0|[1-9]\d{0,18})(?:\.\d{1,18})?", re.ASCII)
 _ALWAYS_TEXT: Final = frozenset({"time", "logger", "service", "message"})
-
-
-def request_fields(text: str) -> dict[str, Any]:
-    """Return the status, method, path and size in a line of an access log; nothing for another."""
-    if not (found := _REQUEST.match(COLOR.sub("", text) if "\x1b" in text else text)):
-        return {}
-    method, target, status, size = found.groups()
-    if method:
-        fields = {"status": int(status), "method": method, "path": target.partition("?")[0]}
-    else:
-        fields = {"status": int(status)}
-    if size:
-        fields["size"] = int(size)
-    return fields
 
 
 def parse_field(text: str) -> tuple[str, Any]:

@@ -18,6 +18,7 @@ from .times import ZONE_HOURS, Clock
 _HEAD_CHARS: Final = 320
 _LOGFMT_CHARS_MAX: Final = 65_536
 _LEVELS: Final = {
+    **{level: level for level in LEVELS},
     **dict(zip("VDIWEF", SPELLINGS, strict=True)),
     **{f"{name}{n}": "DEBUG" for name in ("D", "DEBUG") for n in range(1, 6)},
     **{f"trace{n}": "TRACE" for n in range(1, 9)},
@@ -79,10 +80,11 @@ _MONTH: Final = "[A-Z][a-z][a-z]"
 _SECOND: Final = (
     r":(?P<second>[0-5]\d)(?>[.,:](?P<fraction>\d++))?+(?!\d)"
     r"(?> ?(?P<half>[AP]M|[ap]m(?! \S++(?<=:)))(?![\w.-]))?+"
-    r"(?: ?(?:UTC|GMT)??(?P<zone>[+-]\d\d(?::\d\d|00|30|45)|(?<! )[+-]\d\d"
+    r"(?:(?! (?:INFO|DEBUG|WARN|ERROR)\b)"  # no zone: this saves trying each one
+    r" ?(?:UTC|GMT)??(?P<zone>[+-]\d\d(?::\d\d|00|30|45)|(?<! )[+-]\d\d"
     rf"|[+-]\d\d(?= \[|$| (?:{_UPPER})\b)"
     rf"|(?:{'|'.join(ZONE_HOURS)}|[ABCI][SD]T)(?![+-]\d)"
-    rf"|(?!{_UPPER})[A-Z]{{3,4}}(?= \[\d+\] .*:  ))\b"
+    rf"|(?=[A-Z]{{3,4}} \[\d+\] .*:  )(?!{_UPPER})[A-Z]{{3,4}})\b"
     r"(?: UTC| [A-Z]{1,2}[ESD]T\b)?)?"
 )
 
@@ -189,15 +191,18 @@ def read_header(text: str, clock: Clock) -> Header | None:
 
 def _read_time(head: str, clock: Clock, header: Header, tag: re.Pattern[str] = _SYSLOG_TAG) -> bool:
     """Fill `header` from a time and the text after it; return False if no format matches."""
+    if ":" not in head:
+        return False
     for pattern, form in _PATTERNS:  # noqa: B007  # used after the loop
         if found := pattern.match(head):
             break
     else:
         return False
     minute, second, fraction, zone = found.group("minute", "second", "fraction", "zone")
-    if found.lastgroup == "year":
+    last_group = found.lastgroup
+    if last_group == "year":
         minute += f" {found['year']}"
-    layout, header.is_caption = form.layout, found.lastgroup == "caption"
+    layout, header.is_caption = form.layout, last_group == "caption"
     if half := found["half"]:
         minute, layout = f"{minute} {half}", f"{layout.replace('%H', '%I')} %p"
     if (start := clock.minute_s(minute, layout, zone)) is not None:

@@ -48,6 +48,8 @@ class Entry(msgspec.Struct, gc=False):
     """True for joined lines that show an exception which no logger has reported."""
     journal: dict[str, Any] | None = None
     """The fields of the journal entry whose message this is."""
+    container: str | None = None
+    """The name before a line of `docker compose logs`."""
 
 
 class RecognizingConverter(LineConverter):
@@ -79,7 +81,7 @@ class RecognizingConverter(LineConverter):
             entry.wrapper = {"time": found[1].decode(), "stream": found[2].decode()}
             entry.raw, entry.is_partial = raw[found.end() :], found[3] == b"P"
             return entry  # not recoded yet: it may end within a character
-        _decode(entry)
+        decode_entry(entry)
         if (fields := entry.fields) and (name := self._wrapped_field(fields, len(raw))):
             entry.is_partial = [*fields] in _DOCKER and not fields[name].endswith("\n")
             entry.raw = fields.pop(name).rstrip("\r\n").encode()
@@ -103,7 +105,7 @@ class RecognizingConverter(LineConverter):
     def recognize(self, entry: Entry) -> None:
         """Set the entry's `fields` or `header`, if its format is known."""
         if entry.wrapper is not None:
-            _decode(entry)
+            decode_entry(entry)
         if entry.fields is None:
             text = entry.raw.lstrip(b"\0").decode()
             entry.header = read_header(text, self._clock)
@@ -120,7 +122,7 @@ class RecognizingConverter(LineConverter):
         marks = ["recoded"] if entry.is_recoded else []
         ms, has_time = None, False
         # A container's zone is rarely its host's, and its runtime has dated the line.
-        self._needs_zone = wrapper is not None and "stream" in wrapper
+        self._needs_zone = wrapper is not None and ("stream" in wrapper or bool(entry.container))
         is_from_journal = fields is not None and ("PRIORITY" in fields or "__CURSOR" in fields)
         # A container's runtime gives each line of stderr the priority 3, and of stdout 6.
         is_output = is_from_journal and fields and _is_container_output(fields)
@@ -137,7 +139,8 @@ class RecognizingConverter(LineConverter):
             line["message"] = message_of(raw, bare, len(raw))
         if wrapper:
             ms, fields = self._merge_wrapper(wrapper, ms, line, headers, fields or {})
-        inner = self._inner_level(entry, line, is_from_journal)
+        is_level_final = header and header.level and not (header.text or entry.is_crash)
+        inner = None if is_level_final else self._inner_level(entry, line, is_from_journal)
         if is_output:
             line["level"] = headers["level"] = inner or "INFO"
         elif inner and higher_level(line.get("level"), inner) == inner:
@@ -229,7 +232,7 @@ class RecognizingConverter(LineConverter):
         return None
 
 
-def _decode(entry: Entry) -> None:
+def decode_entry(entry: Entry) -> None:
     """Make the entry's text UTF-8, and parse it if it is a JSON object."""
     if not entry.raw.isascii():
         entry.raw, is_valid = as_utf_8(entry.raw.removeprefix(codecs.BOM_UTF8))

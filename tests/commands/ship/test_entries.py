@@ -322,11 +322,13 @@ def test_only_an_uncaught_traceback_of_a_real_program_is_an_error(
 
 
 def test_a_crash_keeps_the_time_of_the_line_before() -> None:
-    for crash in (PYTHON, '  File "a.py", line 1\n    (\n    ^\nSyntaxError: x'):
+    syntax_error = '  File "a.py", line 1\n    (\n    ^\nSyntaxError: x'
+    for crash, name in ((PYTHON, "shop.Empty"), (syntax_error, "SyntaxError")):
         assert read(f"{LOCAL} INFO a\n{crash}")[1] == {
             "time": TIME,
             "level": "ERROR",
             "message": crash,
+            "exception.type": name,
         }
 
 
@@ -373,7 +375,7 @@ def test_a_services_level_raises_that_of_syslog_or_the_journal(text: str, level:
 
 ACCESS = '::1 - - [31/Jan/2025:12:00:05 +0000] "GET /cart?id=7 HTTP/1.1" 502 12 "-" "curl"'
 SYSLOG = f"{TIME} db1.example.com backup.sh[7]: ERROR none"
-REQUEST = {"status": 502, "method": "GET", "path": "/cart"}
+REQUEST = {"status": 502, "method": "GET", "path": "/cart", "client.address": "::1"}
 
 
 @pytest.mark.parametrize(
@@ -381,7 +383,10 @@ REQUEST = {"status": 502, "method": "GET", "path": "/cart"}
     [
         (ACCESS, REQUEST | {"size": 12}),
         (ACCESS.replace(" 12 ", " - "), REQUEST),
-        (ACCESS.replace("GET /cart?id=7 HTTP/1.1", r"\x16\" 200 1"), {"status": 502, "size": 12}),
+        (
+            ACCESS.replace("GET /cart?id=7 HTTP/1.1", r"\x16\" 200 1"),
+            {"status": 502, "size": 12, "client.address": "::1"},
+        ),
         ('INFO:     ::1:5000 - "GET /cart HTTP/1.1" 502 Bad Gateway', REQUEST),
         (f'{LOCAL} [error] 7#7: none, request: "GET / HTTP/1.1" 200', {}),
         (SYSLOG, {"service": "backup.sh", "syslog.host": "db1.example.com"}),

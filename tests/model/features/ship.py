@@ -1,4 +1,4 @@
-"""`cute ship`, run again on a file that has grown or was rotated, and on the journal."""
+"""`cute ship`: a file that grows and rotates, the output of Compose, and the journal."""
 
 from __future__ import annotations
 
@@ -57,6 +57,35 @@ async def ship_file(run: Run) -> None:
         sent_bytes = path.stat().st_size
         run.model.write([*each_to(kept, await _appended(run, kept)), *each_to(partition, contents)])
     await delete(run, kept.name)  # or other operations would write to it
+
+
+@operation()
+async def ship_compose_output(run: Run) -> None:
+    """Send a traceback, and between its lines the requests of another container."""
+    partition = await run.partition(lambda each: not each.compacts)
+    seconds = (EPOCH_MS + run.random.randrange(SPAN_MS)) // 1000
+    at = f"{datetime.fromtimestamp(seconds, UTC):%FT%T}"
+    trace = ["ERROR ü", "shop.EmptyException: 😀", "\tat Cart.pay"]
+    request = 'INFO:     ::1:5000 - "GET /cart HTTP/1.1" 502'
+
+    def content(service: str, level: str, text: str, fields: dict[str, object]) -> Content:
+        line = {"time": f"{at}Z", "level": level, "message": text, "host": "h", **fields}
+        line |= {"service": service, "container.name": f"{service}-1"}
+        value = json.dumps(line, ensure_ascii=False, separators=(",", ":")).encode()
+        return Content(None, value, (("level", level),), seconds * 1000)
+
+    lines = [f"shop-1  | {at}.000000000Z {text}" for text in trace]
+    contents = [
+        content("shop", "ERROR", "\n".join(trace), {"exception.type": "shop.EmptyException"})
+    ]
+    fields = {"status": 502, "method": "GET", "path": "/cart", "client.address": "::1"}
+    for _ in range(run.random.choice([1, 3, 35])):
+        lines.insert(run.random.randint(1, len(lines)), f"web-1   | {at}.000000000Z {request}")
+        contents.append(content("web", "INFO", request, fields))
+    await run.cute(
+        "ship", partition.name, "-", "--compose", "--host=h", stdin="\n".join(lines).encode()
+    )
+    run.model.write(each_to(partition, contents))
 
 
 @operation()
