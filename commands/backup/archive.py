@@ -150,7 +150,7 @@ class Archive:
         if not before:
             return None
         archive = copy.copy(self)
-        archive._select_history(before[-1])
+        archive._select_history(before[-1])  # noqa: SLF001  # of this class
         return archive
 
     def histories(self) -> list[Archive]:

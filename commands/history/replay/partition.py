@@ -87,8 +87,8 @@ class Partition:
         """The number of the commit that was read last, and how many were read in a row before."""
         self.former: tuple[int, int] | None = known.former if known else None
         """The result of `former_records`, once no trim can change it."""
-        self._lock: threading.RLock = known._lock if known else threading.RLock()
-        self._open: dict[tuple[DataFile, ...], CommitFiles] = known._open if known else {}
+        self._lock: threading.RLock = known._lock if known else threading.RLock()  # noqa: SLF001
+        self._open: dict[tuple[DataFile, ...], CommitFiles] = known._open if known else {}  # noqa: SLF001
 
     @property
     def end(self) -> int:
