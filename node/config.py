@@ -226,7 +226,10 @@ class NodeConfig:
         " their own, and so have workers and group members.",
     )
     connections_max: int = _setting(
-        2048, Number(1, 100_000), "Open HTTP connections; 429 when exceeded."
+        2048,
+        Number(1, 100_000),
+        "Open HTTP, Kafka and framed connections. At the limit, an idle one is closed; if none is"
+        " idle, the new one is refused, over HTTP with 429.",
     )
     kafka_advertise: Mapping[str, Address] | None = _setting(
         None,
