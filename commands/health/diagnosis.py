@@ -46,6 +46,7 @@ def assess_survey(survey: Survey) -> Assessment:
     ]
     findings += [*clusters, *addresses, *_unknown(view.findings for view in views)]
     notes = [*inside.notes, *group_gap_findings(survey.groups), *_retention_notes(survey)]
+    notes += _internal_address_notes(survey, info)
     notes += _unknown(view.notes for view in views)
     (notes if info.leader else findings).extend(_unlisted_failures(survey, info))
     for url, view in {view.node: (url, view) for url, view in outsiders.items()}.values():
@@ -149,6 +150,8 @@ def _address_findings(survey: Survey, info: ClusterInfo) -> Iterator[Finding]:
     heard = [node for node in info.nodes if node.connected]
     urls = {view.node: url for url, view in survey.views.items()}
     for node in heard:
+        if node.http in survey.internal_urls:
+            continue
         error, view = survey.failures.get(node.http or ""), survey.views.get(node.http or "")
         if view is not None and view.node != node.id:
             reason = (
@@ -172,6 +175,22 @@ def _address_findings(survey: Survey, info: ClusterInfo) -> Iterator[Finding]:
                 cure = f"`cute cluster drain {node.id}` makes another node lead"
                 reason += f"; Kafka clients must reach the leader: {cure}"
             yield node_finding(node, "clients_cut_off", reason, page)
+
+
+def _internal_address_notes(survey: Survey, info: ClusterInfo) -> Iterator[Finding]:
+    if not survey.internal_urls:
+        return
+    reason = (
+        f"the advertised addresses, such as {min(survey.internal_urls)}, do not resolve on this"
+        " machine, and were not checked; Kafka clients here need `kafka_advertise`"
+    )
+    queried = {view.node for view in survey.views.values()}
+    if others := [node.id for node in info.nodes if node.id not in queried]:
+        reason += (
+            f". To query {', '.join(others)} too, list all nodes in --server, or run doctor in the"
+            " cluster's network"
+        )
+    yield Finding("internal_addresses", reason, "settings")
 
 
 def _unlisted_failures(survey: Survey, info: ClusterInfo) -> Iterator[Finding]:

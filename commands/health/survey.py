@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import socket
 import ssl
 from collections.abc import Iterable, Mapping, Sequence, Set
@@ -16,11 +17,12 @@ from cute_logger.client.api.cluster import ClusterCalls
 from cute_logger.client.api.groups import GroupCalls
 from cute_logger.client.api.reads import ReadCalls
 from cute_logger.client.errors import ClusterUnreachable, CuteError
-from cute_logger.client.models.cluster import ClusterInfo
+from cute_logger.client.models.cluster import ClusterInfo, NodeInfo
 from cute_logger.client.models.groups import GroupInfo
 from cute_logger.client.transport.endpoints import without_password
 from cute_logger.client.transport.trust import failure_reason, load_ca_context, system_tls_context
 from cute_logger.common.health.model import CertificateValidity
+from cute_logger.node.addresses import is_loopback
 
 from .log_streams import find_log_streams
 
@@ -52,6 +54,8 @@ class Survey:
     """The consumer groups, if the leader has listed them."""
     unbounded_logs: Mapping[str, int] = field(default_factory=dict)
     """Sizes in bytes of the streams of log lines that have no retention."""
+    internal_urls: Set[str] = frozenset()
+    """Advertised addresses that exist only in the cluster's network, which the caller is not in."""
 
     def best_view(self) -> ClusterInfo:
         """Return the leader's view, or else the most advanced one; replaced clusters rank last."""
@@ -153,12 +157,48 @@ async def _query_node(url: str) -> ClusterInfo | CuteError:
 async def survey_cluster(urls: list[str]) -> Survey:
     """Query all nodes, and add the groups and log streams that the token can read in time."""
     survey = await query_nodes(urls)
+    survey = replace(survey, internal_urls=await _internal_urls(survey))
     given = {without_password(url): url for url in urls}
     for url, view in survey.views.items():
         if view.leader == view.node:
             with suppress(CuteError):
                 return await _with_replicated_state(survey, given.get(url, url), view)
     return survey
+
+
+async def _internal_urls(survey: Survey) -> set[str]:
+    """Return the members' URLs if the caller reaches the cluster only by a forwarded local port.
+
+    That is assumed if they advertise the names by which they reach each other, and none of these
+    resolves here.
+    """
+    if not survey.views or not all(is_loopback(_host_of(url)) for url in survey.views):
+        return set()
+    nodes = {node.http: node for node in survey.best_view().nodes if node.http}
+    if len(nodes) < 2 or not all(map(_advertises_raft_host, nodes.values())):
+        return set()
+    if not all(isinstance(survey.failures.get(url), ClusterUnreachable) for url in nodes):
+        return set()
+    resolved = await asyncio.gather(*(_resolves(_host_of(url)) for url in nodes))
+    return set() if any(resolved) else set(nodes)
+
+
+def _host_of(url: str) -> str:
+    return urlsplit(url if "//" in url else f"//{url}").hostname or ""
+
+
+def _advertises_raft_host(node: NodeInfo) -> bool:
+    """Return whether the node's URL has the host of its Raft address, or its Kubernetes form."""
+    raft_host = re.escape(_host_of(node.raft or ""))
+    return bool(re.fullmatch(rf"{raft_host}(\.[^.]+\.svc(\..+)?)?", _host_of(node.http or "")))
+
+
+async def _resolves(host: str) -> bool:
+    try:
+        await asyncio.get_running_loop().getaddrinfo(host, None)
+    except socket.gaierror:
+        return False
+    return True
 
 
 async def _with_replicated_state(survey: Survey, url: str, view: ClusterInfo) -> Survey:

@@ -32,6 +32,7 @@ CODES: Final = (
     *load.CODES,
     "links_full",
     "dead_letters",
+    "internal_addresses",
     *("two_voters", "log_lines", "log_retention", "group_gap", "never_verified", "verified"),
 )
 """All kinds of findings and notes, in the order in which they are listed: causes first."""

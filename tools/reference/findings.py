@@ -218,6 +218,11 @@ KINDS: Final = {
     ),
     "links_full": Kind("note", "slow", "Appends fill a node's network links."),
     "dead_letters": Kind("note", "dead-letters", "A stream has open dead letters."),
+    "internal_addresses": Kind(
+        "note",
+        "settings",
+        "Doctor uses a forwarded local port, and cannot resolve the nodes' names.",
+    ),
     "two_voters": Kind("note", "peer-down", "There are two voters, so neither may fail."),
     "log_lines": Kind("note", "log-lines", "A node has changed or refused log lines."),
     "log_retention": Kind(
