@@ -7,6 +7,8 @@ COPY . /src
 RUN /opt/cute/bin/pip install --no-cache-dir --no-deps /src
 
 FROM python:3.11-slim-bookworm
+# The base image has no bytecode, so every start would compile the standard library again.
+RUN python -m compileall -q -x site-packages /usr/local/lib/python3.11
 COPY --from=build /opt/cute /opt/cute
 # A new Docker volume takes its owner from the folder at which it is mounted.
 RUN install --directory --owner=10001 --group=10001 --mode=0700 /var/lib/cute /secrets /backups

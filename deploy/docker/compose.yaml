@@ -181,17 +181,22 @@ services:
     # A restore puts a copy of the cluster's data in /tmp, which may not fit into memory.
     volumes: ["backups:/backups", "tmp:/tmp", "secrets:/secrets:ro"]
 
-  # Restores a backup into the empty volume of n1. Use `./manage.sh restore`, which first removes
-  # the old cluster.
+  # Copies a restored data folder into the empty volume of n1. Use `./manage.sh restore`, which
+  # first makes that folder and removes the old cluster.
   restore:
     <<: *hardened
     image: cute-logger:latest
     profiles: [restore]
     init: true
-    entrypoint: [cute, backup, restore, --id, n1, --data, /var/lib/cute]
-    command: [/backups, --cluster, "n1=n1:9101,n2=n2:9101,n3=n3:9101"]
-    environment: *client
-    volumes: ["n1:/var/lib/cute", "backups:/backups", "tmp:/tmp"]
+    network_mode: none
+    entrypoint: ["sh", "-ec"]
+    command:
+      - |
+        find /tmp/restored/* -prune ! -name format -exec cp -a -t /var/lib/cute {} +
+        sync -f /var/lib/cute
+        cp -a /tmp/restored/format /var/lib/cute  # last, so that a node refuses a partial copy
+        sync -f /var/lib/cute
+    volumes: ["n1:/var/lib/cute", "tmp:/tmp"]
 
   prometheus:
     <<: *hardened

@@ -53,32 +53,36 @@ update() {
     wait_until_can_stop n1  # the last node has caught up
 }
 
+remove_restored_folder() {
+    run --entrypoint rm cute -rf /tmp/restored
+}
+
 restore() {
     local names members project node answer
-    # With these options the trial would succeed without reading the backup.
+    # With these options the command would succeed without reading the backup.
     case " $* " in *" -h "* | *" --help "*) fail "$usage" ;; esac
     names=$(nodes)
     members=$(sed 's/.*/&=&:9101/' <<<"$names" | paste -s -d , -)
     project=$(docker compose config | sed -n 's/^name: //p')
 
-    # A whole restore checks every file that it needs, and also the options.
-    echo "Verifying the backup by a trial restore. The cluster is not changed."
-    run --entrypoint sh cute -ec '
-        trial=$(mktemp -d)
-        trap "rm -r $trial" EXIT
-        trap "exit 1" HUP INT TERM
-        cute backup restore "$@" --id n1 --data "$trial"' sh "$@" --cluster "$members"
-    echo "That was the trial. This script starts the nodes itself."
+    # The backup is read only once, so no later change to its location can affect the result.
+    echo "Verifying the backup by restoring it into a spare folder. The cluster is not changed."
+    remove_restored_folder
+    trap remove_restored_folder EXIT
+    run --entrypoint cute cute backup restore "$@" --id n1 --data /tmp/restored --cluster "$members"
+    echo "The backup is verified. This script starts the nodes itself."
     echo "Delete all nodes' volumes, and restore the state above? Type yes:"
     read -r answer || true
     [ "$answer" = yes ] || fail "nothing was changed"
+    trap - EXIT
 
     # No old volume may remain once the new cluster exists.
     docker compose rm --stop --force $names
     for node in $names; do
         docker volume rm --force "${project}_$node"
     done
-    run restore "$@" --cluster "$members"
+    run restore
+    remove_restored_folder
     docker compose up --detach
     local deadline=$((SECONDS + ${WAIT_S:-21600}))
     until run cute cluster can-stop n1; do

@@ -42,19 +42,37 @@ switch_options() {
     done
 }
 
+enable_options() {
+    switch_options 's/^( *)# - /\1- /' "$@"
+}
+
 claims() {
     local file existing
     for file in backup.yaml history.yaml; do
         grep -q "^ *- $file" kustomization.yaml || continue
+        grep -q cute-keep $file || continue  # a bucket needs no claim
         existing=$(kubectl get --filename $file --ignore-not-found --output name)
         if [[ $existing != *persistentvolumeclaim/* ]]; then
             kubectl create --filename $file --selector cute-keep
         fi
     done
-    # Pruning deletes only objects that have one of these marks.
     existing=$(kubectl get pvc cute-backups cute-history --ignore-not-found --output name)
-    kubectl annotate $existing kubectl.kubernetes.io/last-applied-configuration- >/dev/null
-    kubectl label $existing applyset.kubernetes.io/part-of- >/dev/null
+    [ -n "$existing" ] || return 0
+    # kubectl prunes only objects that have one of the two marks that are removed here.
+    kubectl annotate --overwrite $existing kubectl.kubernetes.io/last-applied-configuration- \
+        argocd.argoproj.io/sync-options=Prune=false,Delete=false \
+        kustomize.toolkit.fluxcd.io/prune=disabled >/dev/null
+    kubectl label --overwrite $existing applyset.kubernetes.io/part-of- cute-keep=true >/dev/null
+}
+
+# The manifests alone cannot protect a claim that was once applied: `kubectl delete` deletes it if
+# they list it, and pruning does if they do not.
+separate_claims() {
+    claims
+    if grep -q '# - components/separate-claims$' kustomization.yaml; then
+        enable_options separate-claims
+        echo "enabled separate-claims in kustomization.yaml, to keep the backups when uninstalling"
+    fi
 }
 
 # kubectl prefers a ready pod. Those of 0.8.0 lack the variables.
@@ -87,7 +105,7 @@ run_job() {
     done
     kubectl logs "$job"
     kubectl delete "$job" --cascade=foreground >&2
-    [[ $conditions == *Complete* ]] || fail "the command failed: cute $*"
+    [[ $conditions == *Complete* ]] || fail "the command failed: $*"
 }
 
 job() {
@@ -112,22 +130,49 @@ update() {
         ((SECONDS < deadline)) || fail "nothing was applied, because a node is down or cannot be stopped"
         sleep 5
     done
+    [[ $* == *--dry-run* ]] || separate_claims
     kubectl apply --kustomize . "$@"
     kubectl rollout status statefulset/cute --timeout 30m
 }
 
+# Print the Job of restore.yaml, with the claim $1 at /var/lib/cute.
 restore_job() {
     local image pull_secrets
     image=$(statefulset '.spec.template.spec.containers[0].image')
     pull_secrets=$(statefulset .spec.template.spec.imagePullSecrets)
     with_field imagePullSecrets "${pull_secrets:-[]}" <restore.yaml |
+        with_field volumes/0/persistentVolumeClaim/claimName "\"$1\"" |
         with_field containers/0/image "\"$image\""
 }
 
 offline() {
     kubectl get pvc "data-$1" >/dev/null
-    restore_job | with_field volumes/0/persistentVolumeClaim/claimName "\"data-$1\"" |
-        with_field volumes/1 '{"name": "backups", "emptyDir": {}}' | run_job "${@:2}"
+    restore_job "data-$1" | with_field volumes/1 '{"name": "backups", "emptyDir": {}}' |
+        run_job "${@:2}"
+}
+
+# Create a claim like those of the nodes, with the metadata $1, and print its name.
+create_data_claim() {
+    kubectl create --filename - --output 'jsonpath={.metadata.name}' <<END
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata: $1
+spec: $(statefulset '.spec.volumeClaimTemplates[0].spec')
+END
+}
+
+# Copy the data folder in the claim $1 to the claim $2. Its format file comes last, so that a node
+# refuses a partial copy.
+copy_data() {
+    local script=(
+        'find /restored/* -prune ! -name format ! -name lost+found -exec cp -a -t /var/lib/cute {} +;'
+        'sync -f /var/lib/cute;'
+        'cp -a /restored/format /var/lib/cute;'
+        'sync -f /var/lib/cute'
+    )
+    restore_job "$2" | with_field volumes/1/persistentVolumeClaim/claimName "\"$1\"" |
+        with_field containers/0/volumeMounts/1/mountPath '"/restored"' |
+        with_field containers/0/command '["sh", "-ec"]' | run_job "${script[*]}"
 }
 
 # Enlarging a claim does not change the template from which its replacement is made.
@@ -138,43 +183,41 @@ warn_of_resized_claims() {
     for size in $sizes; do
         if [ "$size" != "$new" ]; then
             echo "warning: a volume of $size will be replaced by one of $new." \
-                "If the data does not fit, see \"Restore everything\" in deploy/kubernetes.md." >&2
+                "To keep its size, see \"Restore everything\" in deploy/kubernetes.md." >&2
         fi
     done
 }
 
 restore() {
-    local members replicas claim claims answer
-    # With these options the trial would succeed without reading the backup.
+    local members replicas spare claim claims answer
+    # With these options the command would succeed without reading the backup.
     case " $* " in *" -h "* | *" --help "*) fail "$usage" ;; esac
     members=$(statefulset '.spec.template.spec.containers[0].env[?(@.name=="CUTE_CLUSTER")].value')
     replicas=$(tr , '\n' <<<"$members" | grep -c .)
-    claim=$(statefulset '.spec.volumeClaimTemplates[0].spec')
-    local command=(backup restore "$@" --data /var/lib/cute --id cute-0 --cluster "$members")
 
-    # A whole restore checks every file that it needs, and also the options.
-    echo "Verifying the backup by a trial restore. The cluster is not changed."
-    restore_job | with_field volumes/0 '{"name": "data", "emptyDir": {}}' | run_job "${command[@]}"
-    echo "That was the trial. This script starts the nodes itself."
+    # The backup is read only once, so no later change to its location can affect the result.
+    echo "Verifying the backup by restoring it into a spare volume. The cluster is not changed."
+    spare=$(create_data_claim '{ generateName: cute-restored-, labels: { app: cute-restored } }')
+    trap "kubectl delete pvc $spare --wait=false" EXIT
+    restore_job "$spare" |
+        run_job backup restore "$@" --data /var/lib/cute --id cute-0 --cluster "$members"
+    echo "The backup is verified. This script starts the nodes itself."
     warn_of_resized_claims
     echo "This is the namespace $(statefulset .metadata.namespace)" \
         "of the context $(kubectl config current-context)."
     echo "Delete all nodes' volumes, and restore the state above? Type yes:"
     read -r answer || true
     [ "$answer" = yes ] || fail "nothing was changed"
+    trap - EXIT
 
     # No old volume may remain once the new cluster exists. A claim outlasts the pods that use it.
     kubectl delete jobs --selector app=cute-job --cascade=foreground
     kubectl scale statefulset cute --replicas 0
     claims=$(kubectl get pvc --output name | sed -n '/\/data-cute-[0-9][0-9]*$/p')
     [ -z "$claims" ] || kubectl delete $claims
-    kubectl create --filename - <<END
-apiVersion: v1
-kind: PersistentVolumeClaim
-metadata: { name: data-cute-0, labels: { app: cute } }
-spec: $claim
-END
-    restore_job | run_job "${command[@]}"
+    claim=$(create_data_claim '{ name: data-cute-0, labels: { app: cute } }')
+    copy_data "$spare" "$claim"
+    kubectl delete pvc --selector app=cute-restored --wait=false
     kubectl scale statefulset cute --replicas "$replicas"
     kubectl rollout status statefulset/cute --timeout "${WAIT_S:-21600}s"
     local deadline=$((SECONDS + ${WAIT_S:-21600}))
@@ -186,7 +229,7 @@ END
 
 case ${1:-}:$# in
 certs:[12] | enable:1 | disable:1 | job:1 | offline:[12] | restore:1) fail "missing arguments; $usage" ;;
-enable:*) switch_options 's/^( *)# - /\1- /' "${@:2}" ;;
+enable:*) enable_options "${@:2}" ;;
 disable:*) switch_options 's/^( *)- /\1# - /' "${@:2}" ;;
 cute:*) cute_in_pod "${@:2}" ;;
 certs:* | claims:* | job:* | offline:* | update:* | restore:*) "$@" ;;

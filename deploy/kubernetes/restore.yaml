@@ -1,6 +1,6 @@
-# Restores a backup into the empty volume of cute-0. Do not apply this file: with their old volumes,
-# the other pods would remain a second cluster. `./manage.sh restore` runs it at the right moment,
-# with the nodes' image and members.
+# Restores a backup as the data of cute-0. Do not apply this file: with their old volumes, the other
+# pods would remain a second cluster. `./manage.sh restore` runs it on a spare volume, with the
+# nodes' image and members, and copies the result to cute-0 once the old volumes are gone.
 apiVersion: batch/v1
 kind: Job
 metadata:
@@ -30,6 +30,7 @@ spec:
       containers:
         - name: restore
           image: cute-logger
+          command: [cute]
           args: [backup, restore, /backups, --data, /var/lib/cute, --id, cute-0, --cluster,
             "cute-0=cute-0.cute-nodes:9101,cute-1=cute-1.cute-nodes:9101,cute-2=cute-2.cute-nodes:9101"]
           envFrom:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import subprocess
 from pathlib import Path
 
@@ -21,6 +22,8 @@ case "$*" in
 "config current-context") echo production ;;
 "get statefulset"*requests.storage*) echo 20Gi ;;
 "get pvc"*requests.storage*) echo "$SIZES" ;;
+*eplicas}) echo 3 ;;
+"get pvc cute-backups"*) echo persistentvolumeclaim/cute-backups ;;
 *status.conditions*) echo Complete ;;
 *"--filename -"*) cat ;;
 esac
@@ -37,8 +40,10 @@ def manage(
     calls = folder / "calls"
     calls.touch()
     path = f"{folder}:{os.environ['PATH']}"
+    private = shutil.ignore_patterns("secrets")
+    copy = shutil.copytree(ROOT / "deploy" / platform, folder / "copy", ignore=private)
     result = subprocess.run(
-        [ROOT / "deploy" / platform / "manage.sh", *arguments],
+        [copy / "manage.sh", *arguments],
         env={"PATH": path, "CALLS": str(calls), "WAIT_S": "0", **answers},
         input=typed,
         capture_output=True,
@@ -80,3 +85,26 @@ def test_a_restore_names_its_target_and_warns_of_resized_claims(tmp_path: Path, 
     assert "nothing was changed" in result.stderr
     assert "namespace logs of the context production" in result.stdout
     assert ("warning:" in result.stderr) == ("100Gi" in sizes)
+
+
+@pytest.mark.parametrize(
+    ("platform", "stop"), [("docker", "compose rm --stop"), ("kubernetes", "--replicas 0")]
+)
+def test_a_restore_reads_the_backup_only_before_it_stops_the_nodes(
+    tmp_path: Path, platform: str, stop: str
+) -> None:
+    result, calls = manage(tmp_path, platform, "restore", "s3://bucket", typed="yes\n")
+    assert result.returncode == 0, result.stderr
+    before, after = "\n".join(calls).split(stop)
+    assert "s3://bucket" in before
+    assert "s3://bucket" not in after
+
+
+@pytest.mark.parametrize(("option", "separates"), [("--prune", True), ("--dry-run=server", False)])
+def test_an_update_separates_the_claims_first(tmp_path: Path, option: str, separates: bool) -> None:
+    result, calls = manage(tmp_path, "kubernetes", "update", option)
+    assert result.returncode == 0, result.stderr
+    before, _ = "\n".join(calls).split("apply --kustomize")
+    assert ("last-applied-configuration-" in before) == separates
+    options = (tmp_path / "copy/kustomization.yaml").read_text().splitlines()
+    assert ("  - components/separate-claims" in options) == separates

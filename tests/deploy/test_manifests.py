@@ -7,6 +7,7 @@ import re
 import shutil
 import subprocess
 import tomllib
+from pathlib import Path
 
 import pytest
 import yaml
@@ -76,6 +77,21 @@ def test_image_has_the_version_as_its_tag_and_can_use_s3() -> None:
         tags = re.findall(r"(?:newTag: |cute-logger:)(\S+)", (DEPLOY / file).read_text())
         assert set(tags) - {"latest"} == {version}, file
     assert "\ns3fs==" in (DEPLOY / "docker/requirements.txt").read_text()
+
+
+def test_cert_manager_gets_the_namespace_and_the_domain(tmp_path: Path) -> None:
+    copy = shutil.copytree(DEPLOY / "kubernetes/components", tmp_path / "components")
+    page = (DEPLOY / "kubernetes.md").read_text()
+    (command,) = re.findall(r"(?s)    sed .*?certificates\.yaml\n", page)
+    script = f"ns=default-logs CLUSTER_DOMAIN=example.org\n{command * 2}"
+    subprocess.run(["sh", "-ec", script], cwd=tmp_path, check=True)
+    _, *certificates = yaml.safe_load_all((copy / "cert-manager/certificates.yaml").read_text())
+    for number, certificate in enumerate(certificates):
+        assert set(certificate["spec"]["dnsNames"]) >= {
+            f"cute-{number}.cute-nodes.default-logs.svc",
+            "cute.default-logs",
+            "cute.default-logs.svc.example.org",
+        }
 
 
 def test_prometheus_rule_has_the_current_alerts() -> None:

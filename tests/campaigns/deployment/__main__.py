@@ -15,7 +15,10 @@ import threading
 import time
 from pathlib import Path
 
+from support.machines import ROOT
+
 from .compose import Compose
+from .containers import compile_image
 from .control_plane import PROGRAMS
 from .kubernetes import Kubernetes
 from .life import OUTAGES, STEPS, Deployment
@@ -63,6 +66,7 @@ def steps_of(options: argparse.Namespace) -> list[str]:
 
 
 def install(options: argparse.Namespace, folder: Path) -> Deployment:
+    compile_image(ROOT)
     deployment: Deployment
     if options.platform == "compose":
         deployment = Compose(folder)
@@ -72,6 +76,7 @@ def install(options: argparse.Namespace, folder: Path) -> Deployment:
             folder, has_gate=options.gate, dns_cache_s=options.dns_cache_s, schemas=schemas
         )
     if options.release:
+        compile_image(options.release)
         deployment.install_release(options.release.resolve())
     elif options.platform == "trial":
         deployment.install_trial()

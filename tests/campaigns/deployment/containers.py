@@ -19,6 +19,15 @@ _AS_USER: Final = ("setpriv", f"--reuid={USER}", f"--regid={USER}", "--clear-gro
 Result = subprocess.CompletedProcess[str]
 
 
+def compile_image(checkout: Path) -> None:
+    """Write the bytecode that the real image has. A container cannot, and would start slowly."""
+    script = (
+        "import compileall, cute_logger.node.node, rich.progress\n"
+        "compileall.compile_dir(cute_logger.__path__[0], quiet=1)"
+    )
+    subprocess.run([checkout / ".venv/bin/python", "-Pc", script], check=True)
+
+
 def volume(path: Path, owner: int = USER) -> Path:
     """Create the folder unless it exists, and return it."""
     if not path.exists():

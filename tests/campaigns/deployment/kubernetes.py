@@ -67,7 +67,7 @@ class Kubernetes(Deployment):
         self.terminal.run("kubectl apply --kustomize .")
 
     def start_archiver(self) -> None:
-        self.terminal.run("./manage.sh enable archive history; ./manage.sh claims")
+        self.terminal.run("./manage.sh enable archive history")
         self.terminal.follow("Update")
 
     def install_trial(self) -> None:
@@ -84,13 +84,15 @@ class Kubernetes(Deployment):
         self.terminal.run(f"cd ../..\n{commands}{ROLLOUT}")
 
     def upgrade(self) -> None:
-        """Take the new files without any preparation, and with pruning."""
+        """Take the new files with the command of 0.8.0 and pruning, and then by the manual."""
         backups = self.backups()
         self._images["cute-logger:latest"] = ROOT
         self.terminal.check_out(ROOT)
-        self.terminal.run("./manage.sh update --prune --all")
+        self.terminal.run(f"kubectl apply --kustomize . --prune --all; {ROLLOUT}")
         assert all(node.image == ROOT for node in self.nodes())
+        self.terminal.run("./manage.sh update --prune --all")
         assert self.backups() == backups
+        self._check_deletion_keeps_claims()
 
     def adopt_options(self) -> None:
         backups = self.backups()
@@ -103,6 +105,9 @@ class Kubernetes(Deployment):
         super().connect()
         result = self.application(self.root_token()).run(["cute", "stream", "ls"])
         assert "ledger" in result.stdout, result.stderr
+        forwarded = "cute --server https://localhost:8101 --ca secrets/ca.pem"
+        doctor = f"{forwarded} --token-file secrets/root-token doctor"
+        wait_for(lambda: self._finds_no_fault(doctor), doctor)
 
     def reboot(self) -> None:
         self._power_off(*PODS)
@@ -125,11 +130,19 @@ class Kubernetes(Deployment):
         assert all(node.is_running for node in others)
         self._power_on()
 
+    def restore_everything(self) -> None:
+        claims = self._api.objects("persistentvolumeclaims").keys()
+        super().restore_everything()
+        assert self._api.objects("persistentvolumeclaims").keys() == claims
+
     def uninstall(self) -> None:
+        self._check_deletion_keeps_claims()
+        super().uninstall()
+
+    def _check_deletion_keeps_claims(self) -> None:
         deleted = self.terminal.run("kubectl delete --kustomize . --dry-run=server")
         assert "statefulset" in deleted
         assert "persistentvolumeclaim" not in deleted
-        super().uninstall()
 
     def components(self) -> None:
         """Apply other projects' objects, which the API server checks against their schemas."""

@@ -7,6 +7,8 @@ import re
 import ssl
 import time
 from abc import ABC, abstractmethod
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
@@ -163,14 +165,17 @@ class Deployment(ABC):
         self._check_refused_restores()
         processes = [node.process for node in self.nodes()]
         stopped_at = []
+        damage = ExitStack()
 
         def watch_old_nodes() -> None:
             for process in processes:
                 process.wait()
             stopped_at.append(time.monotonic())
+            damage.enter_context(self._damaged_backups())  # too late to affect the restore
 
         in_background(watch_old_nodes)
-        self.terminal.follow("Restore everything", typed="yes\n")
+        with damage:
+            self.terminal.follow("Restore everything", typed="yes\n")
         self.wait_for_voters(3)
         command = ["cute", "--token-file", "/secrets/root-token", "cluster", "status", "--json"]
         (new_id,) = {
@@ -184,14 +189,24 @@ class Deployment(ABC):
         """Neither a damaged backup nor a missing confirmation may stop a node."""
         processes = [node.process for node in self.nodes()]
         (restore,) = blocks_of(self.terminal.page, "Restore everything")
+        with self._damaged_backups():
+            assert "is damaged" in self._refusal(restore, typed="yes\n")
+        assert "nothing was changed" in self._refusal(restore)
+        assert all(process.poll() is None for process in processes)
+
+    def _refusal(self, script: str, typed: str = "") -> str:
+        result = self.terminal.attempt(script, typed)
+        assert result.returncode != 0, result.stdout
+        return result.stdout + result.stderr
+
+    @contextmanager
+    def _damaged_backups(self) -> Iterator[None]:
         files = {path: path.read_bytes() for path in self.backups().rglob("*") if path.is_file()}
         for path, content in files.items():
             path.write_bytes(content[: len(content) // 2])
-        assert self.terminal.attempt(restore, "yes\n").returncode != 0
+        yield
         for path, content in files.items():
             path.write_bytes(content)
-        assert "nothing was changed" in self.terminal.attempt(restore).stderr
-        assert all(process.poll() is None for process in processes)
 
     def restore_stream(self) -> None:
         """Restore from the archive, which needs a temporary folder."""

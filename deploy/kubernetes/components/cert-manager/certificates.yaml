@@ -1,4 +1,5 @@
-# The host names are for the namespace `default`. The last two certificates are for five-nodes.
+# The host names are for the namespace `default` and the domain cluster.local.
+# The last two certificates are for five-nodes.
 apiVersion: cert-manager.io/v1
 kind: Issuer
 metadata:

@@ -1,6 +1,6 @@
 # Leaves out the claims for backups and history, so that `kubectl delete --kustomize` cannot delete
-# them. `manage.sh claims` creates them. Run it first: otherwise an update with pruning deletes
-# claims that were applied without this component.
+# them. `manage.sh claims` creates them, and protects those that were applied earlier from pruning.
+# `manage.sh update` does that too, and then enables this component.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 patches:
