@@ -38,8 +38,8 @@ BUGS = {
     ),
     "a tail goes on at the end when it changes nodes": Bug(
         "client.tail.pushed_pages:PushedPages._next_pushed_page",
-        "self.stream, offset, after,",
-        "self.stream, offset if self._seen is None else -1, after,",
+        "self.stream, offset, after",
+        "self.stream, offset if self._seen is None else -1, after",
         "producer tail",
     ),
     "events resume at Last-Event-ID": Bug(
