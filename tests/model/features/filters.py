@@ -55,7 +55,20 @@ def _integer(digits: str) -> int | Decimal:
     return int(digits) if len(digits) < 1_000 else Decimal(digits)
 
 
+def _numeric_texts(values: list[Value]) -> list[int | float]:
+    """Return the numbers that `~` finds in texts."""
+    numbers = []
+    for rank, text in values:
+        if rank == TEXT and len(text) <= 400 and {*text} <= {*b"0123456789+-.eE"}:
+            with suppress(ValueError):
+                numbers.append(int(text) if text.lstrip(b"+-").isdigit() else float(text))
+    return [number for number in numbers if abs(number) < math.inf]
+
+
 def _holds(on: str, found: list[Value], sign: str, values: list[Value]) -> bool:
+    if sign.startswith("~"):
+        numbers = _numbers(on, found) + _numeric_texts(found)
+        return any(COMPARISONS[sign[1:]](number, values[0][1]) for number in numbers)
     if sign in COMPARISONS:
         return any(COMPARISONS[sign](each, values[0][1]) for each in _numbers(on, found))
     return bool({*found} & {*values}) == (sign == "=")
@@ -70,7 +83,8 @@ def _some_groups(view: View, partition: Partition, sources: dict[str, str]) -> l
         if random.random() < 0.3:
             numbers = [each for each in _numbers(sources[name], values) if abs(each) < math.inf]
             bounds = [each for each in numbers if type(each) is not Decimal]  # too long to write
-            return name, random.choice([*COMPARISONS]), [value_of(bounds[0] if bounds else 1)]
+            sign = random.choice(["", "~"]) + random.choice([*COMPARISONS])
+            return name, sign, [value_of(bounds[0] if bounds else 1)]
         sign = "!=" if random.random() < 0.4 else "="
         return name, sign, [*filter(_is_text, values)] or [value_of("x")]
 
@@ -89,6 +103,37 @@ def _text_of(groups: list[list[Term]]) -> str:
 async def by_fields(view: View) -> None:
     for partition, kept in view.kept.items():
         await _check(view, partition, [entry.row for entry in kept])
+
+
+@reader
+async def type_mismatches(view: View) -> None:
+    """A count offers another term exactly if that term would have another result."""
+    model = view.run.model
+    for partition, kept in view.kept.items():
+        on = view.random.choice(["value:/id", "value:/tags/*"])
+        found = [values_of(model, on, entry.row) for entry in kept]
+        if None in found:
+            continue
+        sign, number = view.random.choice(["=", "!=", ">="]), [value_of(503)]
+        wider = ("~>=", number) if sign == ">=" else (sign, [*number, value_of("503")])
+        differs = any(_holds(on, each, sign, number) != _holds(on, each, *wider) for each in found)
+        where = _text_of([[(on, sign, number)]])
+        offered = await _offered_terms(view, partition, where)
+        expected = [_text_of([[(on, *wider)]])] if differs else []
+        expect(f"terms offered for {where} in {partition.name}", offered, expected)
+        view.run.counts["type mismatches"] += len(offered)
+
+
+async def _offered_terms(view: View, partition: Partition, where: str) -> list[str]:
+    url, params = f"{view.url}/v1/streams/{partition.name}/counts", {"where": where}
+    offered = set()
+    while True:
+        async with view.run.http.get(url, params=params, raise_for_status=True) as response:
+            page = await response.json()
+        offered.update(report["instead"] for report in page.get("type_mismatches", ()))
+        if page["cursor"] is None:
+            return sorted(offered - {None})
+        params["cursor"] = page["cursor"]
 
 
 async def _check(view: View, partition: Partition, rows: list[Row]) -> None:

@@ -24,13 +24,21 @@ def _some_text(view: View, rows: list[Row]) -> dict[str, Any]:
     part = text[start : start + random.choice([1, 3, 10, 100])].encode(errors="ignore").decode()
     ignore_case = random.random() < 0.5
     name = "excludes" if part and random.random() < 0.3 else "contains"
-    return {name: part.upper() if ignore_case else part, "ignore_case": ignore_case}
+    part = part.upper() if ignore_case else part
+    if name == "excludes" and random.random() < 0.5:
+        return {name: [part, str(random.randrange(10))], "ignore_case": ignore_case}
+    return {name: part, "ignore_case": ignore_case}
 
 
 def _having(rows: list[Row], options: dict[str, Any]) -> list[Row]:
     is_wanted, ignore_case = "contains" in options, options["ignore_case"]
-    text = options["contains" if is_wanted else "excludes"]
-    return [row for row in rows if contains(row.value, text, ignore_case=ignore_case) == is_wanted]
+    given = options["contains" if is_wanted else "excludes"]
+    texts = [given] if isinstance(given, str) else given
+
+    def has_any(row: Row) -> bool:
+        return any(contains(row.value, text, ignore_case=ignore_case) for text in texts)
+
+    return [row for row in rows if has_any(row) == is_wanted]
 
 
 @reader
