@@ -9,6 +9,7 @@ from cute_logger.replication.api.producer_listings import ListedTransaction
 from cute_logger.replication.errors import ReplicationError
 from cute_logger.replication.state.transaction_state import TransactionState
 
+from ...requests.admission.time_slices import SLICE_US
 from ...requests.problems import Problem
 from ..calls import Call
 from ..protocol.errors import COORDINATOR_LOAD_IN_PROGRESS, Refusal
@@ -21,6 +22,8 @@ IDLE_PRODUCERS_MAX: Final = 20_000
 Flink sends all the ids back in one ListTransactions, which has to stay within `MEMBERS_MAX`.
 """
 _CONFIRM_S: Final = 1.0
+_LISTING_US: Final = 2 * SLICE_US
+"""CPU time charged for a listing: enough that no two run in one iteration of the event loop."""
 _STATE_NAMES: Final[Mapping[TransactionState, str]] = {
     TransactionState.NONE: "Empty",
     TransactionState.OPEN: "Ongoing",
@@ -36,6 +39,7 @@ _KAFKA_STATES: Final = frozenset(
 async def describe_producers(call: Call) -> Values:
     """List each partition's idempotent and transactional producers, on the leader."""
     refused = await catch_up_error(call)
+    await _wait_for_time_slice(call)
     replica = call.broker.context.live_replica()
     open_ids_by_stream = replica.producer_listings.open_ids_by_stream()
     topics = call.fields["topics"] = _distinct_partitions(call.fields["topics"])
@@ -53,6 +57,15 @@ async def describe_producers(call: Call) -> Values:
         return {"producers": producers}
 
     return {"topics": await for_each_partition(call, "read", describe, refused)}
+
+
+async def _wait_for_time_slice(call: Call) -> None:
+    """Wait for this listing's turn.
+
+    All subtasks of a Flink job ask at once, and one read barrier releases them together. Without
+    turns, their listings would delay Raft's heartbeats beyond the election timeout.
+    """
+    await call.broker.context.time_slices.take(call.broker.listing_share, _LISTING_US)
 
 
 def _distinct_partitions(topics: list[Values]) -> list[Values]:
@@ -79,6 +92,7 @@ async def list_transactions(call: Call) -> Values:
         index = await replica.reads.confirm_leader(timeout_s=_CONFIRM_S)
         if broker.is_leading:
             await replica.reads.wait_applied(index, timeout_s=_CONFIRM_S)
+            await _wait_for_time_slice(call)
             transactions = replica.producer_listings.transactions()
         transactions = await _filter_transactions(call, transactions)
     except (Problem, ReplicationError):

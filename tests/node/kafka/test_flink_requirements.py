@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from contextlib import closing
+from contextlib import AsyncExitStack, closing
 from dataclasses import replace
 from typing import Any
 
@@ -197,6 +197,28 @@ async def test_description_is_bounded_but_has_every_open_transaction(
         for name, index in ("missing", 0), ("orders", 1), ("orders", -1):
             partition = await describe(end, [{"name": name, "partitions": [index]}])
             assert partition["error"] == UNKNOWN_PARTITION
+
+
+@pytest.mark.parametrize(("ask", "method"), [(describe, "producers"), (states, "transactions")])
+async def test_simultaneous_listings_let_the_event_loop_run(
+    ask: Any, method: str, node: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """All subtasks of a starting job ask at once, and Raft's heartbeats must not wait for all."""
+    in_this_iteration: list[object] = []
+    counts = []
+
+    def count_listing(*arguments: object) -> list[Any]:
+        in_this_iteration.append(arguments)
+        counts.append(len(in_this_iteration))
+        asyncio.get_running_loop().call_soon(in_this_iteration.clear)
+        return []
+
+    monkeypatch.setattr(node.replica.producer_listings, method, count_listing)
+    await node.create("orders")
+    async with AsyncExitStack() as stack:
+        ends = [await stack.enter_async_context(kafka(node.config.http)) for _ in range(16)]
+        await asyncio.gather(*map(ask, ends))
+    assert counts == [1] * len(ends)
 
 
 async def test_only_the_leader_logs_and_counts_losses(
