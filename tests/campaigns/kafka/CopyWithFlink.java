@@ -1,8 +1,10 @@
 // `CopyWithFlink NODES NAMING FOLDER [CHECKPOINT]`: copies `words` to `copies` exactly once.
+// Its Kafka clients take their settings from `client.properties`.
 // The subtask that reads the word "stall" hangs between the next checkpoint and its commit.
 
 import java.nio.file.Files;
 import java.nio.file.Path;
+import java.util.Properties;
 import org.apache.flink.api.common.eventtime.WatermarkStrategy;
 import org.apache.flink.api.common.functions.MapFunction;
 import org.apache.flink.api.common.serialization.SimpleStringSchema;
@@ -21,8 +23,11 @@ import org.apache.flink.streaming.api.environment.StreamExecutionEnvironment;
 public class CopyWithFlink {
     public static void main(String[] arguments) throws Exception {
         var servers = arguments[0];
+        var security = new Properties();
+        security.load(Files.newBufferedReader(Path.of("client.properties")));
         var source = KafkaSource.<String>builder()
             .setBootstrapServers(servers)
+            .setProperties(security)
             .setTopics("words")
             .setGroupId("copier")
             .setValueOnlyDeserializer(new SimpleStringSchema())
@@ -33,6 +38,7 @@ public class CopyWithFlink {
             .build();
         var sink = KafkaSink.<String>builder()
             .setBootstrapServers(servers)
+            .setKafkaProducerConfig(security)
             .setRecordSerializer(serializer)
             .setDeliveryGuarantee(DeliveryGuarantee.EXACTLY_ONCE)
             .setTransactionalIdPrefix("copier")

@@ -21,12 +21,20 @@ pytestmark = [
 SOURCE = Path(__file__).with_name("CopyWithFlink.java")
 SETTINGS = ("--kafka-transaction-timeout-max=1h",)
 POLL_S = 0.2
+ROOT_TOKEN = "the-root-token"
+CLIENT_PROPERTIES = """
+security.protocol=SASL_PLAINTEXT
+sasl.mechanism=PLAIN
+sasl.jaas.config=org.apache.kafka.common.security.plain.PlainLoginModule required \
+    username="cute" password="{token}";
+"""
 
 
 async def wait_for_open_transactions(cluster: ProcessCluster, count: int) -> None:
     async def has_count() -> bool:
         await asyncio.sleep(POLL_S)
         async with kafka((HOST, cluster.http[await cluster.leader()])) as end:
+            await end.ask("SaslAuthenticate", data=[b"\0\0" + ROOT_TOKEN.encode()])
             response = await end.ask("ListTransactions", states=["Ongoing"], producer_ids=[])
         return not response["error"] and len(response["transactions"]) == count
 
@@ -56,11 +64,15 @@ async def test_restored_job_commits_its_checkpoint_and_aborts_later_writes(
     program = java.compiled(SOURCE, (*java.FRUGAL, f"-Djava.io.tmpdir={tmp_path}"), "flink")
     checkpoints = tmp_path / "checkpoints"
     async with (
-        ProcessCluster.running(tmp_path / "nodes", *SETTINGS) as cluster,
-        AsyncClient(cluster.urls) as log,
+        ProcessCluster.running(tmp_path / "nodes", *SETTINGS, root_token=ROOT_TOKEN) as cluster,
+        AsyncClient(cluster.urls, token=ROOT_TOKEN) as log,
     ):
         await log.create_stream("words", partitions=2)
         await log.create_stream("copies")
+        token = await log.create_token(  # the rights that the manual names
+            "copier", "write", streams=["words", "copies"], groups=["copier", "copier-*"]
+        )
+        (tmp_path / "client.properties").write_text(CLIENT_PROPERTIES.format(token=token))
         job = [*program, servers_of(cluster.urls), naming, checkpoints.as_uri()]
         with java.running(job, tmp_path / "flink.log"):
             await copy_from_both_partitions(log, "first")
