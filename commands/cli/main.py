@@ -291,11 +291,11 @@ def _error_text(error: Exception) -> str:
 
 def _error_hint(error: Exception) -> str | None:
     """Return a hint for an unreachable cluster, a missing token or stream, or a gap."""
-    from ...client.api.record_filter import NEEDS_0_8_NODES, NEEDS_NEWER_NODES
+    from ...client.api.record_filter import NEEDS_0_8_NODES, NEEDS_0_9_NODES, NEEDS_NEWER_NODES
     from ...client.errors import ClusterUnreachable, Unauthenticated, UnknownStream
     from ...client.transport.proxies import is_from_proxy
 
-    for hint in (SKIP_GAPS_HINT, NEEDS_NEWER_NODES, NEEDS_0_8_NODES):
+    for hint in (SKIP_GAPS_HINT, NEEDS_NEWER_NODES, NEEDS_0_8_NODES, NEEDS_0_9_NODES):
         if hint in getattr(error, "__notes__", ()):
             return hint
     if isinstance(error, Unauthenticated) and is_from_proxy(error):

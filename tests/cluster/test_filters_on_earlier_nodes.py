@@ -82,6 +82,12 @@ def test_command_names_the_release_that_it_requires(urls: tuple[str, ...], words
     assert "require nodes of 0.8.0" in capsys.readouterr().err
 
 
+@pytest.mark.parametrize("words", ["count s n~>3", "search s --excludes 1 --excludes 2"])
+def test_command_explains_the_refusal_of_0_8(urls: tuple[str, ...], words: str, capsys) -> None:
+    assert run([*words.split(), "--server", urls[2]]) == 1
+    assert "require nodes of 0.9.0" in capsys.readouterr().err
+
+
 @pytest.mark.parametrize("query", ["excludes=a", "where=n%3E3"])
 def test_event_streams_and_batches_are_refused(urls: tuple[str, ...], query: str) -> None:
     for path in ("/v1/streams/s/records", "/v1/log"):
