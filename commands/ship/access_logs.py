@@ -72,6 +72,8 @@ def _client_address(prefix: str) -> str | None:
     word = prefix.rstrip("- ").rpartition(" ")[2]
     if word.isalnum():  # a level, or the id of a process or thread
         return None
+    if "://" in word:  # the server of an outgoing request
+        return None
     host = word.rpartition(":")[0]  # uvicorn adds a port, without brackets around IPv6
     return host if _is_address(host) else _ip_address(host) or _ip_address(word)
 
@@ -84,7 +86,8 @@ def _address_in_columns(text: str) -> str | None:
     others, _, word = before.rpartition(" ")
     if "," in word or others[-1:] == ",":  # X-Forwarded-For has the client first
         word = before.replace(", ", ",").rpartition(" ")[2]
-        return next(filter(None, map(_ip_address, word.split(","))), None)
+        if address := next(filter(None, map(_ip_address, word.split(","))), None):
+            return address
     if address := _ip_address(word) or _ip_address(text.rpartition(" ")[2]):  # aiohttp's is last
         return address
     has_columns = user == "-" or (dash and not others)
