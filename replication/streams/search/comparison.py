@@ -39,8 +39,8 @@ class ComparisonTerm(Term):
         self._compare = _OPERATORS[comparison.operator.removeprefix("~")]
         self._bound = parse_literal(comparison.bound.encode()).exact
         self._converts_text = comparison.converts_text
-        if source.is_json:
-            self.type_check = _ComparisonCheck(comparison, self._test_text)
+        test_text = self._test_text if source.is_json else self._test_skipped_text
+        self.type_check = _ComparisonCheck(comparison, test_text)
 
     @property
     def can_use_index(self) -> bool:
@@ -69,6 +69,10 @@ class ComparisonTerm(Term):
         """Compare the number that a text spells; return None if it spells none."""
         number = number_in_text(text)
         return None if number is None else self._compare(number, self._bound)
+
+    def _test_skipped_text(self, text: str) -> bool | None:
+        """Like `_test_text` for a key or header, but False for a text that needs no `~`."""
+        return False if is_number(text) else self._test_text(text)
 
 
 class _ComparisonCheck:

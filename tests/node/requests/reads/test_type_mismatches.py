@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from cute_logger.client import AsyncClient
+from cute_logger.client import AsyncClient, Record
 from cute_logger.common.filter_hints import filter_hints
 from cute_logger.common.where import parse_where, where_text
 from cute_logger.replication.levels import NEWEST_LEVEL
@@ -115,6 +115,21 @@ async def test_index_entries_of_another_type_do_not_hide_a_match(log, caplog) ->
     page = await log.search_page("many", "n", eq=7, limit=1)
     assert [record.offset for record in page.records] == [2000]
     assert len(take_notes(caplog)) == 1
+
+
+async def test_comparison_of_a_header_reports_the_texts_that_it_skips(node, log) -> None:
+    record = Record(b"", headers={"plain": "10", "padded": "010", "unit": "10ms"})
+    await log.produce("h", [record], create=True)
+    for where, count, remedies in [
+        ("header:plain>3", 1, []),
+        ("header:plain>3 header:plain<5", 0, []),
+        ("header:padded>3", 0, ["header:padded~>3"]),
+        ("header:padded~>3", 1, []),
+        ("header:unit>3", 0, [None]),
+    ]:
+        page = await node.call("GET", "/v1/streams/h/records", status=200, params={"where": where})
+        assert len(page["records"]) == count
+        assert [report["instead"] for report in page.get("type_mismatches", [])] == remedies
 
 
 async def test_only_whole_decimal_texts_are_converted(log) -> None:
