@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 import msgspec
@@ -14,6 +15,7 @@ from cute_logger.replication.raft.leading import Replicator
 from cute_logger.replication.raft.members import Config, Member, Members
 from cute_logger.replication.raft.messages import (
     Alive,
+    AppendEntries,
     AppendReply,
     Message,
     PreVoteReply,
@@ -41,6 +43,38 @@ def test_election_timeout_starts_an_election_only_after_a_pre_vote(node: RaftNod
     assert node.core.state_name() == "candidate"
 
 
+def test_heartbeats_restart_the_election_timer(node: RaftNode) -> None:
+    while node.now < TIMEOUT_S:
+        node.follow(term=1)
+        node.wait(SOON_S)
+        assert node.take(PreVoteRequest) == [], "campaigned against a live leader"
+
+
+def test_granting_a_vote_restarts_the_election_timer(node: RaftNode) -> None:
+    """The node has no leader, so without the vote it would campaign within `SOON_S`."""
+    node.receive("n1", VoteRequest(term=1, last_index=0, last_term=0, transfer=False, voter=""))
+    node.flush()
+    node.wait(SOON_S)
+    assert node.take(PreVoteRequest) == [], "campaigned right after voting"
+
+
+def test_starting_an_election_restarts_the_election_timer(node: RaftNode) -> None:
+    node.pre_vote("n1", "n2")
+    node.flush()
+    node.wait(SOON_S)
+    assert node.core.state_name() == "candidate"
+    assert node.take(PreVoteRequest) == [], "campaigned again before the election timed out"
+
+
+def test_each_election_counts_its_own_votes(node: RaftNode) -> None:
+    node.receive("n1", Vote(node.campaign().term))
+    term = node.campaign().term
+    node.receive("n2", Vote(term))
+    assert node.core.state_name() == "candidate", "counted a vote of the previous election"
+    node.receive("n1", Vote(term))
+    assert node.core.state_name() == "leader"
+
+
 def test_candidate_with_a_majority_becomes_leader(node: RaftNode) -> None:
     term = node.campaign().term
     node.receive("n1", Vote(term))
@@ -60,11 +94,26 @@ def test_candidate_starts_a_new_election_after_a_timeout(node: RaftNode) -> None
     assert node.campaign().term == 2
 
 
-def test_leader_steps_down_on_a_reply_with_a_newer_term(node: RaftNode) -> None:
-    term = node.lead()
-    node.receive("n1", AppendReply(term + 1, 1, next_index=1, success=False))
+@pytest.mark.parametrize("take_role", [RaftNode.campaign, RaftNode.lead])
+@pytest.mark.parametrize(
+    "message",
+    [
+        AppendEntries(term=9, sequence=1, commit_index=0, prev_index=0, prev_term=0, entries=[]),
+        AppendReply(term=9, sequence=1, next_index=1, success=False),
+        PreVoteReply(term=9, round=1, granted=False),
+        # A leader with a majority ignores a vote request, unless it is for a transfer.
+        VoteRequest(term=9, last_index=0, last_term=0, transfer=True, voter=""),
+    ],
+    ids=lambda message: type(message).__name__,
+)
+def test_newer_term_makes_a_follower(
+    node: RaftNode, take_role: Callable[[RaftNode], object], message: Message
+) -> None:
+    take_role(node)
+    node.receive("n1", message)
     assert node.core.state_name() == "follower"
-    assert node.core.term() == term + 1
+    assert node.core.term() == 9, "did not adopt the newer term"
+    assert node.journal.wal.vote != "n0", "kept its vote of the previous term"
 
 
 def test_leader_without_a_majority_steps_down(node: RaftNode) -> None:
@@ -83,10 +132,37 @@ def test_vote_is_denied_to_a_stale_term(node: RaftNode) -> None:
     assert node.take(Vote) == [("n3", Vote(5))]
 
 
+def test_one_vote_is_granted_in_each_term(node: RaftNode) -> None:
+    for peer, term in ("n1", 1), ("n2", 1), ("n2", 2):
+        node.receive(peer, VoteRequest(term, last_index=0, last_term=0, transfer=False, voter=""))
+        node.flush()
+    assert node.take(Vote) == [("n1", Vote(1)), ("n2", Vote(2))]
+
+
+@pytest.mark.parametrize(
+    ("last_term", "last_index", "votes"),
+    [
+        pytest.param(1, 3, [], id="older_and_longer"),
+        pytest.param(2, 1, [], id="shorter"),
+        pytest.param(2, 2, [("n2", Vote(7))], id="equal"),
+        pytest.param(2, 3, [("n2", Vote(7))], id="longer"),
+        pytest.param(3, 1, [("n2", Vote(7))], id="newer_and_shorter"),
+    ],
+)
+def test_voter_compares_logs_by_last_term_and_then_by_length(
+    node: RaftNode, last_term: int, last_index: int, votes: list[tuple[str, Vote]]
+) -> None:
+    node.follow(term=2, log=[2, 2])
+    node.now += TIMEOUT_S  # a node with a live leader ignores vote requests
+    node.receive("n2", VoteRequest(7, last_index, last_term, transfer=False, voter=""))
+    node.flush()
+    assert node.take(Vote) == votes
+
+
 def test_current_term_and_log_survive_a_power_loss(node: RaftNode) -> None:
     node.follow(term=5, log=[1, 3])
     node.lose_power()
-    assert node.core.term() == 5
+    assert node.core.term() == 5, "the term was lost"
     assert (node.journal.last_index, node.journal.last_term) == (2, 3)
 
 
@@ -103,7 +179,7 @@ def test_voted_for_survives_a_power_loss(node: RaftNode) -> None:
     node.lose_power()
     node.receive("n2", VoteRequest(term=5, last_index=0, last_term=0, transfer=False, voter=""))
     node.flush()
-    assert node.take(Vote) == []
+    assert node.take(Vote) == [], "voted twice in one term"
 
 
 def vote_skips_the_gate(patch: pytest.MonkeyPatch) -> None:
@@ -113,7 +189,7 @@ def vote_skips_the_gate(patch: pytest.MonkeyPatch) -> None:
 @broken_by(vote_skips_the_gate)
 def test_vote_is_durable_before_it_is_sent(node: RaftNode) -> None:
     node.receive("n1", VoteRequest(term=5, last_index=0, last_term=0, transfer=False, voter=""))
-    assert node.take(Vote) == []
+    assert node.take(Vote) == [], "sent a vote before its fsync"
 
 
 def vote_request_skips_the_gate(patch: pytest.MonkeyPatch) -> None:

@@ -20,11 +20,17 @@ from cute_logger.replication.raft.messages import (
     AppendReply,
     CommitNotice,
     Message,
+    pack_entries,
 )
 from cute_logger.replication.raft.upstream import COMMAND, MEMBERS, NOOP, SyncObjAdapter
 from cute_logger.storage.wal.wal import Entry, Wal
 from support.mutations.log import all_is_durable
 from support.raft_rules import PEERS, RaftNode, RecordingProposal, broken_by
+
+
+def log_terms(node: RaftNode) -> list[int]:
+    """Return the term of each entry in the node's log."""
+    return [node.journal.term_at(index) for index in range(1, node.journal.last_index + 1)]
 
 
 def test_leader_sends_heartbeats_on_election_and_while_idle(node: RaftNode) -> None:
@@ -44,6 +50,48 @@ def test_leader_responds_after_the_entry_is_applied(node: RaftNode) -> None:
     node.replicate_to("n2")
     assert node.machine.applied_index == index
     assert proposal.outcomes == ["applied"]
+
+
+def test_new_leader_resets_next_index_and_match_index(node: RaftNode) -> None:
+    term = node.lead()
+    node.replicate_to("n1")
+    node.follow(term + 1, log=[term, term + 1, term + 1])
+    node.lead()
+    first = dict(node.take(AppendEntries))["n1"]
+    assert first.prev_index == 3, "nextIndex did not start at the end of the log"
+    assert node.core.match_index("n1") == 0, "matchIndex did not start at 0"
+
+
+def test_leader_sends_entries_from_next_index(node: RaftNode) -> None:
+    term = node.lead()
+    node.replicate_to(*PEERS)
+    node.take(AppendEntries)
+    for command in b"first", b"second":
+        index = node.core.propose(command, RecordingProposal())
+        node.core.tick()
+        sent = node.take(AppendEntries)
+        assert sorted(peer for peer, _ in sent) == PEERS, "expected one message to each follower"
+        for _, message in sent:
+            assert (message.prev_index, message.prev_term) == (index - 1, term)
+            assert message.entries == pack_entries([Entry(COMMAND + command, index, term)])
+
+
+def test_match_index_advances_to_what_the_follower_acknowledged(node: RaftNode) -> None:
+    term = node.lead()
+    index = node.core.propose(b"first", RecordingProposal())
+    node.core.propose(b"second", RecordingProposal())
+    node.flush()
+    node.receive("n1", AppendReply(term, sequence=1, next_index=index + 1, success=True))
+    assert node.core.match_index("n1") == index, "only the first command was acknowledged"
+
+
+def test_leader_commits_what_a_majority_has(node: RaftNode) -> None:
+    node.lead()
+    index = node.core.propose(b"x", RecordingProposal())
+    node.replicate_to("n1")
+    assert node.core.commit_index() == 0, "committed with two of five nodes"
+    node.replicate_to("n2")
+    assert node.core.commit_index() == index, "did not commit with three of five nodes"
 
 
 def test_leader_lowers_next_index_and_retries_after_a_rejection(node: RaftNode) -> None:
@@ -84,14 +132,45 @@ def test_append_entries_is_rejected_without_a_matching_previous_entry(
     entries = [Entry(COMMAND, prev_index + 1, 2)]
     node.receive("n2", AppendEntries(2, 1, 0, prev_index, prev_term, entries))
     node.flush()
-    assert [reply.success for _, reply in node.take(AppendReply)] == [False]
+    assert [reply.success for _, reply in node.take(AppendReply)] == [False], "expected a rejection"
     assert node.journal.last_index == 2
 
 
 def test_conflicting_entry_is_deleted_with_all_that_follow(node: RaftNode) -> None:
     node.follow(term=1, log=[1, 1, 1])
     node.follow(term=2, log=[1, 2], leader="n2")
-    assert (node.journal.last_index, node.journal.last_term) == (2, 2)
+    assert log_terms(node) == [1, 2]
+
+
+def test_follower_appends_the_entries_that_it_lacks(node: RaftNode) -> None:
+    node.follow(term=1, log=[1])
+    node.follow(term=2, log=[1, 1, 2], leader="n2")
+    assert log_terms(node) == [1, 1, 2]
+
+
+def test_follower_acknowledges_entries_after_their_fsync(node: RaftNode) -> None:
+    message = AppendEntries(
+        term=1, sequence=7, commit_index=0, prev_index=0, prev_term=0, entries=[Entry(NOOP, 1, 1)]
+    )
+    node.receive("n1", message)
+    assert node.take(AppendReply) == [], "acknowledged an entry before its fsync"
+    node.flush()
+    reply = AppendReply(term=1, sequence=7, next_index=2, success=True)
+    assert node.take(AppendReply) == [("n1", reply)]
+
+
+def test_commit_index_never_decreases(node: RaftNode) -> None:
+    node.follow(term=1, log=[1, 1], commit=2)
+    node.follow(term=2, log=[1, 1], leader="n2", commit=1)
+    assert node.core.commit_index() == 2, "adopted the new leader's lower commit index"
+
+
+def test_restarted_node_learns_the_commit_index_and_applies_again(node: RaftNode) -> None:
+    node.follow(term=1, log=[1, 1, 1], commit=2)
+    node.lose_power()
+    assert node.core.commit_index() == 0, "without a checkpoint, nothing is known to be committed"
+    node.follow(term=1, log=[1, 1, 1], commit=2)
+    assert node.machine.indexes == [1, 2]
 
 
 def test_committed_entries_are_applied_once_and_in_order(node: RaftNode) -> None:
@@ -135,10 +214,10 @@ def test_entry_from_an_earlier_term_is_not_committed_by_counting_replicas(node: 
     node.flush()
     for peer in ("n1", "n2"):
         node.receive(peer, AppendReply(term, 1, next_index=3, success=True))
-    assert node.core.commit_index() == 0
+    assert node.core.commit_index() == 0, "committed without an entry of the current term"
     for peer in ("n1", "n2"):
         node.receive(peer, AppendReply(term, 1, next_index=4, success=True))
-    assert node.core.commit_index() == 3
+    assert node.core.commit_index() == 3, "the term's no-op commits all earlier entries"
 
 
 def leader_counts_before_its_fsync(patch: pytest.MonkeyPatch) -> None:
@@ -152,7 +231,7 @@ def test_leader_commits_only_after_its_own_fsync(node: RaftNode) -> None:
     index = node.core.propose(b"x", RecordingProposal())
     for peer in ("n1", "n2"):
         node.receive(peer, AppendReply(term, 1, index + 1, success=True))
-    assert node.core.commit_index() < index
+    assert node.core.commit_index() < index, "committed before the leader's fsync"
 
 
 def every_append_truncates(patch: pytest.MonkeyPatch) -> None:
@@ -169,7 +248,7 @@ def every_append_truncates(patch: pytest.MonkeyPatch) -> None:
 def test_delayed_append_entries_does_not_truncate(node: RaftNode) -> None:
     node.follow(term=1, log=[1, 1, 1])
     node.follow(term=1, log=[1, 1])
-    assert node.journal.last_index == 3
+    assert node.journal.last_index == 3, "deleted an entry without a conflict"
 
 
 @broken_by(every_append_truncates)
@@ -210,7 +289,7 @@ def test_follower_commits_only_up_to_the_last_new_entry(node: RaftNode) -> None:
     """The log's tail is from another leader; the current one confirms only the first entry."""
     node.follow(term=1, log=[1, 1, 1])
     node.receive("n2", AppendEntries(2, 1, 3, 0, 0, [Entry(COMMAND + b"1", 1, 1)]))
-    assert node.core.commit_index() == 1
+    assert node.core.commit_index() == 1, "the leader has confirmed only entry 1"
 
 
 def commit_notice_is_not_checked(patch: pytest.MonkeyPatch) -> None:
