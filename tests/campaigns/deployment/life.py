@@ -43,6 +43,7 @@ STEPS: Final = (
 OUTAGES: Final = ("reboot", "renew_expired", "restore_everything", "inspect_files", "uninstall")
 """The steps in which a client may time out."""
 SHORT_LIFE_S: Final = 40
+EXPECTED_NOTES: Final = re.compile("proven|do not resolve on this machine")
 
 
 class Deployment(ABC):
@@ -118,10 +119,12 @@ class Deployment(ABC):
             assert node.execute(["mktemp"]).returncode == 0
 
     def _finds_no_fault(self, command: str) -> bool:
-        """Doctor may report that this machine is busy, or that a verification is still to come."""
+        """Doctor may report that this machine is busy, and print the expected notes."""
         result = self.terminal.attempt(command)
         findings = re.findall(r"(?m)^- (.*)\n +see .*/(.*)", result.stdout)
-        faults = [text for text, page in findings if page != "slow.md" and "proven" not in text]
+        faults = [
+            text for text, page in findings if page != "slow.md" and not EXPECTED_NOTES.search(text)
+        ]
         return result.returncode == 0 or (result.stdout.startswith("attention") and not faults)
 
     def replace_token(self) -> None:
