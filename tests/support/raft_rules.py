@@ -56,6 +56,7 @@ def broken_by(bug: Bug) -> Callable[[Rule], Callable[..., None]]:
                 with pytest.raises((AssertionError, pytest.fail.Exception)):
                     rule(node)
             else:
+                node.restart()  # so that the two runs differ only by the bug
                 rule(node)
 
         RULES.append((rule, bug))
