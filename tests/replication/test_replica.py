@@ -8,7 +8,7 @@ import contextlib
 import pysyncobj.syncobj
 import pytest
 
-from cute_logger.replication.config import Limits
+from cute_logger.replication.config import Limits, Timing
 from cute_logger.replication.errors import (
     BatchTooLarge,
     BeyondHighWatermark,
@@ -180,6 +180,14 @@ async def test_a_barrier_covers_everything_acknowledged_before(make_cluster: Mak
         for node in cluster.running.values():
             await node.reads.barrier(timeout_s=60)
             assert (await node.reads.read("s", 0, bytes_max=1000)).high_watermark == i + 1
+
+
+async def test_overlapping_barriers_do_not_wait_for_a_heartbeat(make_cluster: MakeCluster) -> None:
+    rare_heartbeats = Timing(600.0, 2000.0, 2200.0, 2000.0)
+    cluster = await make_cluster(1, timing=rare_heartbeats)
+    reads = (await cluster.leader()).reads
+    for _ in range(100):  # more than the iterations that other work causes
+        await asyncio.gather(reads.barrier(timeout_s=20), reads.barrier(timeout_s=20))
 
 
 async def test_a_reader_at_the_tail_is_woken(make_cluster: MakeCluster) -> None:
