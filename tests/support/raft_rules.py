@@ -147,7 +147,7 @@ class RaftNode:
             self.core.tick()
 
     def take(self, kind: type[Message]) -> list[tuple[str, Any]]:
-        """Return the messages of one kind that were sent since the last call."""
+        """Return the messages of one kind sent since the last call, and discard all others."""
         messages = [(peer, message) for peer, message in self.sent if isinstance(message, kind)]
         self.sent.clear()
         return messages
@@ -171,7 +171,9 @@ class RaftNode:
     def pre_vote(self, *granted_by: str) -> None:
         """Let the election timer expire, and have these peers grant the pre-vote."""
         self.wait(TIMEOUT_S)
-        (_, request), *_ = self.take(PreVoteRequest)
+        requests = self.take(PreVoteRequest)
+        assert requests, "the election timeout started no pre-vote"
+        _, request = requests[0]
         for peer in granted_by:
             self.receive(peer, PreVoteReply(request.term, request.round, granted=True))
 
@@ -179,7 +181,9 @@ class RaftNode:
         """Become a candidate, and return the request for votes."""
         self.pre_vote("n1", "n2")
         self.flush()
-        (_, request), *_ = self.take(VoteRequest)
+        requests = self.take(VoteRequest)
+        assert requests, "a granted pre-vote started no election"
+        _, request = requests[0]
         return request
 
     def lead(self) -> int:
@@ -187,7 +191,7 @@ class RaftNode:
         term = self.campaign().term
         for peer in ("n1", "n2"):
             self.receive(peer, Vote(term))
-        assert self.core.state_name() == "leader"
+        assert self.core.state_name() == "leader", "three of five votes did not win the election"
         return term
 
     def replicate_to(self, *peers: str) -> None:
