@@ -44,6 +44,30 @@ _DATA_FILE = re.compile(
 )
 """The end of a data file's name, or of a pattern for such files."""
 _PATH = re.compile(r"\S*/\S*")
+_LABEL = re.compile(r"[\w.-]+:(?:\s|$)")
+"""The start of a text such as `ERROR: disk full`, whose colon does not end a host name."""
+
+
+class _PathOrText(LocalPath):
+    """A local path, or the first argument of a record's text."""
+
+    def convert(
+        self,
+        value: str | os.PathLike[str],
+        param: click.Parameter | None,
+        ctx: click.Context | None,
+    ) -> Any:
+        text = os.fspath(value)
+        if _LABEL.match(text) and not os.path.lexists(text):
+            return text
+        try:
+            return super().convert(value, param, ctx)
+        except click.BadParameter as error:
+            self.fail(f"{error.message.removesuffix('.')}; {_value_advice(text)}", param, ctx)
+
+
+def _value_advice(text: str) -> str:
+    return f"to send it as a record: cute produce STREAM --value {shlex.quote(text)}"
 
 
 @dataclass(slots=True)
@@ -131,7 +155,7 @@ class ProduceTotals:
     epilog="Examples: cute produce orders two apples        printf 'a\\nb\\n' | cute produce orders"
 )
 @stream_argument
-@click.argument("file", type=LocalPath(dir_okay=False, allow_dash=True), default="-")
+@click.argument("file", type=_PathOrText(dir_okay=False, allow_dash=True), default="-")
 @click.argument("words", metavar="| TEXT...", nargs=-1)
 @click.option(
     "values",
@@ -273,10 +297,7 @@ def argument_text(
     is_path = _DATA_FILE.search(file) or _PATH.fullmatch(with_slashes(file))
     is_file = not words and "://" not in file and is_path
     if (is_file or is_rows) and not _is_json_document(text):
-        raise click.UsageError(
-            f"no such file: {text!r}; to send it as a record: cute produce STREAM --value"
-            f" {shlex.quote(text)}"
-        )
+        raise click.UsageError(f"no such file: {text!r}; {_value_advice(text)}")
     note(f"no file has this name, so sending it as one record: {text}")
     return text
 

@@ -74,6 +74,16 @@ async def test_produce_still_takes_text(log, run, tmp_path):
     assert "--value cannot be used" in (await run("produce", "s", "a.csv", "--value", "b")).stderr
 
 
+async def test_produce_takes_labelled_text_but_no_remote_path(log, run):
+    for words in (["Incident: rolled back"], ["ERROR:", "disk", "full"]):
+        assert (await run("produce", "s", *words, "--key", "7")).code == 0, words
+    for name in ("s3://bucket/events", "nas:events", "ERROR:root:no"):
+        done = await run("produce", "s", name)
+        assert (done.code, f"--value {name}" in done.stderr) == (2, True)
+    found = [record.value for record in await log.read("s", key="7")]
+    assert found == [b"Incident: rolled back", b"ERROR: disk full"]
+
+
 async def test_jobs_with_an_empty_or_fractional_time_are_delivered(node, log):
     past = time.time() - 5
     times = ["", " ", "-1", str(past), f"{past * 1000:.2f}", f"{past + 3600:.1f}"]
