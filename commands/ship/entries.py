@@ -30,7 +30,7 @@ from cute_logger.storage.batches.record import Row
 from .access_logs import add_request
 from .compose_prefix import is_compose_line
 from .crashes import split_crashes
-from .exceptions import exception_type
+from .exceptions import TRACEBACK_FIELDS, exception_type
 from .text_fields import Pattern
 
 _PYTHON: Final = b"Traceback (most recent call last):"
@@ -291,6 +291,7 @@ class EntryReader(RecognizingConverter):
                 may_be_crash = "level" in line and not (entry.header and entry.header.level)
                 if "\n" in text or (may_be_crash and CRASH.match(entry.raw)):
                     self._add_exception_type(line, text)
+        self._read_traceback_fields(line)
         if entry.header and entry.header.host:
             line.setdefault("syslog.host", entry.header.host)
         if options.fields or options.patterns:
@@ -305,6 +306,11 @@ class EntryReader(RecognizingConverter):
             line["time"] = EPOCH + ms * 1000 * MICROSECOND
         self._previous_ms = ms
         return ms
+
+    def _read_traceback_fields(self, line: dict[str, Any]) -> None:
+        for name in TRACEBACK_FIELDS:
+            if name in line and type(line[name]) is str:
+                self._add_exception_type(line, line[name])
 
     def _add_exception_type(self, line: dict[str, Any], text: str) -> None:
         if "exception.type" not in self._options.fields and (name := exception_type(text)):

@@ -7,6 +7,9 @@ from typing import Final
 
 from cute_logger.node.log_lines.formats import COLOR
 
+TRACEBACK_FIELDS: Final = ("exception", "exc_info", "stack_trace", "stack")
+"""The fields of JSON and logfmt in which logging libraries write a traceback."""
+
 _HEAD_CHARS: Final = 65_536
 """Length of the text before a stack's first frame that is searched."""
 _NAME: Final = r"[^\W\d][\w.$<>]{0,249}+"

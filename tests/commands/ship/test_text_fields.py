@@ -135,6 +135,19 @@ def test_exception_type_in_other_text(text: str, name: str | None) -> None:
     assert first_record(text).get("exception.type") == name
 
 
+@pytest.mark.parametrize("name", ["exception", "exc_info", "stack_trace", "stack"])
+def test_traceback_in_a_field_of_json_or_logfmt_has_its_type(name: str) -> None:
+    text = "".join(traceback.format_exception(raised(TimeoutError("slow"))))
+    for logged in (json.dumps({name: text}), f"level=error msg=a {name}={json.dumps(text)}"):
+        assert (
+            first_record(logged).items() >= {name: text, "exception.type": "TimeoutError"}.items()
+        )
+        assert first_record(logged, fields={"exception.type": "a"})["exception.type"] == "a"
+    assert first_record(json.dumps({name: text, "exception.type": "a"}))["exception.type"] == "a"
+    for value in (True, None, "production", {"a": 1}):
+        assert "exception.type" not in first_record(json.dumps({name: value}))
+
+
 @pytest.mark.parametrize("unit", ['" ', "a.", "a", " Error", "1, ", ":", '+0000] "'])
 def test_repetitive_text_does_not_hang_a_pattern(unit: str) -> None:
     for count in (100, 20_000):
