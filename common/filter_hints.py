@@ -101,6 +101,7 @@ def filter_hints(
             hints.append(Hint(f"{term.name} is an array: write {renamed(f'{path}/*')}"))
         if isinstance(term, FieldTerm):
             hints += map(Hint, _value_hints(term, is_shell, of_types and not text, of_levels))
+            hints += map(Hint, _file_hints(term, fields))
         elif text := _comparison_hint(term, fields, is_shell):
             hints.append(Hint(text))
     if "level" in headers and (least := normalized_level(level or "")):
@@ -214,6 +215,16 @@ def _comparison_hint(
             meant = _renamed(term.converting(), is_shell, term.name)
             return f"{term.name} is text, such as {text:.40}: to compare it, write {meant}"
     return None
+
+
+def _file_hints(term: FieldTerm, fields: Sequence[tuple[str, Any]]) -> Iterator[str]:
+    """Yield a hint if the term has a relative path where `cute ship` has stored absolute ones."""
+    is_absolute = all(value.text.startswith("/") for value in term.values)
+    if term.name != "file" or term.is_negated or is_absolute:
+        return
+    paths = [bytes(raw).decode(errors="replace") for raw in _values_at("/file", fields)]
+    if paths and all(path.startswith('"/') for path in paths):
+        yield f"file is an absolute path, such as {paths[0]:.100}: write the whole path"
 
 
 def _values_at(pointer: str, fields: Sequence[tuple[str, Any]]) -> list[Any]:

@@ -73,6 +73,22 @@ def test_hint_for_a_term(typed: str, cure: str | None, always: bool | None) -> N
     assert [(str(cure) in text, flag) for text, flag in hints] == [(True, always)] * bool(cure)
 
 
+@pytest.mark.parametrize(
+    ("typed", "stored", "count"),
+    [
+        ("file=django.log", b'"/var/log/pay.log"', 1),
+        ("file=log/django.log", b'"/var/log/pay.log"', 1),
+        ("file=/var/log/django.log", b'"/var/log/pay.log"', 0),
+        ("file!=django.log", b'"/var/log/pay.log"', 0),
+        ("file=cart.py", b'"pay.py"', 0),
+    ],
+)
+def test_hint_for_a_file_without_its_folder(typed: str, stored: bytes, count: int) -> None:
+    sample = [(b'{"file": %b}' % stored, {})]
+    hints = filter_hints(parse_words([typed]), sample=sample, is_shell=True)
+    assert ["absolute path" in hint.text for hint in hints] == [True] * count
+
+
 async def test_commands_and_the_route_give_the_same_hints(node) -> None:
     await node.until(lambda: node.replica.status.cluster().feature_level == NEWEST_LEVEL)
     async with AsyncClient(node.config.http_url) as log:
