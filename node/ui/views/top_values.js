@@ -9,6 +9,8 @@ import { visible } from "./line_text.js";
 
 const SHOWN = 12;
 const VALUE_CHARS = 200;
+/** Fields that are always offered, because the newest lines of a busy stream often lack them. */
+const RARE_NAMES = ["client.address", "exception.type"];
 
 /** `name` is the field's name in a filter, `names` are those to choose from. Counting waits until `isDue`. */
 export function TopValues({ stream, asked, name, names, isDue, onName, onPick }) {
@@ -34,7 +36,7 @@ export function TopValues({ stream, asked, name, names, isDue, onName, onPick })
     <label>
       <span class="label">Top values of</span>
       <select value=${name} onChange=${(event) => onName(event.target.value)}>
-        ${[...new Set([name, ...names])].sort().map((each) => html`<option value=${each}>${each.slice(0, VALUE_CHARS)}</option>`)}
+        ${[...new Set([name, ...names, ...RARE_NAMES])].sort().map((each) => html`<option value=${each}>${each.slice(0, VALUE_CHARS)}</option>`)}
       </select>
     </label>
     <ol>${sorted.slice(0, SHOWN).map(row)}</ol>

@@ -368,3 +368,15 @@ async def test_phone_shows_lines_first_and_wide_tracebacks(single: ProcessCluste
     await tab.get_by_role("button", name="Options").click()
     await tab.get_by_label("Lowest level").wait_for()
     assert await tab.evaluate("document.documentElement.scrollWidth") <= 390
+
+
+async def test_top_values_offer_the_fields_of_rare_lines(single: ProcessCluster, visit) -> None:
+    fields = {"exception.type": "Timeout", "client.address": "::1"}
+    records = [line("failed", "ERROR", **fields), *[line("done", "INFO")] * 200]
+    tab = await visit(await stream_of(single, "rare-fields", records))
+    await counts(tab, 201)
+    choice = tab.get_by_label("Top values of")
+    assert {*fields} <= {*await choice.locator("option").all_text_contents()}
+    for name, value in fields.items():
+        await choice.select_option(name)
+        await shows(tab, ".top-values li > .data", [value])
