@@ -37,6 +37,8 @@ def http_facts(url: str, spare: str) -> Iterator[tuple[str, object]]:
         route = line.split(" {")[0].split("?")[0]
         if route == "POST /v1/cluster/members":
             until_blocking(lambda: _knows_connection_faults(url))
+        if route == "GET /v1/cluster/members/n1":
+            until_blocking(lambda: _has_samples(url))
         with _answer(url, Template(line).safe_substitute(known)) as answer:
             kind = answer.headers.get_content_type()
             body = json.loads(answer.read() or "null") if kind in JSON else None
@@ -65,6 +67,12 @@ def _knows_connection_faults(url: str) -> bool:
     with _answer(url, "GET /v1/cluster") as response:
         nodes = json.load(response)["nodes"]
     return all(node.get("connection_fault", True) for node in nodes if node["id"] != "n1")
+
+
+def _has_samples(url: str) -> bool:
+    """Return whether the node has taken its first sample; True if its build lacks the route."""
+    with _answer(url, "GET /v1/cluster/members/n1") as response:
+        return response.status != 200 or bool(json.load(response)["samples"])
 
 
 def _answer(url: str, line: str) -> HTTPResponse | HTTPError:
