@@ -53,12 +53,9 @@ update() {
     wait_until_can_stop n1  # the last node has caught up
 }
 
-remove_restored_folder() {
-    run --entrypoint rm cute -rf /tmp/restored
-}
-
 restore() {
     local names members project node answer
+    local spare=/tmp/restored-$$-$RANDOM  # another run may be waiting for its confirmation
     # With these options the command would succeed without reading the backup.
     case " $* " in *" -h "* | *" --help "*) fail "$usage" ;; esac
     names=$(nodes)
@@ -67,13 +64,13 @@ restore() {
 
     # The backup is read only once, so no later change to its location can affect the result.
     echo "Verifying the backup by restoring it into a spare folder. The cluster is not changed."
-    remove_restored_folder
-    trap remove_restored_folder EXIT
-    run --entrypoint cute cute backup restore "$@" --id n1 --data /tmp/restored --cluster "$members"
+    trap "run --entrypoint rm cute -rf $spare" EXIT
+    run --entrypoint cute cute backup restore "$@" --id n1 --data $spare --cluster "$members"
     echo "The backup is verified. This script starts the nodes itself."
     echo "Delete all nodes' volumes, and restore the state above? Type yes:"
     read -r answer || true
     [ "$answer" = yes ] || fail "nothing was changed"
+    run --entrypoint test cute -f $spare/format || fail "nothing was changed, because $spare is gone"
     trap - EXIT
 
     # No old volume may remain once the new cluster exists.
@@ -81,8 +78,9 @@ restore() {
     for node in $names; do
         docker volume rm --force "${project}_$node"
     done
+    run --entrypoint ln cute -sfT $spare /tmp/restored
     run restore
-    remove_restored_folder
+    run --entrypoint sh cute -c 'rm -rf /tmp/restored*'  # also those of interrupted runs
     docker compose up --detach
     local deadline=$((SECONDS + ${WAIT_S:-21600}))
     until run cute cluster can-stop n1; do

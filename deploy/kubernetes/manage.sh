@@ -46,32 +46,57 @@ enable_options() {
     switch_options 's/^( *)# - /\1- /' "$@"
 }
 
+disable_options() {
+    switch_options 's/^( *)- /\1# - /' "$@"
+}
+
+# Print the existing claims among the objects that these arguments of `kubectl get` name.
+existing_claims() {
+    kubectl get "$@" --ignore-not-found --output name | sed -n '/^persistentvolumeclaim\//p'
+}
+
+# kubectl prunes only objects that have one of the two marks that are removed here.
+protect_from_pruning() {
+    (($#)) || return 0
+    kubectl annotate --overwrite "$@" kubectl.kubernetes.io/last-applied-configuration- \
+        argocd.argoproj.io/sync-options=Prune=false,Delete=false \
+        kustomize.toolkit.fluxcd.io/prune=disabled >/dev/null
+    kubectl label "$@" applyset.kubernetes.io/part-of- >/dev/null
+}
+
 claims() {
-    local file existing
+    local file kept claim
+    kept=$(existing_claims pvc cute-backups cute-history)
     for file in backup.yaml history.yaml; do
         grep -q "^ *- $file" kustomization.yaml || continue
         grep -q cute-keep $file || continue  # a bucket needs no claim
-        existing=$(kubectl get --filename $file --ignore-not-found --output name)
-        if [[ $existing != *persistentvolumeclaim/* ]]; then
-            kubectl create --filename $file --selector cute-keep
+        claim=$(existing_claims --filename $file)
+        if [ -z "$claim" ]; then
+            claim=$(kubectl create --filename $file --selector cute-keep --output name)
+            echo "$claim created"
         fi
+        kept="$kept $claim"
     done
-    existing=$(kubectl get pvc cute-backups cute-history --ignore-not-found --output name)
-    [ -n "$existing" ] || return 0
-    # kubectl prunes only objects that have one of the two marks that are removed here.
-    kubectl annotate --overwrite $existing kubectl.kubernetes.io/last-applied-configuration- \
-        argocd.argoproj.io/sync-options=Prune=false,Delete=false \
-        kustomize.toolkit.fluxcd.io/prune=disabled >/dev/null
-    kubectl label --overwrite $existing applyset.kubernetes.io/part-of- cute-keep=true >/dev/null
+    [ -n "$kept" ] || return 0
+    protect_from_pruning $kept
+    kubectl label --overwrite $kept cute-keep=true >/dev/null
 }
 
 # The manifests alone cannot protect a claim that was once applied: `kubectl delete` deletes it if
 # they list it, and pruning does if they do not.
 separate_claims() {
+    local listed
     claims
-    if grep -q '# - components/separate-claims$' kustomization.yaml; then
-        enable_options separate-claims
+    grep -q '# - components/separate-claims$' kustomization.yaml || return 0
+    listed=$(existing_claims --kustomize .)
+    protect_from_pruning $listed
+    enable_options separate-claims
+    if listed=$(existing_claims --kustomize .) && [ -z "$listed" ]; then
         echo "enabled separate-claims in kustomization.yaml, to keep the backups when uninstalling"
+    else
+        disable_options separate-claims
+        echo "warning: \`kubectl delete --kustomize\` can delete the backups. To allow the option" \
+            "separate-claims, give each claim the label cute-keep in its file, and patch none." >&2
     fi
 }
 
@@ -189,7 +214,7 @@ warn_of_resized_claims() {
 }
 
 restore() {
-    local members replicas spare claim claims answer
+    local members replicas spare claim claims answer deleted_at
     # With these options the command would succeed without reading the backup.
     case " $* " in *" -h "* | *" --help "*) fail "$usage" ;; esac
     members=$(statefulset '.spec.template.spec.containers[0].env[?(@.name=="CUTE_CLUSTER")].value')
@@ -208,6 +233,8 @@ restore() {
     echo "Delete all nodes' volumes, and restore the state above? Type yes:"
     read -r answer || true
     [ "$answer" = yes ] || fail "nothing was changed"
+    deleted_at=$(kubectl get pvc "$spare" --output 'jsonpath={.metadata.deletionTimestamp}')
+    [ -z "$deleted_at" ] || fail "nothing was changed, because $spare is being deleted"
     trap - EXIT
 
     # No old volume may remain once the new cluster exists. A claim outlasts the pods that use it.
@@ -230,7 +257,7 @@ restore() {
 case ${1:-}:$# in
 certs:[12] | enable:1 | disable:1 | job:1 | offline:[12] | restore:1) fail "missing arguments; $usage" ;;
 enable:*) enable_options "${@:2}" ;;
-disable:*) switch_options 's/^( *)- /\1# - /' "${@:2}" ;;
+disable:*) disable_options "${@:2}" ;;
 cute:*) cute_in_pod "${@:2}" ;;
 certs:* | claims:* | job:* | offline:* | update:* | restore:*) "$@" ;;
 *) fail "$usage" ;;

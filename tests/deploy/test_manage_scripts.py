@@ -24,6 +24,11 @@ case "$*" in
 "get pvc"*requests.storage*) echo "$SIZES" ;;
 *eplicas}) echo 3 ;;
 "get pvc cute-backups"*) echo persistentvolumeclaim/cute-backups ;;
+"get --filename backup.yaml"*) echo "$IN_FILE" ;;
+"get --kustomize"*)
+    if grep -q '# - components/separate-claims' kustomization.yaml; then echo "$LISTED"
+    else eval "$WHEN_SEPARATED"; fi ;;
+*"--entrypoint test"* | *deletionTimestamp*) eval "$SPARE_CHECK" ;;
 *status.conditions*) echo Complete ;;
 *"--filename -"*) cat ;;
 esac
@@ -108,3 +113,41 @@ def test_an_update_separates_the_claims_first(tmp_path: Path, option: str, separ
     assert ("last-applied-configuration-" in before) == separates
     options = (tmp_path / "copy/kustomization.yaml").read_text().splitlines()
     assert ("  - components/separate-claims" in options) == separates
+
+
+@pytest.mark.parametrize("source", ["IN_FILE", "LISTED"])
+def test_an_update_protects_a_renamed_claim_from_pruning(tmp_path: Path, source: str) -> None:
+    claim = "persistentvolumeclaim/backups-nfs"
+    result, calls = manage(tmp_path, "kubernetes", "update", "--prune", **{source: claim})
+    assert result.returncode == 0, result.stderr
+    before = calls[: calls.index("apply --kustomize . --prune")]
+    assert any(claim in call and "last-applied-configuration-" in call for call in before)
+
+
+@pytest.mark.parametrize("outcome", ["echo persistentvolumeclaim/cute-backups", "exit 1"])
+def test_an_update_warns_if_it_cannot_separate_the_claims(tmp_path: Path, outcome: str) -> None:
+    result, calls = manage(tmp_path, "kubernetes", "update", WHEN_SEPARATED=outcome)
+    assert "apply --kustomize ." in calls
+    assert "warning:" in result.stderr
+    assert "# - components/separate-claims" in (tmp_path / "copy/kustomization.yaml").read_text()
+
+
+@pytest.mark.parametrize(
+    ("platform", "check"),
+    [("docker", "exit 1"), ("kubernetes", "exit 1"), ("kubernetes", "echo 2026-01-01T00:00:00Z")],
+)
+def test_a_restore_stops_no_node_if_its_verified_copy_is_gone(
+    tmp_path: Path, platform: str, check: str
+) -> None:
+    result, calls = manage(tmp_path, platform, "restore", "/b", typed="yes\n", SPARE_CHECK=check)
+    assert result.returncode != 0
+    assert not any("--stop" in call or "--replicas" in call for call in calls)
+
+
+def test_a_declined_restore_removes_only_its_own_folder(tmp_path: Path) -> None:
+    removals = []
+    for folder in (tmp_path / "first", tmp_path / "second"):
+        folder.mkdir()
+        _, calls = manage(folder, "docker", "restore", "/backups")
+        removals += [call for call in calls if "-rf" in call]
+    assert len(removals) == len(set(removals)) == 2
