@@ -151,3 +151,9 @@ def test_a_declined_restore_removes_only_its_own_folder(tmp_path: Path) -> None:
         _, calls = manage(folder, "docker", "restore", "/backups")
         removals += [call for call in calls if "-rf" in call]
     assert len(removals) == len(set(removals)) == 2
+
+
+@pytest.mark.parametrize("command", ["import", "produce", "read"])
+def test_only_commands_that_append_get_standard_input(tmp_path: Path, command: str) -> None:
+    _, calls = manage(tmp_path, "kubernetes", "cute", "--json", command, "orders")
+    assert ("--stdin" in calls[0]) == (command != "read")

@@ -53,10 +53,12 @@ class Kubelet:
             api.call("POST", "api/v1/nodes", {"metadata": metadata, "status": status})
         in_background(self._run)
 
-    def kubectl(self, _: Path, arguments: list[str]) -> Result:
+    def kubectl(self, folder: Path, arguments: list[str]) -> Result:
         """Run one of the commands of kubectl that need a kubelet."""
         ready = [pod for name, pod in sorted(self.pods.items()) if pod.is_ready_node]
         match arguments:
+            case ["exec", "--stdin", *rest]:  # the campaign's input is always empty
+                return self.kubectl(folder, ["exec", *rest])
             case ["exec", "statefulset/cute", "--", *command]:
                 return (ready or [self.pods["cute-0"]])[0].container.execute(command)
             case ["exec", name, "--", *command]:
