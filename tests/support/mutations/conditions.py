@@ -10,6 +10,7 @@ import pytest
 from cute_logger.replication.api.conditions import unreached_refusal
 from cute_logger.replication.api.writes import Writes
 from cute_logger.replication.engine import guards
+from cute_logger.replication.engine.engine import Engine
 from cute_logger.replication.engine.guards import Guard, Verdict
 from cute_logger.replication.state.commands import Command
 from cute_logger.replication.state.machine import StateMachine
@@ -49,6 +50,8 @@ def _(patch: pytest.MonkeyPatch) -> None:
 
 @mutation("a new leader judges before it knows its log", "Guard.__init__", CLAIMS, is_rare=True)
 def _(patch: pytest.MonkeyPatch) -> None:
+    """Remove both waits for inherited entries, since either one protects the conditions."""
+    patch.setattr(Engine, "_is_next_entry_inherited", lambda self: False)
     original = Guard.__init__
 
     def init(self: Guard, *args: Any, **facts: Any) -> None:
