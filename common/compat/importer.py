@@ -14,6 +14,14 @@ from typing import Final
 from . import paths
 
 _PREFIX: Final = "cute_logger."
+_RUN_AS_MAIN: Final = """
+import importlib.util
+
+__spec__ = importlib.util.find_spec({new_name!r})
+__package__ = __spec__.parent
+exec(__spec__.loader.get_code(__spec__.name))
+"""
+"""A program that runs a module in its new package. `runpy` would warn if it is already imported."""
 
 
 def install_import_hook() -> None:
@@ -71,7 +79,7 @@ class _Alias(SourceFileLoader):
 
     def get_code(self, fullname: str) -> CodeType:
         """Return the code for `python -m`. Relative imports work only under the new name."""
-        source = f"import runpy; runpy.run_module({self.name!r}, run_name=__name__, alter_sys=True)"
+        source = _RUN_AS_MAIN.format(new_name=self.name)
         return compile(source, f"<{fullname}>", "exec")
 
 

@@ -103,3 +103,14 @@ def test_command_starts_in_every_released_way(start: tuple[str, str]) -> None:
 def test_server_module_is_the_same_under_admission(name: str) -> None:
     old = import_module(f"cute_logger.node.requests.admission.{name}")
     assert old is import_module(f"cute_logger.node.requests.{name}")
+
+
+def test_running_an_old_path_does_not_warn_if_the_new_one_is_imported() -> None:
+    program = (
+        "import runpy, cute_logger.commands.cli.main\n"
+        "runpy.run_module('cute_logger.node.cli.main', run_name='__main__', alter_sys=True)"
+    )
+    command = [sys.executable, "-P", "-W", "error", "-c", program, "--version"]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert (done.returncode, done.stderr) == (0, "")
+    assert "version" in done.stdout
