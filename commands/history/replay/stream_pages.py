@@ -5,9 +5,9 @@ The nodes are asked first for each page, so a trim can come at any moment.
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from functools import partial
 from itertools import islice
 from operator import attrgetter
 from time import monotonic
@@ -16,6 +16,7 @@ from cute_logger.client import Page, Record
 from cute_logger.client.api.read_options import ReadOptions, to_epoch_ms
 from cute_logger.client.errors import Gap, OffsetTrimmed, Refused
 from cute_logger.client.models.streams import READ_BYTES
+from cute_logger.common.type_mismatch import TypeMismatch
 
 from ..catalog import Commit
 from ..cluster import Cluster, is_compacted
@@ -203,7 +204,10 @@ class StreamPages:
     async def _predicate(self, stream: str, options: ReadOptions) -> Predicate | None:
         times = time_range(options.from_time, options.to_time)
         indexes = await self._cluster.indexes(stream) if field_names_of(options.wanted) else {}
-        report = partial(self._cluster.report_mismatches, stream)
+
+        def report(mismatches: Collection[TypeMismatch]) -> None:
+            self._cluster.report_mismatches(stream, mismatches)
+
         return predicate(options.wanted, options.key, None, times, indexes, report)
 
 
