@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from dataclasses import replace
 
 import pytest
 
@@ -15,11 +16,22 @@ from cute_logger.storage.folder.data_folder import set_aside
 from cute_logger.storage.wal import frame as wal_frame
 from cute_logger.storage.wal import replay as wal_replay
 from cute_logger.storage.wal.wal import Wal
-from support.mutations.registry import mutation
+from support.mutations.registry import ONE_APPENDER, mutation
+
+DAMAGED_LOGS = replace(
+    ONE_APPENDER,
+    name="damaged logs",
+    faults={"rot_log": 12, "kill_leader": 3, "isolate": 3},
+    fault_every_s=0.3,
+    duration_s=10.0,
+)
 
 
 @mutation(
-    "rot in the log is taken for a torn end", "wal_frame.find_durable_mark", "folders", is_rare=True
+    "rot in the log is taken for a torn end",
+    "wal_frame.find_durable_mark",
+    DAMAGED_LOGS,
+    is_rare=True,
 )
 def _(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(wal_replay, "find_durable_mark", lambda file, seed, position, size: None)

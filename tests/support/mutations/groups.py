@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 import msgspec
@@ -17,8 +18,9 @@ from cute_logger.replication.state.producers import ProducerTable, TransactionSt
 from cute_logger.replication.state.stream import Stream
 from cute_logger.replication.state.transactions import DryRun, TransactionTable
 from cute_logger.testing.sim.engine.modes import Mode
-from support.mutations.registry import mutation
+from support.mutations.registry import ONE_APPENDER, mutation
 
+RECREATIONS = replace(ONE_APPENDER, name="recreations", has_operator=True)
 CONSUMERS = Mode(
     "consumers",
     {"kill_leader": 1, "transfer": 1},
@@ -101,14 +103,14 @@ def _(patch: pytest.MonkeyPatch) -> None:
 @mutation(
     "a commit counts in the next stream of the name",
     "Stream.id_mismatch_refusal",
-    "calm",
+    CONSUMERS,
     is_rare=True,
 )
 def _(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Stream, "id_mismatch_refusal", lambda self, stream_id: None)
 
 
-@mutation("a read goes on in the next stream of the name", "Reads.find", "crashes", is_rare=True)
+@mutation("a read goes on in the next stream of the name", "Reads.find", RECREATIONS)
 def _(patch: pytest.MonkeyPatch) -> None:
     original = Reads.find
     patch.setattr(Reads, "find", lambda self, name, stream_id=None: original(self, name))

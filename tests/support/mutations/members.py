@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Set as AbstractSet
+from dataclasses import replace
 from typing import Any
 
 import msgspec
@@ -14,12 +15,19 @@ from cute_logger.replication.raft.bootstrap import Bootstrap
 from cute_logger.replication.raft.leading import Leadership
 from cute_logger.replication.raft.members import Members
 from cute_logger.replication.state.sections import Snapshot
-from support.mutations.registry import mutation
+from support.mutations.registry import ONE_APPENDER, mutation
 
-
-@mutation(
-    "two changes of members at once", "Leadership.may_change_members", "members", is_rare=True
+REMOVALS = replace(
+    ONE_APPENDER,
+    name="removals",
+    faults={"reshape": 3, "add": 6},
+    fault_every_s=0.5,
+    nodes=5,
+    duration_s=5.0,
 )
+
+
+@mutation("two changes of members at once", "Leadership.may_change_members", REMOVALS, is_rare=True)
 def _(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Leadership, "may_change_members", lambda self: True)
     patch.setattr(raft, "is_one_step", lambda old, new: True)

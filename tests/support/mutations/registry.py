@@ -12,6 +12,20 @@ from cute_logger.testing.sim.engine.runner import simulate
 
 FIRST_SEED = 0
 SEEDS = 400
+ONE_APPENDER = Mode(
+    "one appender",
+    appenders=1,
+    readers=0,
+    consumers=0,
+    claimers=0,
+    workers=0,
+    duration_s=20.0,
+    durability_share=0.0,
+    has_indexes=False,
+    has_operator=False,
+    varies=False,
+)
+"""The cheapest mode. A bug that general modes find slowly adds only what it needs to this one."""
 
 Break = Callable[[pytest.MonkeyPatch], None]
 
