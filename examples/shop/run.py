@@ -54,7 +54,8 @@ def main() -> None:
     os.chdir(options.data)
     for number in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.default_int_handler)
-    with suppress(KeyboardInterrupt), ExitStack() as stack:
+    # In this order: a `Popen` that sees the KeyboardInterrupt does not wait for its process.
+    with ExitStack() as stack, suppress(KeyboardInterrupt):
         run(stack, options.port)
 
 

@@ -19,7 +19,6 @@ import httpx
 import pytest
 
 from cute_logger.testing import CuteCluster
-from support.ports import is_free
 from support.shop_bugs import BUGS, SHOP, copy_shop
 from support.waiting import DEADLINE_S, until_blocking
 
@@ -86,7 +85,8 @@ def test_one_command_starts_and_stops_the_shop(tmp_path: Path) -> None:
             shop.send_signal(signal.SIGTERM)
     assert shop.returncode == 0
     assert "Traceback" not in log.read_text()
-    assert is_free(int(url.rpartition(":")[2]))
+    with pytest.raises(httpx.ConnectError):
+        httpx.get(url, timeout=DEADLINE_S, trust_env=False)
 
 
 def test_projection_catches_up_after_a_restore_and_refuses_a_new_stream(
