@@ -11,10 +11,11 @@ from typing import Any, Final
 from cute_logger.node.log_lines.formats import COLOR
 
 _IPV4: Final = r"\d{1,3}+\.\d{1,3}+\.\d{1,3}+\.\d{1,3}+"
-_IPV6: Final = r"(?:[\da-f]{4})?+:[\da-f]{0,4}+:[\da-f:.]{0,39}+"
+_IPV6: Final = r"(?>[\da-f]{4})?+:[\da-f]{0,4}+:[\da-f:.]{0,39}+"
+_USUAL_CLIENT: Final = rf"(?>INFO:(?: ++|[\w.]++:))?+({_IPV4}|{_IPV6}(?= - - ))(?>:\d++)?+ - "
 _REQUEST: Final = re.compile(
     # The prefix. This finds the usual address several times as fast as `_client_address`.
-    rf"((?:(?:INFO:(?: ++|[\w.]++:))?+({_IPV4}|{_IPV6}(?= - - ))(?::\d++)?+ - )?+"
+    rf"((?>(?:{_USUAL_CLIENT})?)"
     r'[^"]*+(?:"[^"\n]*+){0,32}?)'
     r'"(?:([A-Z-]++) ([^ ]++) HTTP/[0-9.]++'
     r'|(?<=[+-]\d{4}\] ")(?>[^"\\]++|\\.)*+)'  # a malformed request has a status too

@@ -9,7 +9,7 @@ from typing import Final
 from cute_logger.node.log_lines.formats import read_header
 from cute_logger.node.log_lines.times import Clock
 
-_CONTROLS: Final = rb"(?:\x1b\[[\d;]*+[mK]|\r|\xef\xbb\xbf)*+"
+_CONTROLS: Final = rb"(?>\x1b\[[\d;]*+[mK]|\r|\xef\xbb\xbf)*+"
 """Colours, the erasure of a terminal's line, and a byte-order mark."""
 _CONTAINER: Final = rb"(?P<container>\w[\w.-]{0,254}+)"
 PREFIX: Final = re.compile(

@@ -15,8 +15,8 @@ _HEAD_CHARS: Final = 65_536
 _NAME: Final = r"[^\W\d][\w.$<>]{0,249}+"
 _PYTHON: Final = "Traceback (most recent call last):\n"
 _PYTHON_CHAINS: Final = ("\nDuring handling of the above", "\nThe above exception was")
-_AFTER_FRAMES: Final = re.compile(rf"(?:[ \t].*+\n|\n)*+({_NAME})(?::|$)", re.MULTILINE)
-_AFTER_GROUP_FRAMES: Final = re.compile(rf"(?:  \|  .*+\n)*+  \| ({_NAME})(?::|$)", re.MULTILINE)
+_AFTER_FRAMES: Final = re.compile(rf"(?>[ \t].*+\n|\n)*+({_NAME})(?::|$)", re.MULTILINE)
+_AFTER_GROUP_FRAMES: Final = re.compile(rf"(?>  \|  .*+\n)*+  \| ({_NAME})(?::|$)", re.MULTILINE)
 _SYNTAX_ERROR: Final = re.compile(r"\n((?:Syntax|Indentation|Tab)Error): ")
 
 _CRASH: Final = re.compile(
@@ -34,7 +34,7 @@ _FRAME: Final = re.compile(r"\n(?:[ \t]++at \S|Stack trace:)")
 _END: Final = r"(?: \[\w++\]| \(\w++\))?(?::(?!\S)|$)"
 """The text after a type. Node.js and .NET may add an error code."""
 _USUAL_NAME: Final = r"[\w.$\\]{1,250}+(?:(?<=Error)|(?<=Exception)|(?<=Throwable))"
-_QUALIFIED_NAME: Final = r"(?:\w{1,40}+[.$]){1,20}+[A-Z]\w{0,99}+"
+_QUALIFIED_NAME: Final = r"(?>\w{1,40}+[.$]){1,20}+[A-Z]\w{0,99}+"
 _BEFORE_FRAMES: Final = [
     re.compile(pattern + _END, re.MULTILINE)
     for pattern in (
