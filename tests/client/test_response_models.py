@@ -22,6 +22,8 @@ _POSITION = "/v1/groups/{group}/streams/{stream}"
 RENAMED = {"id": "stream_id", "lease": "number"}
 """Maps the node's field names to those that some of the client's classes use instead."""
 UNTAKEN_OF_POSITION = {"group", "index", "metadata", "leader_epoch", "negative_offset"}
+LOGGED = {"type_mismatches"}
+"""Fields that the client logs as a warning, before it decodes the page."""
 
 
 class Answer(NamedTuple):
@@ -37,7 +39,9 @@ ANSWERS = [
     Answer("GET /v1/cluster", cluster.cluster_from, set()),
     Answer("POST /v1/cluster/members", cluster.node_from, set()),
     Answer(f"POST {_STREAM}/records", streams.receipt_from, set()),
-    Answer(f"GET {_STREAM}/records", partial(streams.parse_page, stream="s"), {"partitions"}),
+    Answer(
+        f"GET {_STREAM}/records", partial(streams.parse_page, stream="s"), {"partitions", *LOGGED}
+    ),
     Answer(f"GET {_STREAM}", streams.stream_info_from, set()),
     Answer("GET /v1/streams", streams.streams_from, set(), "streams"),
     Answer(f"GET {_STREAM}/indexes/{{index}}", indexes.index_from, {"records", "lag"}),
@@ -45,7 +49,7 @@ ANSWERS = [
     Answer(
         f"GET {_STREAM}/search",
         indexes.search_page_from,
-        {"log_start_offset", "term", "lag_ms", "types", "terms"},
+        {"log_start_offset", "term", "lag_ms", "types", "terms", *LOGGED},
     ),
     Answer(f"POST {_POSITION}/lease", groups.lease_from, {"high_watermark", "term"}),
     Answer(f"PUT {_POSITION}/offset", groups.commit_receipt_from, {"term"}),
