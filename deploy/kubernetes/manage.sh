@@ -103,7 +103,10 @@ separate_claims() {
 # kubectl prefers a ready pod. Those of 0.8.0 lack the variables.
 cute_in_pod() {
     local stdin=  # for other commands, kubectl would consume the input of the caller's loop
-    case " $* " in *" import "* | *" produce "*) stdin=--stdin ;; esac
+    case " $* " in
+    *" --value "* | *" --value="*) ;;
+    *" import "* | *" produce "* | *" ship "*) stdin=--stdin ;;
+    esac
     kubectl exec $stdin statefulset/cute -- sh -c '
         export CUTE_SERVER=$CUTE_HTTP_ADVERTISE CUTE_CA=$CUTE_TLS_CA
         exec cute --token-file "$CUTE_ROOT_TOKEN_FILE" "$@"' sh "$@"

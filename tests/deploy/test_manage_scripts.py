@@ -153,7 +153,12 @@ def test_a_declined_restore_removes_only_its_own_folder(tmp_path: Path) -> None:
     assert len(removals) == len(set(removals)) == 2
 
 
-@pytest.mark.parametrize("command", ["import", "produce", "read"])
+@pytest.mark.parametrize("command", ["import", "produce", "ship", "read"])
 def test_only_commands_that_append_get_standard_input(tmp_path: Path, command: str) -> None:
     _, calls = manage(tmp_path, "kubernetes", "cute", "--json", command, "orders")
     assert ("--stdin" in calls[0]) == (command != "read")
+
+
+def test_produce_with_a_value_leaves_the_input_of_a_loop_alone(tmp_path: Path) -> None:
+    _, calls = manage(tmp_path, "kubernetes", "cute", "produce", "orders", "--value", "a pear")
+    assert "--stdin" not in calls[0]
