@@ -18,7 +18,7 @@ from .registry import mutation
 
 @mutation("nobody helps with damaged bytes", "StreamFiles.copy", "rot")
 def _(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(StreamFiles, "copy", lambda self, stream_id, offset, bytes_max: None)
+    patch.setattr(StreamFiles, "copy", lambda *_: None)
 
 
 @mutation("damage that nobody reads is not looked for", "Scrub.poll", "rot")

@@ -42,7 +42,7 @@ def _(patch: pytest.MonkeyPatch) -> None:
 
 @mutation("a deleted stream is no gap", "Removals.record_deletion", ORDER)
 def _(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Removals, "record_deletion", lambda *_: None)
+    patch.setattr(Removals, "record_deletion", lambda *_, **__: None)
 
 
 @mutation("a trim is no gap", "Removals.record_trim", ORDER)

@@ -83,5 +83,7 @@ def _first_violation(mutation: Mutation, seeds: int) -> Noticed | None:
         mutation.break_it(patch)
         for number in range(seeds):
             for violation in simulate(mutation.mode, FIRST_SEED + number).violations[:1]:
+                is_outdated = "TypeError(" in violation.text and " argument" in violation.text
+                assert not is_outdated, f"the injected function has an old signature: {violation}"
                 return Noticed(number + 1, violation.kind)
     return None
