@@ -42,7 +42,7 @@ class Contents:
 
     def __init__(self, seed: int, model: Model) -> None:
         self.keys = [*examples(awkward.keys, 12, seed), b"x" * 479, b"x" * 479 + b"\0z"]
-        self.scalars = [503, "503", *examples(awkward.scalars, 10, seed)]
+        self.scalars = [503, "503", *examples(awkward.scalars, 12, seed)]
         documents = examples(awkward.documents(st.sampled_from(self.scalars)), 40, seed)
         model.documents = {document.data: document for document in documents}
         self._values = [*model.documents, *examples(awkward.opaque_values, 10, seed), None, None]
