@@ -29,7 +29,7 @@ from ..storage.errors import StorageError
 from ..storage.folder.data_folder import NODE_NAME
 from .config import ConfigError, NodeConfig
 from .http.handlers.health import why_not_ready
-from .http.handlers.status import assessed_status
+from .http.status import assessed_status
 from .logs import LogFiles, LoopErrors
 from .platforms import maximize_file_limit
 from .reload import reload

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Sequence
+from functools import lru_cache
 from itertools import combinations
 from typing import Final
 
 from ..units import approx_duration
 from .model import Finding
-from .outlook import Outlook, cannot_write, why_cannot_acknowledge
+from .outlook import Outlook, cannot_write
 from .resources import DISK_HUNG_MS, blame_processor, links_of
 from .status import (
     ClusterInfo,
@@ -28,23 +29,27 @@ FAILURES_MAX: Final = 3
 """Most failures whose every combination `tolerable_failures` tries; beyond that it only counts."""
 
 
-def findings(status: ClusterInfo, views: Sequence[ClusterInfo]) -> Iterator[Finding]:
+def findings(status: ClusterInfo, views: Sequence[ClusterInfo], spare: int) -> Iterator[Finding]:
+    """Yield the findings. Here and below, `spare` is the result of `tolerable_failures`."""
     yield from foreign_node_findings(status)
     yield from _address_findings(status, views)
     if status.leader is None:
-        yield from _no_leader_findings(status, views)
+        yield from _no_leader_findings(status, views, spare)
         return
-    yield from _stall_findings(status)
-    yield from (_node_down(status, views, node) for node in status.nodes if not node.connected)
+    yield from _stall_findings(status, spare)
+    yield from (
+        _node_down(status, views, node, spare) for node in status.nodes if not node.connected
+    )
     yield from _link_findings(status, views)
     yield from _catch_up_findings(status, views, "voter")
-    if tolerable_failures(status) <= 0:
-        yield from _joining_findings(status)
+    if spare <= 0:
+        yield from _joining_findings(status, spare)
 
 
 def notes(status: ClusterInfo) -> Iterator[Finding]:
-    if tolerable_failures(status) > 0:
-        yield from _joining_findings(status)
+    is_growing = any(node.becomes_voter for node in status.nodes)
+    if is_growing and (spare := tolerable_failures(status)) > 0:
+        yield from _joining_findings(status, spare)
     yield from _catch_up_findings(status, [status], "learner")
     yield from _two_voter_findings(status)
     yield from bootstrap_notes(status)
@@ -71,10 +76,15 @@ def bootstrap_notes(status: ClusterInfo) -> Iterator[Finding]:
 
 def tolerable_failures(status: ClusterInfo) -> int:
     """Return how many more voters can fail before appends stop; negative if the quorum is lost."""
-    working = [node.id for node in voters_of(status) if not why_cannot_acknowledge(status, node)]
-    spare = len(working) - quorum_size(status)
     # A report is a second old, and may date from before a node had all its links.
-    outlook = Outlook(status, connecting_ms=CATCH_UP_MS)
+    return _count_tolerable_failures(Outlook(status, connecting_ms=CATCH_UP_MS))
+
+
+@lru_cache(maxsize=64)
+def _count_tolerable_failures(outlook: Outlook) -> int:
+    """Try the combinations of failures. There are 63 with seven voters, hence the cache."""
+    working = sorted(outlook.working)
+    spare = len(working) - outlook.quorum_size
     for count in range(1, min(spare, FAILURES_MAX) + 1):
         if any(map(outlook.why_appends_stop, combinations(working, count))):
             return count - 1
@@ -101,7 +111,9 @@ def how_to_add(status: ClusterInfo) -> str:
     return f"to add it, run `cute cluster add {status.node} {address}` at a member"
 
 
-def _no_leader_findings(status: ClusterInfo, views: Sequence[ClusterInfo]) -> Iterator[Finding]:
+def _no_leader_findings(
+    status: ClusterInfo, views: Sequence[ClusterInfo], spare: int
+) -> Iterator[Finding]:
     there, missing = {view.node for view in views}, _missing_nodes(views)
     not_a_member = f"{status.node} is not a member of a cluster; {how_to_add(status)}"
     # A young cluster that restarts has its id only in entries that are not applied yet.
@@ -134,7 +146,7 @@ def _no_leader_findings(status: ClusterInfo, views: Sequence[ClusterInfo]) -> It
         yield Finding("voters_gone", reason, "site-lost")
     for node in status.nodes:
         if not node.connected and node.id not in there:
-            yield _node_down(status, views, node)
+            yield _node_down(status, views, node, spare)
 
 
 def _missing_nodes(views: Sequence[ClusterInfo]) -> str:
@@ -160,10 +172,10 @@ def _missing_nodes(views: Sequence[ClusterInfo]) -> str:
     return "; ".join(text for _, text in sorted((causes or echoes).items()))
 
 
-def _stall_findings(status: ClusterInfo) -> Iterator[Finding]:
+def _stall_findings(status: ClusterInfo, spare: int) -> Iterator[Finding]:
     leader = member_of(status, status.leader)
     hung = [node.id for node in voters_of(status) if cannot_write(node)]
-    if hung and (status.leader in hung or tolerable_failures(status) < 0):
+    if hung and (status.leader in hung or spare < 0):
         why = f"they need the disk of {' or '.join(hung)}, which does not respond"
     elif leader is not None and (wait_ms := leader.append_wait_ms or 0) > DISK_HUNG_MS:
         why = f"the leader has completed none for {approx_duration(wait_ms)}"
@@ -172,7 +184,9 @@ def _stall_findings(status: ClusterInfo) -> Iterator[Finding]:
     yield Finding("appends_stalled", f"appends time out: {why}", "slow", is_down=True)
 
 
-def _node_down(status: ClusterInfo, views: Sequence[ClusterInfo], node: NodeInfo) -> Finding:
+def _node_down(
+    status: ClusterInfo, views: Sequence[ClusterInfo], node: NodeInfo, spare: int
+) -> Finding:
     seen, fault = node.last_seen_ms, node.connection_fault
     since = "" if seen is None else f" for {approx_duration(seen)}"
     state = "has never connected" if node.never_connected else f"is unreachable{since}"
@@ -186,7 +200,7 @@ def _node_down(status: ClusterInfo, views: Sequence[ClusterInfo], node: NodeInfo
         reason += f" ({fault.detail})"
     if node.role != "voter":
         reason += "; it has no vote"
-    elif (spare := tolerable_failures(status)) > 0:
+    elif spare > 0:
         reason += f"; {spare} more can fail"
     elif spare == 0:
         reason += "; no further failure can be tolerated"
@@ -251,9 +265,9 @@ def _catch_up_findings(
             yield node_finding(node, "catching_up", reason, "peer-down")
 
 
-def _joining_findings(status: ClusterInfo) -> Iterator[Finding]:
+def _joining_findings(status: ClusterInfo, spare: int) -> Iterator[Finding]:
     """Yield a finding for each future voter that is catching up, as after a restore."""
-    effect = "; no failure can be tolerated until then" if tolerable_failures(status) <= 0 else ""
+    effect = "; no failure can be tolerated until then" if spare <= 0 else ""
     for node in status.nodes:
         if node.connected and node.becomes_voter:
             reason = f"{node.id} is catching up, and has no vote yet{effect}"

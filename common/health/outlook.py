@@ -7,13 +7,14 @@ leader's own (`leadership.py`).
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
+from functools import partial
 from itertools import combinations
-from typing import Final
+from typing import Final, NamedTuple
 
 from .leadership import Voter, is_electable, majority_has_room, may_succeed, successor_rank
 from .resources import DISK_HUNG_MS, has_full_disk, refuses_appends
-from .status import ClusterInfo, NodeInfo, member_of, quorum_size, voters_of
+from .status import ClusterInfo, NodeInfo, member_of, voters_of
 
 ELECTABLE_MS: Final = 1_000
 """Round-trip time up to which voters elect a leader with the default timeouts."""
@@ -54,10 +55,37 @@ def hidden_voters(status: ClusterInfo) -> set[str]:
     return {node.id for node in voters if not node.connected and node.id in heard}
 
 
+class _Facts(NamedTuple):
+    """All that an outlook knows of a voter. It has no measurements, so it rarely changes."""
+
+    is_running: bool
+    is_working: bool
+    """True if appends can rely on the voter."""
+    is_hidden: bool
+    """True for one of the `hidden_voters`."""
+    is_reporting: bool
+    """True if the status or the voter's own view describes its present state."""
+    is_drained: bool
+    is_earlier_release: bool
+    disk: str
+    counted_disk: str | None
+    """The disk that the present leader counts the voter with; None if the voter is reachable."""
+    last_disk: str | None
+    """`counted_disk` if the status states it; None if it is a guess."""
+    linked: frozenset[str]
+    """The voters to which it has a link in both directions."""
+    far: frozenset[str]
+    """The voters to which its round trips are too long for an election."""
+
+
 class Outlook:
     """The voters of a cluster, their disks and their links. It assumes the worst of a disk that the
     status does not show.
+
+    Equal outlooks give equal results, so an outlook can be the key of a cache.
     """
+
+    __slots__ = ("_leader", "_nodes")
 
     def __init__(
         self, status: ClusterInfo, views: Sequence[ClusterInfo] = (), *, connecting_ms: int = 0
@@ -66,24 +94,35 @@ class Outlook:
 
         A node whose uptime is below `connecting_ms` is assumed to get all its links.
         """
-        self._status = status
-        self._connecting_ms = connecting_ms
-        hidden = hidden_voters(status)
-        own = {view.node: member_of(view, view.node) for view in views if view.node in hidden}
-        self._nodes = {node.id: own.get(node.id) or node for node in voters_of(status)}
-        self._running = {node.id for node in voters_of(status) if node.connected} | hidden
-        self._working = {
-            name for name, node in self._nodes.items() if not why_cannot_acknowledge(status, node)
-        }
-        self._last_disks = _last_disks(status, self._nodes)
+        self._leader = status.leader
+        self._nodes = _read_facts(status, views, connecting_ms)
+
+    def __eq__(self, other: object) -> bool:
+        if not isinstance(other, Outlook):
+            return NotImplemented
+        return self._leader == other._leader and self._nodes == other._nodes
+
+    def __hash__(self) -> int:
+        return hash((self._leader, frozenset(self._nodes.items())))
+
+    @property
+    def working(self) -> set[str]:
+        """The voters on which appends can rely."""
+        return {name for name, node in self._nodes.items() if node.is_working}
+
+    @property
+    def quorum_size(self) -> int:
+        return len(self._nodes) // 2 + 1
 
     def why_appends_stop(self, stopped: Collection[str]) -> str | None:
         """Return why appends may stop for good without the voters `stopped`; None if they go on."""
-        leader, running = self._status.leader, self._running - {*stopped}
-        if leader is not None and leader in running:
-            return self._why_leader_fails(leader, running)
+        running = {name for name, node in self._nodes.items() if node.is_running} - {*stopped}
+        if self._leader is not None and self._leader in running:
+            return self._why_leader_fails(self._leader, running)
         # A voter that gets no entries from the present leader cannot win an election.
-        eligible = sorted((running & self._working) - hidden_voters(self._status))
+        eligible = sorted(
+            name for name in running & self.working if not self._nodes[name].is_hidden
+        )
         if candidates := [name for name in eligible if self._can_win(name, running)]:
             return self._why_any_fails(candidates, running)
         return f"no leader could be elected: {self._describe_links(running)}"
@@ -109,14 +148,13 @@ class Outlook:
             return self._describe_shortage([leader, *connected], absent)
         if leader.is_short:
             return f"{name} would lead, but is low on disk space and has no voter to hand over to"
-        if 1 + len(self._working.intersection(linked)) < quorum_size(self._status):
+        if 1 + len(self.working.intersection(linked)) < self.quorum_size:
             return f"{name} would lead with too few working voters: {self._describe_links(running)}"
         return None
 
     def _successors(self, leader: Voter, followers: list[Voter]) -> list[Voter]:
         """Return the followers among which a leader that must hand over would choose."""
-        version = self._nodes[leader.id].version
-        if version is None or version.startswith(_EARLIER_RELEASES):
+        if self._nodes[leader.id].is_earlier_release:
             return [each for each in followers if not (each.is_short or each.is_drained)]
         fit = [each for each in followers if may_succeed(each, is_leader_short=leader.is_short)]
         best = max(map(successor_rank, fit), default=None)
@@ -125,64 +163,112 @@ class Outlook:
     def _voter(self, name: str, running: set[str]) -> Voter:
         """Return a voter as a leader that hears it would know it."""
         node = self._nodes[name]
-        return _voter_with(name, _disk_of(node))._replace(
-            is_drained=node.drained, is_electable=self._can_win(name, running)
+        return _voter_with(name, node.disk)._replace(
+            is_drained=node.is_drained, is_electable=self._can_win(name, running)
         )
 
     def _recall(self, leader: str, name: str) -> Voter:
         """Return a voter as a leader that does not hear it would count it."""
-        if leader == self._status.leader and name in self._last_disks:
-            return _voter_with(name, self._last_disks[name])
         node = self._nodes[name]
-        was_heard = node.connected and self._are_linked(leader, name)
-        return _voter_with(name, _disk_of(node) if was_heard else "ok")
+        if leader == self._leader and node.counted_disk is not None:
+            return _voter_with(name, node.counted_disk)
+        was_heard = node.is_reporting and leader in node.linked
+        return _voter_with(name, node.disk if was_heard else "ok")
 
     # ---- links
 
     def _can_win(self, name: str, running: set[str]) -> bool:
-        near = [peer for peer in self._linked(name, running) if not self._is_far(name, peer)]
-        return is_electable(name, near, self._nodes)
+        node = self._nodes[name]
+        return is_electable(name, (node.linked & running) - node.far, self._nodes)
 
     def _linked(self, name: str, running: set[str]) -> list[str]:
-        return [peer for peer in sorted(running - {name}) if self._are_linked(name, peer)]
-
-    def _are_linked(self, first: str, second: str) -> bool:
-        ends = (self._nodes[first], second), (self._nodes[second], first)
-        if any(0 < (node.uptime_ms or 0) < self._connecting_ms for node, _ in ends):
-            return True
-        return all(node.links_ms is None or peer in node.links_ms for node, peer in ends)
-
-    def _is_far(self, first: str, second: str) -> bool:
-        ends = (self._nodes[first], second), (self._nodes[second], first)
-        if any(node.links_are_full for node, _ in ends):
-            return False
-        return any(_is_too_far(node, (node.links_ms or {}).get(peer) or 0) for node, peer in ends)
+        return sorted(self._nodes[name].linked & running)
 
     # ---- reasons
 
     def _describe_links(self, running: set[str]) -> str:
         faults = []
         for first, second in combinations(sorted(running), 2):
-            if not self._are_linked(first, second):
+            if second not in self._nodes[first].linked:
                 faults.append(f"{first} cannot reach {second}")
-            elif self._is_far(first, second):
+            elif second in self._nodes[first].far:
                 faults.append(f"the round trips between {first} and {second} are too long")
         return " and ".join(faults) or "too few voters would run"
 
     def _describe_shortage(self, present: list[Voter], absent: list[Voter]) -> str:
         faults = []
         for voter in sorted(each for each in (*present, *absent) if each.is_short):
-            node = member_of(self._status, voter.id)
-            assert node is not None
+            node = self._nodes[voter.id]
             if voter in absent and node.last_disk is not None:
                 fault = f"cannot be reached, and its disk was {node.last_disk}"
-            elif self._nodes[voter.id].connected:
+            elif node.is_reporting:
                 fault = "has a full disk" if voter.is_full else "is low on disk space"
             else:
                 fault = "cannot be reached, so its disk may be full"
             faults.append(f"{voter.id} {fault}")
-        needed = quorum_size(self._status)
+        needed = self.quorum_size
         return f"{needed} voters with disk space are needed, and {' and '.join(faults)}"
+
+
+def _read_facts(
+    status: ClusterInfo, views: Sequence[ClusterInfo], connecting_ms: int
+) -> dict[str, _Facts]:
+    voters = voters_of(status)
+    hidden = hidden_voters(status)
+    own = {view.node: member_of(view, view.node) for view in views if view.node in hidden}
+    nodes = {voter.id: own.get(voter.id) or voter for voter in voters}
+    counted_disks = _last_disks(status, nodes)
+    linked = _peers_where(nodes, partial(_are_linked, connecting_ms))
+    far = _peers_where(nodes, _are_far)
+    facts = {}
+    for voter in voters:
+        node = nodes[voter.id]
+        facts[voter.id] = _Facts(
+            is_running=voter.connected or voter.id in hidden,
+            is_working=why_cannot_acknowledge(status, node) is None,
+            is_hidden=voter.id in hidden,
+            is_reporting=node.connected,
+            is_drained=node.drained,
+            is_earlier_release=node.version is None or node.version.startswith(_EARLIER_RELEASES),
+            disk=_disk_of(node),
+            counted_disk=counted_disks.get(voter.id),
+            last_disk=voter.last_disk,
+            linked=frozenset(linked[voter.id]),
+            far=frozenset(far[voter.id]),
+        )
+    return facts
+
+
+def _peers_where(
+    nodes: dict[str, NodeInfo], holds: Callable[[NodeInfo, NodeInfo], bool]
+) -> dict[str, list[str]]:
+    """Return, for each node, the others with which a symmetric relation holds."""
+    peers: dict[str, list[str]] = {name: [] for name in nodes}
+    for first, second in combinations(nodes.values(), 2):
+        if holds(first, second):
+            peers[first.id].append(second.id)
+            peers[second.id].append(first.id)
+    return peers
+
+
+def _are_linked(connecting_ms: int, first: NodeInfo, second: NodeInfo) -> bool:
+    if _hears(first, second) and _hears(second, first):
+        return True
+    return any(0 < (node.uptime_ms or 0) < connecting_ms for node in (first, second))
+
+
+def _hears(node: NodeInfo, peer: NodeInfo) -> bool:
+    return node.links_ms is None or peer.id in node.links_ms
+
+
+def _are_far(first: NodeInfo, second: NodeInfo) -> bool:
+    if first.links_are_full or second.links_are_full:
+        return False
+    return _is_far_from(first, second) or _is_far_from(second, first)
+
+
+def _is_far_from(node: NodeInfo, peer: NodeInfo) -> bool:
+    return _is_too_far(node, (node.links_ms or {}).get(peer.id) or 0)
 
 
 def _disk_of(node: NodeInfo) -> str:

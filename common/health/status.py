@@ -1,7 +1,7 @@
 """The response of `GET /v1/cluster`: nodes build it, clients receive it, and the rules read it.
 
 Add a new field at the end of its class, with a default that stands for an older node, which does
-not report it. `replication/api/status.py` and `node/http/handlers/status.py` fill the fields. A
+not report it. `replication/api/status.py` and `node/http/status.py` fill the fields. A
 fact that nodes send to each other is also a field of `replication/model/cluster_status.py`.
 """
 

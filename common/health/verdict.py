@@ -65,8 +65,9 @@ def assess(status: ClusterInfo, now_ms: int, peers: Sequence[ClusterInfo] = ()) 
     if status.fenced_by is not None:
         return Assessment([availability.fenced_finding(status)], [])
     views = [status, *peers]
+    spare = availability.tolerable_failures(status)
     findings = [
-        *availability.findings(status, views),
+        *availability.findings(status, views, spare),
         *resources.findings(status, views),
         *maintenance.findings(status, views, now_ms),
     ]
@@ -77,8 +78,8 @@ def assess(status: ClusterInfo, now_ms: int, peers: Sequence[ClusterInfo] = ()) 
         *maintenance.notes(status, views, now_ms),
     ]
     is_down = any(each.is_down for each in findings)
-    spare = 0 if is_down else availability.tolerable_failures(status)
-    return Assessment(ranked(findings), ranked(notes), max(0, spare))
+    may_fail = 0 if is_down else max(0, spare)
+    return Assessment(ranked(findings), ranked(notes), may_fail)
 
 
 def kind_of(finding: Finding) -> str:

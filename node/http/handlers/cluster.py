@@ -15,7 +15,6 @@ from ...setting_values import NODE_ID
 from ...suggestions import unknown_name_message
 from ..request import Request
 from ..responses import respond
-from .status import assessed_status
 
 
 class StatusQuery(Query, frozen=True, kw_only=True):
@@ -58,7 +57,7 @@ class Removed(msgspec.Struct):
 
 async def get_cluster(request: Request, query: StatusQuery) -> web.Response:
     """Describe the cluster, as this node sees it."""
-    status = assessed_status(request.context, request.caller)
+    status = await request.status_rounds.status_for(request.caller)
     if query.probe:
         request.context.live_replica().probe.send()
     return respond(request, status)

@@ -18,7 +18,7 @@ from ..leader_watch import NotConnected, ResponseLost
 from ..origin import FORWARDED
 from ..request import Request
 from ..responses import respond
-from .status import assessed_status
+from ..status import assessed_status
 
 TIMEOUT_S: Final = 1.0
 

@@ -8,9 +8,9 @@ from typing import TypeVar
 
 from cute_logger.common.health.status import ClusterInfo
 
-from ...requests.admission.access import EXPIRES_SOON_MS, Caller
-from ...requests.admission.load_tally import slot_usage
-from ...requests.context import Context
+from ..requests.admission.access import EXPIRES_SOON_MS, Caller
+from ..requests.admission.load_tally import slot_usage
+from ..requests.context import Context
 
 T = TypeVar("T")
 
@@ -18,14 +18,25 @@ LETTER_STREAMS_MAX = 20
 
 
 def assessed_status(context: Context, caller: Caller) -> ClusterInfo:
-    """Return the status with its verdict. Raises Problem `not_ready`.
+    """Return the status with its verdict. Raises Problem `not_ready`."""
+    return assess_for(context, full_status(context), caller)
+
+
+def full_status(context: Context) -> ClusterInfo:
+    """Return all facts, whoever may see them, without a verdict. Raises Problem `not_ready`."""
+    return _with_server_facts(context.live_replica().status.cluster(), context)
+
+
+def assess_for(context: Context, full: ClusterInfo, caller: Caller) -> ClusterInfo:
+    """Return the caller's part of a `full_status`, with its verdict.
 
     The findings are computed last, so that they reveal only what the caller may see.
     """
-    source = context.live_replica().status
-    status = _visible_to(caller, _with_server_facts(source.cluster(), context))
-    status = replace(status, dead_letters=_open_letters(context, caller))
-    found = source.assess(status)
+    status = _visible_to(caller, full)
+    if status.dead_letters:
+        most_letters = Counter(status.dead_letters).most_common(LETTER_STREAMS_MAX)
+        status = replace(status, dead_letters=dict(most_letters))
+    found = context.live_replica().status.assess(status)
     return replace(
         status,
         verdict=found.verdict,
@@ -33,12 +44,6 @@ def assessed_status(context: Context, caller: Caller) -> ClusterInfo:
         findings=found.findings,
         notes=found.notes,
     )
-
-
-def _open_letters(context: Context, caller: Caller) -> dict[str, int]:
-    counts = context.live_replica().letter_counts.by_stream()
-    readable = {name: count for name, count in counts.items() if caller.may("read", stream=name)}
-    return dict(Counter(readable).most_common(LETTER_STREAMS_MAX))
 
 
 def _with_server_facts(status: ClusterInfo, context: Context) -> ClusterInfo:
@@ -64,6 +69,7 @@ def _with_server_facts(status: ClusterInfo, context: Context) -> ClusterInfo:
         polls=slot_usage(len(context.readers), config.polls_max, context.readers.streams),
         connections=slot_usage(context.connections, connections_max, load.connections.values()),
         stream_usage=context.live_replica().stream_sizes.usage(),
+        dead_letters=context.live_replica().letter_counts.by_stream(),
     )
 
 
@@ -105,6 +111,7 @@ def _visible_to(caller: Caller, status: ClusterInfo) -> ClusterInfo:
         overload=overload and replace(overload, streams=readable(overload.streams)),
         polls=polls and replace(polls, streams=readable(polls.streams)),
         connections=connections and replace(connections, streams=readable(connections.streams)),
+        dead_letters=readable(status.dead_letters),
         log_problems=readable(status.log_problems),
         expiring_tokens=own(status.expiring_tokens),
         replaced_tokens=own(status.replaced_tokens),
