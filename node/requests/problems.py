@@ -166,6 +166,12 @@ TABLE: Final[Mapping[str, Row]] = {
         "The next record gets the offset `high_watermark`; read there, with `wait_ms`.",
         ("log_start_offset", "high_watermark"),
     ),
+    "stale_ticket": Row(
+        428,
+        "The attempt needs a new ticket",
+        "Send it again at once, with `ticket` in its header `Cute-Attempt`.",
+        ("ticket",),
+    ),
     "throttled": Row(
         429,
         "Too many requests",
@@ -304,6 +310,8 @@ class Facts(msgspec.Struct, kw_only=True, omit_defaults=True):
     """The requested stream."""
     stream_id: str | None = None
     """The requested stream id."""
+    ticket: str | None = None
+    """The ticket for the header `Cute-Attempt`."""
     waiting_bytes: int | None = None
     """Bytes of the appends that are already queued."""
     waits_for: dict[str, str] | None = None

@@ -6,12 +6,18 @@ import { refresh, store } from "./store.js";
 export const HOME = new URL(".", document.baseURI).href;
 const AVOIDED_MS = 5_000;
 const TIMEOUT_MS = 10_000;
+const STALE_TICKETS_MAX = 2;
 const TOKEN = "cute-token";
 
 /** The node that served this page, addresses of the others, and when each last failed to respond. */
 let home = null;
 let others = [];
 const silentSince = new Map();
+let homeVersion = null;
+/** Addresses of the nodes that run another release, whose CORS rules may refuse newer headers. */
+let ofOtherRelease = [];
+/** The ticket for `Cute-Attempt` that a leader gave last, or else the first of its term. */
+let ticket = "";
 
 /** Whether requests are refused for lack of a valid token. */
 export const locked = store(false);
@@ -31,9 +37,12 @@ export class Unreachable extends Error {}
 
 export function knowNodes(cluster) {
   if (!isAway()) home = cluster.node;
+  if (cluster.leader && !ticket.startsWith(`${cluster.term}.`)) ticket = `${cluster.term}.0`;
   const reachable = cluster.nodes.filter((node) => node.http && node.id !== home);
   // The peers of a fenced node are fenced too, or belong to another cluster.
   others = cluster.fenced_by ? [] : reachable.map((node) => `${node.http}/`);
+  homeVersion = cluster.nodes.find((node) => node.id === home)?.version ?? homeVersion;
+  ofOtherRelease = reachable.filter((node) => node.version !== homeVersion).map((node) => `${node.http}/`);
 }
 
 export function isAway() {
@@ -84,13 +93,17 @@ export function parseExactly(text) {
   );
 }
 
-/** Write: sent only once, because without a response its outcome is unknown. */
-export async function send(method, path, body) {
+/**
+ * Write: not retried, because without a response its outcome is unknown.
+ * With `streamId`, a deletion or trim affects no other stream of the same name.
+ */
+export async function send(method, path, body, { streamId } = {}) {
   const [base] = inOrder();
   let response;
   try {
-    response = await ask(base, path, {
+    response = await askAsAttempt(base, path, {
       method,
+      headers: streamId ? { "Cute-If-Stream-Id": streamId } : {},
       body: body === undefined ? undefined : JSON.stringify(body),
       timeoutMs: 60_000,
     });
@@ -103,6 +116,21 @@ export async function send(method, path, body) {
   }
   refresh();
   return response.status === 204 ? null : response.json();
+}
+
+/** Send a write so that it takes effect once, even if the browser or a proxy repeats it. */
+async function askAsAttempt(base, path, options) {
+  if (ofOtherRelease.includes(base)) return ask(base, path, { ...options, headers: {} });
+  const id = crypto.getRandomValues(new Uint32Array(4)).join("-");
+  for (let refusals = 0; ; refusals++) {
+    const headers = { ...options.headers, "Cute-Attempt": `${id} 1 ${ticket}` };
+    try {
+      return await ask(base, path, { ...options, headers });
+    } catch (error) {
+      if (error.code !== "stale_ticket" || refusals === STALE_TICKETS_MAX) throw error;
+      ticket = error.ticket;
+    }
+  }
 }
 
 /** Yield the events of a streaming read, until it ends or `signal` aborts it. */

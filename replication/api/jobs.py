@@ -54,6 +54,7 @@ from ..streams.search.parts import size_of
 from .batch_reads import resolve
 from .decoder import INLINE_WEIGHT, batch_weight
 from .groups import Groups, check_jobs_level
+from .permits import Permit
 from .reads import Reads
 from .writes import Writes
 
@@ -75,11 +76,16 @@ OfferRows: TypeAlias = list[tuple[int, int, int]]
 class _IdleWorker:
     """A worker's request that waits for a job."""
 
-    def __init__(self, work: WorkerRequest) -> None:
+    def __init__(self, work: WorkerRequest, permit: Permit | None) -> None:
         self.work = work
+        self._permit = permit
         self.woken: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.outcome: asyncio.Future[TakenJobs | ReplicationError] | None = None
         """Outcome of the `WorkJobs` that an append's entry carries for this request, if any."""
+
+    def may_take(self, term: int) -> bool:
+        """Return whether an entry of `term` may assign jobs to this request."""
+        return not self.woken.done() and (self._permit is None or self._permit.is_valid(term))
 
 
 class _Dispatcher:
@@ -370,7 +376,8 @@ class Jobs:
     @contextmanager
     def _register_idle(self, dispatcher: _Dispatcher, work: WorkerRequest) -> Iterator[_IdleWorker]:
         """Let the entries that are proposed during the block assign jobs to the worker."""
-        idle, awaited, batcher = _IdleWorker(work), self._awaited, self._engine.batcher
+        idle = _IdleWorker(work, self._writes.permits.check())
+        awaited, batcher = self._awaited, self._engine.batcher
         if not work.take or self._machine.feature_level < levels.JOBS_WITH_APPEND:
             yield idle
             return
@@ -450,7 +457,8 @@ class Jobs:
 
         Return nothing if the group has earlier records to read. Raises InvalidRequest.
         """
-        workers = [each for each in dispatcher.idle if not each.woken.done()]
+        term = self._engine.core.term()
+        workers = [each for each in dispatcher.idle if each.may_take(term)]
         if not workers or dispatcher.lock.locked():
             return []
         work, start, end = workers[0].work, rows[0][0], rows[-1][0] + 1

@@ -224,6 +224,7 @@ class Members:
     async def hand_off_leadership(self, node: str | None, *, timeout_s: float) -> str:
         """Like `transfer_leadership`, but also works while this node is stopping."""
         core = self._core
+        self._writes.permits.check()
         if not self._engine.hand_off_leadership(node):
             raise NotCaughtUp("no connected node can take over leadership")
         with contextlib.suppress(TimeoutError):
@@ -291,6 +292,7 @@ class Members:
         self._engine.read_barrier(lambda _: None)  # sends heartbeats at once
         while True:
             self._check_is_leader(begun=False)
+            self._writes.permits.check()
             if self._core.may_change_members():
                 old = self._core.members.newest
                 wanted = plan(old)

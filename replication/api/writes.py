@@ -14,11 +14,12 @@ from .. import levels
 from ..config import Limits
 from ..engine.batcher import AppendGroup, OnOutcome, PendingCommand
 from ..engine.engine import Engine
-from ..engine.guards import AppendCondition, Guard, UnlessDuplicate, Verdict
+from ..engine.guards import AnyGuard, AppendCondition, Guard, SameStream, UnlessDuplicate, Verdict
 from ..errors import (
     BatchTooLarge,
     DiskFull,
     NoLeader,
+    NotCaughtUp,
     NotLeader,
     OutcomeUnknown,
     Refused,
@@ -60,6 +61,7 @@ from .conditions import (
     stale_offset_refusal,
     unreached_refusal,
 )
+from .permits import Permits
 from .reads import Reads
 from .sizes import oversize_error
 
@@ -88,6 +90,7 @@ class Writes:
         self._engine: Engine
         self.wall_ms: Callable[[], int]
         """Returns the majority's wall time, ms since the epoch, which commands carry."""
+        self.permits = Permits(lambda: self._engine.core.term())
         self._is_closed = False
         self._deadlines: dict[PendingCommand, float] = {}
         """Deadline of each command in flight, by `clock.now`."""
@@ -252,8 +255,16 @@ class Writes:
         with self._engine.background.inodes.reserve_for_partitions(name, partitions):
             await self.call(AddPartitions(name, partitions, self.wall_ms()), timeout_s)
 
-    async def delete_stream(self, name: str, *, timeout_s: float) -> None:
-        await self.call(DeleteStream(name, self.wall_ms()), timeout_s)
+    async def delete_stream(
+        self, name: str, stream_id: str | None = None, *, timeout_s: float
+    ) -> None:
+        """Delete a stream. Raises UnknownStream, also if its id is not `stream_id`."""
+        guard = None
+        if stream_id is not None:
+            # The guard may refuse without an entry, so the state must be current.
+            await self._reads.barrier(timeout_s=timeout_s)
+            guard = SameStream(name, stream_id, self._engine.machine, knows_all=self.knows_all)
+        await self.call(DeleteStream(name, self.wall_ms()), timeout_s, guard=guard)
 
     async def alter_stream(
         self, name: str, changes: StreamConfig, *, timeout_s: float
@@ -312,13 +323,16 @@ class Writes:
         timeout_s: float,
         *,
         body_bytes: int = 0,
-        guard: Guard | UnlessDuplicate | None = None,
+        guard: AnyGuard | None = None,
     ) -> Any:
         """Propose the command and return its result, or raise its refusal. With a guard the result
         may be `Verdict.RECHECK`: check the conditions again.
         """
         future = asyncio.get_running_loop().create_future()
+        permit = self.permits.check()
         pending = self.submit(command, body_bytes, partial(resolve, future), guard)
+        if permit is not None:
+            permit.pending = pending
         self._track_deadline(clock.now() + timeout_s, pending)
         try:
             outcome = await future
@@ -328,6 +342,18 @@ class Writes:
         if isinstance(outcome, ReplicationError):
             raise outcome
         return outcome
+
+    async def wait_for_log(self, timeout_s: float) -> None:
+        """Wait until the entries that are in this leader's log now have been applied."""
+        index = self._engine.core.journal.last_index
+        deadline = clock.now() + timeout_s
+        while True:
+            try:
+                return await self._reads.wait_applied(index, timeout_s=LATE_S)
+            except NotCaughtUp:
+                self.check_leader()
+                if clock.now() >= deadline:
+                    raise Throttled("the request timed out behind earlier entries") from None
 
     async def call_if(
         self,
@@ -397,7 +423,7 @@ class Writes:
         command: Command,
         body_bytes: int,
         on_outcome: OnOutcome,
-        guard: Guard | UnlessDuplicate | None = None,
+        guard: AnyGuard | None = None,
     ) -> PendingCommand:
         """Admit a command or raise its refusal; `on_outcome` gets the outcome later, once."""
         return self._admit(
@@ -483,15 +509,23 @@ class Writes:
         """Raise the error that keeps this node from accepting a command, if there is one."""
         if self._is_closed:
             raise ShuttingDown("this node is shutting down")
-        core = self._engine.core
-        if not core.is_leader:
-            if core.members.fenced_by is not None:
-                raise NoLeader(why_fenced(core.members.fenced_by))
-            leader = core.leader_id()
-            raise NotLeader(leader) if leader is not None else NoLeader("the cluster has no leader")
+        if not self._engine.core.is_leader:
+            raise self._not_leader_error()
         waiting_bytes = self._engine.batcher.held_bytes + ahead_bytes
         if waiting_bytes > self._waiting_bytes_max:
             raise Throttled("too many appends are waiting to commit", waiting_bytes=waiting_bytes)
+
+    def check_leader(self) -> None:
+        """Raise NotLeader or NoLeader unless this node leads."""
+        if not self._engine.core.is_leader:
+            raise self._not_leader_error()
+
+    def _not_leader_error(self) -> NotLeader | NoLeader:
+        core = self._engine.core
+        if core.members.fenced_by is not None:
+            return NoLeader(why_fenced(core.members.fenced_by))
+        leader = core.leader_id()
+        return NotLeader(leader) if leader is not None else NoLeader("the cluster has no leader")
 
 
 def check_kafka_level(machine: StateMachine) -> None:

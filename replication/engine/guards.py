@@ -18,10 +18,10 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterator, Sequence
 from enum import Enum, auto
-from typing import NamedTuple
+from typing import NamedTuple, TypeAlias
 
 from ...common.rate_limit import rate_limited
-from ..errors import ConditionFailed, Refused
+from ..errors import ConditionFailed, Refused, unknown_stream
 from ..model.partitions import base_stream_name
 from ..model.types import NoRecord
 from ..state.commands import (
@@ -243,6 +243,38 @@ class UnlessDuplicate:
             if numbers and numbers[0] <= self._newest:
                 return Verdict.WAIT
         return self._check_new()
+
+
+class SameStream:
+    """A guard that lets a deletion pass only if its name still belongs to the intended stream."""
+
+    cleared = 0
+
+    def __init__(
+        self, name: str, stream_id: str, machine: StateMachine, *, knows_all: Callable[[], bool]
+    ) -> None:
+        self._name = name
+        self._stream_id = stream_id
+        self._machine = machine
+        self._knows_all = knows_all
+
+    def join(self, matcher: Matcher) -> None:
+        """Do nothing: this guard matches no records."""
+
+    def check(self, ahead: Iterator[tuple[int, Command]]) -> Verdict | Refused:
+        """Check the stream against the state and `ahead`, the numbered commands in flight."""
+        if not self._knows_all():
+            return Verdict.WAIT
+        stream = self._machine.streams.get(self._name)
+        if stream is None or stream.identity != self._stream_id:
+            return unknown_stream(self._name)
+        for _, command in ahead:
+            if isinstance(command, DeleteStream) and command.name == self._name:
+                return Verdict.WAIT
+        return Verdict.HOLDS
+
+
+AnyGuard: TypeAlias = Guard | UnlessDuplicate | SameStream
 
 
 def condition_failed(stream: str, offset: int, part_index: int | None) -> Refused:

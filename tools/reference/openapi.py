@@ -22,6 +22,7 @@ from cute_logger.node.http.handlers.global_order.forms import LOG
 from cute_logger.node.http.handlers.global_order.log import read_log
 from cute_logger.node.http.handlers.reads import read_records
 from cute_logger.node.http.handlers.records import append_records
+from cute_logger.node.http.handlers.streams import delete_stream, trim_stream
 from cute_logger.node.http.handlers.tx import transact
 from cute_logger.node.http.ingest.lines import append_lines
 from cute_logger.node.http.ingest.otlp import PROTOBUF, export_logs
@@ -180,6 +181,10 @@ def _request_headers(route: Route) -> Iterator[str]:
         yield "Last-Event-ID"
     if route.handler in (get_checkpoint, note_verification):
         yield "Cute-Level"
+    if route.takes_attempts:
+        yield "Cute-Attempt"
+    if route.handler in (delete_stream, trim_stream):
+        yield "Cute-If-Stream-Id"
     if route.query is not None:
         if issubclass(route.query, StreamQuery):
             yield "Cute-Stream-Id"
@@ -256,7 +261,11 @@ def codes_of(route: Route) -> list[str]:
         codes.add("no_leader")
     if route.on_leader:
         codes |= {"no_leader", "outcome_unknown", "disk_full"}
-    if route.body is not None:
+    if route.takes_attempts:
+        codes.add("stale_ticket")
+    if route.handler is delete_stream:
+        codes.add("not_caught_up")
+    if route.body is not None or route.takes_attempts:
         codes.add("batch_too_large")
     if "{stream}" in route.path and 201 not in route.statuses:
         codes.add("unknown_stream")

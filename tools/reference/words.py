@@ -166,6 +166,9 @@ IN_PATH: Final = {
 REQUEST_HEADERS: Final = {
     "Cute-Request-Id": "An id for this request, used in responses and logs. Generated if missing.",
     "Cute-Cluster": "The expected cluster id. Nodes of another cluster refuse the request.",
+    "Cute-Attempt": "The call's id, the attempt's number and a ticket. With them, no attempt takes"
+    " effect after a later one.",
+    "Cute-If-Stream-Id": "A condition: the stream's id. Any other stream is `unknown_stream`.",
     "Cute-Level": "The highest feature level that the calling command supports; 8 by default.",
     "Cute-Stream": "The stream that gets the logs; `logs` by default.",
     "Cute-Parse": "With `auto`, recognize time and level in text that has no severity.",

@@ -115,7 +115,7 @@ export function TrimStream({ stream, onClose }) {
   const to = Number(before);
   const isInside = before !== "" && to > start && to <= end;
   const act = async () => {
-    await send("POST", `${pathOf(stream.name)}/trim`, { before: to });
+    await send("POST", `${pathOf(stream.name)}/trim`, { before: to }, { streamId: stream.id });
     return `${stream.name} now starts at offset ${count(to)}.`;
   };
   return html`<${Dialog}
@@ -146,7 +146,7 @@ export function DeleteStream({ stream: { all }, onClose }) {
   const stream = all[0]; // partitions are deleted together
   const isEmpty = all.every((each) => each.count === 0);
   const act = async () => {
-    await send("DELETE", pathOf(stream.name));
+    await send("DELETE", pathOf(stream.name), undefined, { streamId: stream.id });
     go(["streams"]);
     return `${stream.name} was deleted.`;
   };
