@@ -12,9 +12,9 @@ from data_folders import busy, level_5, level_6, level_7, level_8, level_9
 from cute_logger.client import AsyncClient
 from cute_logger.replication.levels import NEWEST_LEVEL
 from cute_logger.testing.cluster import ProcessCluster, Site
-from support.builds import RELEASE_0_7, RELEASE_0_8, command_of, held_at_level
+from support.builds import RELEASE_0_7, RELEASE_0_8, RELEASE_0_9, command_of, held_at_level
 from support.data_folders import copied, facts_of
-from support.extent import IS_WHOLE, beyond_sample
+from support.extent import IS_WHOLE, beyond_sample, sampled_without
 from support.kafka import kafka
 
 
@@ -35,19 +35,20 @@ async def test_earlier_data_folder_keeps_all_its_data(
         node.stop()
 
 
-@pytest.mark.parametrize(
-    ("name", "facts"),
-    [("level-6", level_6.facts), *((name, level_7.facts) for name in level_7.BUILDS)],
-)
+@pytest.mark.parametrize("name", sampled_without(["level-6", *level_7.BUILDS], "release-0.5.0"))
 async def test_earlier_data_folder_keeps_its_indexes_kafka_groups_and_open_transaction(
-    tmp_path: Path, name: str, facts: Callable[[AsyncClient], Awaitable[object]]
+    tmp_path: Path, name: str
 ) -> None:
+    facts = level_6.facts if name == "level-6" else level_7.facts
     node = ProcessCluster(tmp_path, 1)
     copied(name, tmp_path).rename(node.data_of("n1"))
     await check_continues(node, facts_of(name), facts)
 
 
-@pytest.mark.parametrize(("release", "level"), [beyond_sample(RELEASE_0_7, 8), (RELEASE_0_8, 9)])
+@pytest.mark.parametrize(
+    ("release", "level"),
+    [beyond_sample(RELEASE_0_7, 8), beyond_sample(RELEASE_0_8, 9), (RELEASE_0_9, 9)],
+)
 async def test_release_opens_the_folder_of_a_killed_node_of_this_build(
     tmp_path: Path, release: Path, level: int
 ) -> None:

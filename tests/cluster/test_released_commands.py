@@ -25,7 +25,14 @@ from cute_logger.replication.levels import NEWEST_LEVEL
 from cute_logger.replication.model.raft_entries import RaftEntries
 from cute_logger.testing.cluster import CUTE, ProcessCluster, Site
 from support.archives import following, until_archived
-from support.builds import RELEASE_0_6, RELEASE_0_7, RELEASE_0_8, command_of, variables_of
+from support.builds import (
+    RELEASE_0_6,
+    RELEASE_0_7,
+    RELEASE_0_8,
+    RELEASE_0_9,
+    command_of,
+    variables_of,
+)
 from support.command import Finished, cute, cute_here
 from support.extent import beyond_sample
 from support.log_files import numbered, write
@@ -108,8 +115,13 @@ def connect(nodes: ProcessCluster, *urls: str) -> AsyncClient:
 
 @pytest.mark.parametrize(
     "release",
-    [beyond_sample(RELEASE_0_6), RELEASE_0_7, beyond_sample(RELEASE_0_8)],
-    ids=["0.6.0", "0.7.0", "0.8.0"],
+    [
+        beyond_sample(RELEASE_0_6),
+        RELEASE_0_7,
+        beyond_sample(RELEASE_0_8),
+        beyond_sample(RELEASE_0_9),
+    ],
+    ids=["0.6.0", "0.7.0", "0.8.0", "0.9.0"],
 )
 async def test_backups_archive_history_and_shipper_outlive_the_upgrade(
     tmp_path: Path, release: Path
@@ -150,7 +162,8 @@ async def test_backups_archive_history_and_shipper_outlive_the_upgrade(
         copied = await site.run("history", "copy", "logs", site.history)
         assert copied.code == 0, copied.stderr
         verified = await site.run("backup", "verify", site.backups)
-        expected = (0, []) if release == RELEASE_0_8 else (1, ["verification_unconfirmed"])
+        knows_level = release in (RELEASE_0_8, RELEASE_0_9)
+        expected = (0, []) if knows_level else (1, ["verification_unconfirmed"])
         assert (verified.code, await site.findings()) == expected
         verified = await cute_here("backup", "verify", str(site.backups), **site.access)
         assert verified.code == 0, verified.stdout

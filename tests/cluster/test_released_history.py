@@ -14,7 +14,7 @@ from cute_logger.client import AsyncClient, Record
 from cute_logger.testing.cluster import ProcessCluster, Site
 from support.builds import command_of
 from support.data_folders import contents, copied, facts_of
-from support.extent import sampled
+from support.extent import sampled, sampled_without
 from support.parquet import rows_in
 
 
@@ -49,7 +49,7 @@ async def check_continues(kept: Path, facts: Any, prefix: tuple[str, ...]) -> No
         node.stop()
 
 
-@pytest.mark.parametrize("version", VERSIONS)
+@pytest.mark.parametrize("version", sampled_without(VERSIONS, "0.8.0"))
 async def test_this_build_continues_the_history_of_a_release(version: str, tmp_path: Path) -> None:
     name = f"history-{version}"
     await check_continues(copied(name, tmp_path), facts_of(name), ())

@@ -24,6 +24,7 @@ from support.builds import (
     RELEASE_0_6,
     RELEASE_0_7,
     RELEASE_0_8,
+    RELEASE_0_9,
     command_of,
 )
 from support.extent import beyond_sample
@@ -121,7 +122,8 @@ async def refusal_of_kafka_batch(cluster: MixedCluster, leader: str, stream: str
         beyond_sample(RELEASE_0_5, 7, "0.5.0"),
         beyond_sample(RELEASE_0_6, 7, "0.6.0"),
         beyond_sample(RELEASE_0_7, 8, "0.7.0"),
-        (RELEASE_0_8, 9, "0.8.0"),
+        beyond_sample(RELEASE_0_8, 9, "0.8.0"),
+        (RELEASE_0_9, 9, "0.9.0"),
     ],
 )
 async def test_rolling_upgrade_rollback_and_second_upgrade(
@@ -241,8 +243,10 @@ async def test_number_like_text_stays_text_on_both_builds(
         beyond_sample(RELEASE_0_6, "n1", "n3"),
         beyond_sample(RELEASE_0_7, "n3", "n1"),
         beyond_sample(RELEASE_0_7, "n1", "n3"),
-        (RELEASE_0_8, "n3", "n1"),
-        (RELEASE_0_8, "n1", "n3"),
+        beyond_sample(RELEASE_0_8, "n3", "n1"),
+        beyond_sample(RELEASE_0_8, "n1", "n3"),
+        (RELEASE_0_9, "n3", "n1"),
+        (RELEASE_0_9, "n1", "n3"),
     ],
 )
 async def test_a_snapshot_is_fetched_from_the_other_build(

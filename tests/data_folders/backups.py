@@ -32,6 +32,7 @@ from support.builds import (
     RELEASE_0_6,
     RELEASE_0_7,
     RELEASE_0_8,
+    RELEASE_0_9,
     command_of,
 )
 from support.data_folders import commit
@@ -47,6 +48,7 @@ BUILDS: Final = {
     "0.6.0": RELEASE_0_6,
     "0.7.0": RELEASE_0_7,
     "0.8.0": RELEASE_0_8,
+    "0.9.0": RELEASE_0_9,
 }
 AGE_S: Final = 730 * 86_400
 TWO_YEARS_AGO: Final = f"""

@@ -23,7 +23,15 @@ from typing import Any, Final
 from cute_logger.client import AsyncClient
 from cute_logger.replication.state.global_order.removals import DELETIONS_MAX
 from cute_logger.testing.cluster import ProcessCluster
-from support.builds import LEVEL_7, RELEASE_0_5, RELEASE_0_6, RELEASE_0_7, RELEASE_0_8, command_of
+from support.builds import (
+    LEVEL_7,
+    RELEASE_0_5,
+    RELEASE_0_6,
+    RELEASE_0_7,
+    RELEASE_0_8,
+    RELEASE_0_9,
+    command_of,
+)
 from support.consumer_protocol import Member
 from support.data_folders import commit
 from support.kafka import KafkaEnd, kafka
@@ -37,6 +45,7 @@ BUILDS: Final = {
     "release-0.6.0": RELEASE_0_6,
     "release-0.7.0": RELEASE_0_7,
     "release-0.8.0": RELEASE_0_8,
+    "release-0.9.0": RELEASE_0_9,
 }
 CENTURY_MS: Final = 100 * 365 * 86_400_000
 

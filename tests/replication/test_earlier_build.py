@@ -52,6 +52,7 @@ from support.builds import (
     RELEASE_0_6,
     RELEASE_0_7,
     RELEASE_0_8,
+    RELEASE_0_9,
     command_of,
 )
 from support.extent import beyond_sample
@@ -234,7 +235,8 @@ class Life:
         beyond_sample(RELEASE_0_5, 7),
         beyond_sample(RELEASE_0_6, 7),
         beyond_sample(RELEASE_0_7, 8),
-        (RELEASE_0_8, 9),
+        beyond_sample(RELEASE_0_8, 9),
+        (RELEASE_0_9, 9),
     ],
 )
 def test_the_same_entries_make_the_same_state(build: Path, level: int) -> None:

@@ -39,6 +39,7 @@ from cute_logger.storage.batches import codec
 from support.archives import pieces_in, until_archived
 from support.command import cute_here
 from support.data_folders import copied, facts_of, flip
+from support.extent import sampled_without
 from support.kafka import kafka
 from support.waiting import until
 
@@ -680,7 +681,7 @@ async def test_invalid_options_are_refused(words: str, message: str) -> None:
     assert (done.code, message in done.stderr) == (2, True), done.stderr
 
 
-@pytest.mark.parametrize("version", kept_archives.VERSIONS)
+@pytest.mark.parametrize("version", sampled_without(kept_archives.VERSIONS, "0.5.0"))
 async def test_archive_of_a_release_is_verified_and_replayed(site: Site, version: str) -> None:
     site.path = copied(f"archive-{version}", site.folder)
     verified = await site.cute("verify", "--json")

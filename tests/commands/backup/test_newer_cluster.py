@@ -37,6 +37,7 @@ from support.builds import (
     RELEASE_0_6,
     RELEASE_0_7,
     RELEASE_0_8,
+    RELEASE_0_9,
     command_of,
     held_at_level,
     next_release,
@@ -135,8 +136,13 @@ def lines_of(done: Finished, kind: str) -> list[list[str]]:
 
 @pytest.mark.parametrize(
     "release",
-    [*map(beyond_sample, (LEVEL_7, RELEASE_0_5, RELEASE_0_6)), RELEASE_0_7, RELEASE_0_8],
-    ids=["0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0"],
+    [
+        *map(beyond_sample, (LEVEL_7, RELEASE_0_5, RELEASE_0_6)),
+        RELEASE_0_7,
+        beyond_sample(RELEASE_0_8),
+        RELEASE_0_9,
+    ],
+    ids=["0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0"],
 )
 async def test_backup_by_a_release_has_the_whole_state_of_a_later_level(
     site: Deployment, newer: tuple[str, ...], release: Path

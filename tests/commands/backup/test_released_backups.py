@@ -25,13 +25,13 @@ from support.archives import following, until_archived
 from support.builds import command_of
 from support.command import cute_here
 from support.data_folders import copied, facts_of
-from support.extent import sampled
+from support.extent import sampled, sampled_without
 
 from ...node.conftest import leading, node_config
 
 NEWEST = [*BUILDS][-1]
 KEEP_ALL = "--keep=36500d"
-each_release = pytest.mark.parametrize("version", BUILDS)
+each_release = pytest.mark.parametrize("version", sampled_without(BUILDS, "0.5.0"))
 newest_in_sample = pytest.mark.parametrize("version", sampled(BUILDS, [NEWEST]))
 each_archive = pytest.mark.parametrize("version", sampled(archives.VERSIONS, [NEWEST]))
 
