@@ -11,12 +11,10 @@ from itertools import islice
 from typing import Final
 
 from .. import levels
-from ..engine.engine import Engine
 from ..engine.guards import (
     AppendCondition,
     Guard,
     StreamConditions,
-    Verdict,
     condition_failed,
     refuse_after_error,
     undecidable_refusal,
@@ -230,40 +228,6 @@ def _unreached_refusal(
         f" reached: its next offset is {stream.next_offset}"
     )
     return undecidable_refusal(detail, part_index, high_watermark=stream.next_offset)
-
-
-class ConfirmedRefusal:
-    """A refusal that needs no log entry, returned once a majority has confirmed this leader.
-
-    Otherwise a deposed leader that has not noticed yet would refuse based on stale state, as would
-    a leader that has not applied all committed entries.
-    """
-
-    def __init__(
-        self, engine: Engine, refusal: Callable[[], Refused | None], otherwise: Verdict
-    ) -> None:
-        """Start confirming leadership with a read barrier.
-
-        `otherwise` is the verdict if no majority confirms, or if `refusal` then returns None.
-        """
-        self._engine = engine
-        self._refusal = refusal
-        self._otherwise = otherwise
-        self._is_confirmed: bool | None = None
-        self._index = 0
-        engine.read_barrier(self._on_read_index)
-
-    def _on_read_index(self, index: int | None) -> None:
-        self._is_confirmed = index is not None
-        self._index = index or 0
-        self._engine.schedule_iteration()
-
-    def check(self) -> Refused | Verdict:
-        """Return the verdict on a command that is not a duplicate."""
-        if self._is_confirmed is None or self._engine.machine.applied_index < self._index:
-            return Verdict.WAIT
-        refusal = self._refusal() if self._is_confirmed else None
-        return refusal or self._otherwise
 
 
 def stale_offset_refusal(machine: StateMachine, command: Command) -> Refused | None:

@@ -55,7 +55,6 @@ from ..state.stream import stream_number
 from ..state.transactions import TxRecord
 from .batch_reads import resolve
 from .conditions import (
-    ConfirmedRefusal,
     build_guard,
     build_guard_inline,
     stale_offset_refusal,
@@ -402,8 +401,7 @@ class Writes:
             if knew_all and not refusal.retriable:
                 recheck = partial(unreached_refusal, machine, conditions)
                 final = recheck if recheck() is not None else partial(_constant_verdict, refusal)
-                confirmed = ConfirmedRefusal(self._engine, final, Verdict.RECHECK)
-                return self._guard_unless_duplicate(command, confirmed.check)
+                return self._guard_refusal(command, final, Verdict.RECHECK)
             # A new leader checked against a state that may lack entries: the refusal is not final.
             verdict = refusal if knew_all else Verdict.RECHECK
             return self._guard_unless_duplicate(command, lambda: verdict)
@@ -412,6 +410,17 @@ class Writes:
         self, command: Command, check_new: Callable[[], Refused | Verdict]
     ) -> UnlessDuplicate:
         return UnlessDuplicate(command, check_new, self._engine.machine, knows_all=self.knows_all)
+
+    def _guard_refusal(
+        self, command: Command, refusal: Callable[[], Refused | None], otherwise: Verdict
+    ) -> UnlessDuplicate:
+        """Return a guard for a command whose final `refusal` is expected.
+
+        Leadership is checked from now on, and not only once the command has left the queue.
+        """
+        guard = self._guard_unless_duplicate(command, lambda: refusal() or otherwise)
+        guard.leadership = self._engine.check_leadership()
+        return guard
 
     def knows_all(self) -> bool:
         """Return whether every entry that is not applied yet was proposed here, in this term."""
@@ -466,8 +475,7 @@ class Writes:
                 if not is_single:
                     raise stale
                 passed = partial(stale_offset_refusal, engine.machine, command)
-                confirmed = ConfirmedRefusal(engine, passed, otherwise)
-                pending.guard = self._guard_unless_duplicate(command, confirmed.check)
+                pending.guard = self._guard_refusal(command, passed, otherwise)
             elif isinstance(command, Transact) and self._is_generated_retry(command):
                 # In the log, it would make older commands refuse the archive (`replay_markers.py`).
                 pending.guard = self._guard_unless_duplicate(command, lambda: otherwise)

@@ -11,6 +11,9 @@ work.
 
 Other refusals before proposal take the same path (`UnlessDuplicate`), because the command may be a
 duplicate of one in flight.
+
+A guard's receipt or final refusal has no log entry whose commit would prove that this node still
+leads. So the batcher returns it only after a `LeadershipCheck`.
 """
 
 from __future__ import annotations
@@ -21,7 +24,7 @@ from enum import Enum, auto
 from typing import NamedTuple, TypeAlias
 
 from ...common.rate_limit import rate_limited
-from ..errors import ConditionFailed, Refused, unknown_stream
+from ..errors import ConditionFailed, NoLeader, Refused, unknown_stream
 from ..model.partitions import base_stream_name
 from ..model.types import NoRecord
 from ..state.commands import (
@@ -58,6 +61,40 @@ class Verdict(Enum):
     """
 
 
+class LeadershipCheck:
+    """A read barrier for an outcome that is taken from the state, without a log entry.
+
+    Without it, a deposed leader that has not noticed yet would respond from stale state, as would
+    a leader that has not applied all committed entries.
+    """
+
+    def __init__(self, machine: StateMachine, wake: Callable[[], None]) -> None:
+        self._machine = machine
+        self._wake = wake
+        self._has_ended = False
+        self._index: int | None = None
+
+    def on_read_index(self, index: int | None) -> None:
+        self._has_ended = True
+        self._index = index
+        self._wake()
+
+    def verdict(self) -> Verdict | Refused:
+        """Return HOLDS once the state has every write that was committed before the check."""
+        if not self._has_ended:
+            return Verdict.WAIT
+        if self._index is None:
+            return NoLeader("no majority confirmed this node as the leader")
+        return Verdict.HOLDS if self._machine.applied_index >= self._index else Verdict.WAIT
+
+
+def is_final(outcome: Verdict | FirstReceipt | Refused) -> bool:
+    """Return whether a guard's outcome ends the client's call."""
+    if isinstance(outcome, Refused):
+        return not outcome.retriable
+    return not isinstance(outcome, Verdict)
+
+
 class AppendCondition(NamedTuple):
     """A condition of an append, which may be part of a transaction."""
 
@@ -91,6 +128,8 @@ class Guard:
 
     `check` returns HOLDS only if no applied record and no command ahead of it violates a condition.
     """
+
+    leadership: LeadershipCheck | None = None
 
     def __init__(
         self,
@@ -207,6 +246,7 @@ class UnlessDuplicate:
     """
 
     cleared = 0
+    leadership: LeadershipCheck | None = None
 
     def __init__(
         self,
@@ -249,6 +289,7 @@ class SameStream:
     """A guard that lets a deletion pass only if its name still belongs to the intended stream."""
 
     cleared = 0
+    leadership: LeadershipCheck | None = None
 
     def __init__(
         self, name: str, stream_id: str, machine: StateMachine, *, knows_all: Callable[[], bool]
