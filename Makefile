@@ -30,7 +30,7 @@ PEER_LOADS := figures paths calls peers small many
 
 .PHONY: help up test test-core test-slow test-fast test-all lint docs site dist load figures \
 	peers-installed screenshots hours model chaos mutations \
-	contract fuzz kafka takeover properties saturation overload senders deployment constraints clean
+	contract fuzz kafka takeover linearizability properties saturation overload senders deployment constraints clean
 
 help:
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-11s %s\n", $$1, $$2 }' Makefile
@@ -136,6 +136,9 @@ kafka: $(STAMP)
 
 takeover: $(STAMP)
 	$(MODULE) campaigns.takeover $(BENCH)
+
+linearizability: $(STAMP)
+	$(MODULE) campaigns.linearizability $(BENCH)
 
 chaos: $(STAMP)
 	$(MODULE) campaigns.chaos $(BENCH)
