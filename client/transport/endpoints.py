@@ -25,6 +25,7 @@ from typing import Literal, TypeAlias, get_args
 from urllib.parse import urlsplit
 
 from ..arguments import checked_choice, checked_items
+from ..errors import NoLeader
 
 ReadFrom: TypeAlias = Literal["followers", "leader"]
 
@@ -324,6 +325,12 @@ class Endpoints:
     def is_leader_reachable(self) -> bool:
         """True if writes can go to the leader itself; else another node must forward them."""
         return self.reachable_leader is not None
+
+    def record_leader_hint(self, refusal: NoLeader) -> None:
+        """Remember the leader's address, if the refusal names it."""
+        leader, url = refusal.facts.get("leader"), refusal.facts.get("leader_http")
+        if isinstance(leader, str) and isinstance(url, str):
+            self.set_leader(leader, url)
 
     def set_leader(self, node: str, url: str) -> None:
         """Note that `node`, at `url`, is the leader."""

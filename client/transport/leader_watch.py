@@ -32,9 +32,11 @@ from dataclasses import dataclass
 from itertools import islice
 from time import monotonic
 
+from ..errors import CuteError, NotCaughtUp, ShuttingDown
 from ..models.cluster import ClusterInfo
 from .endpoints import Endpoints, base_url
 from .lifetime import Lifetime
+from .session import Session
 
 _log = logging.getLogger(__name__)
 
@@ -141,9 +143,9 @@ class LeaderWatch:
         ask: Callable[[str, float], Awaitable[ClusterInfo | None]],
         learn: Callable[[ClusterInfo], None],
         lifetime: Lifetime,
-        session_token: Callable[[], int],
+        session: Session,
     ) -> None:
-        self._session_token = session_token
+        self._session = session
         self.needs_discovery = endpoints.read_from is not None
         """True while a read should call `discover` first."""
         self._lifetime = lifetime
@@ -162,6 +164,15 @@ class LeaderWatch:
         self._doubted: set[str] = set()
         """Nodes that are set aside if their running probe fails."""
         self._asking: dict[str, asyncio.Task[None]] = {}
+
+    def watch_for_lag(self, waiting: Waiting, index: int, began: float) -> None:
+        """With `read_from`, have a read abandoned if its node is late to apply `index`.
+
+        Call this before `begin`.
+        """
+        if self._endpoints.read_from and not self._endpoints.has_applied(waiting.node, index):
+            waiting.index = index
+            waiting.committed_at = None if self._session.may_be_forged(index) else began
 
     def begin(self, waiting: Waiting) -> None:
         """Watch an attempt until `end`, and call its `give_up` if waiting is pointless."""
@@ -262,6 +273,14 @@ class LeaderWatch:
             with suppress(RuntimeError):  # the loop is closed
                 self._lifetime.loop.call_soon_threadsafe(self._probe_due_nodes, now)
 
+    def record_refusal(self, node: str, refusal: CuteError, given_index: int) -> None:
+        """Note that `node` cannot serve now, unless the caller's index may be the cause."""
+        if isinstance(refusal, NotCaughtUp) and self._session.may_be_forged(given_index):
+            return
+        self._endpoints.record_refusal(node, monotonic())
+        if isinstance(refusal, NotCaughtUp | ShuttingDown):
+            self._endpoints.suspend(node, monotonic())
+
     def check_node(self, node: str) -> None:
         """Probe `node`, and set it aside if it does not respond either."""
         self._doubted.add(node)
@@ -314,7 +333,7 @@ class LeaderWatch:
 
     async def _probe_node(self, node: str, timeout_s: float) -> None:
         self._steady_at.pop(node, None)
-        committed_index = self._session_token()
+        committed_index = self._session.index
         is_suspended = self._endpoints.is_suspended(node)
         try:
             if is_suspended:

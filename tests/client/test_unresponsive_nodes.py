@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from cute_logger.client import AsyncClient
-from cute_logger.client.transport import caller, leader_watch
+from cute_logger.client.transport import connections, leader_watch
 from cute_logger.client.transport.leader_watch import (
     LEADER_SILENT_S,
     SILENT_S,
@@ -170,7 +170,7 @@ async def test_idle_client_sends_no_probes(
 async def test_a_read_leaves_a_node_that_is_frozen(
     cluster: tuple[ScriptedNode, ScriptedNode], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(caller, "ATTEMPT_S", 600.0)
+    monkeypatch.setattr(connections, "ATTEMPT_S", 600.0)
     first, second = cluster
     async with AsyncClient([second.url, first.url]) as log:
         await log.cluster()

@@ -8,8 +8,8 @@ from time import monotonic
 import pytest
 
 from cute_logger.client import Client
-from cute_logger.client.blocking.direct import DirectHttp
-from cute_logger.client.transport import caller, endpoints
+from cute_logger.client.transport import caller, connections, endpoints
+from cute_logger.client.transport.direct import DirectHttp
 from cute_logger.testing.cluster import ProcessCluster
 
 DEADLINE_S = 60
@@ -18,7 +18,9 @@ DEADLINE_S = 60
 async def test_direct_reads_follow_read_from_and_leave_a_frozen_node(
     cluster: ProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(caller, "ATTEMPT_S", 2 * DEADLINE_S)  # only the leader watch ends a wait
+    monkeypatch.setattr(
+        connections, "ATTEMPT_S", 2 * DEADLINE_S
+    )  # only the leader watch ends a wait
     monkeypatch.setattr(endpoints, "FAR_S", DEADLINE_S)
     send, used = DirectHttp.read, []
 

@@ -8,7 +8,7 @@ import signal
 import pytest
 
 from cute_logger.client import AsyncClient, Client
-from cute_logger.client.transport import caller
+from cute_logger.client.transport import connections
 from cute_logger.node.http.relay.messages import APPEND_BYTES_MAX
 from cute_logger.testing.cluster import ProcessCluster
 from support.extent import beyond_sample
@@ -32,7 +32,7 @@ async def until_another_leads(cluster: ProcessCluster, frozen: str, asked: str) 
 async def test_client_fails_over_from_a_frozen_leader(
     cluster: ProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(caller, "ATTEMPT_S", WAITS_S)
+    monkeypatch.setattr(connections, "ATTEMPT_S", WAITS_S)
     frozen = await cluster.leader()
     values = [b"%d" % number for number in range(8)]
     async with AsyncClient(cluster.urls) as log:
@@ -80,7 +80,7 @@ async def test_follower_does_not_wait_for_a_frozen_leader(
 async def test_blocking_client_fails_over_with_every_append_once_and_in_order(
     cluster: ProcessCluster, monkeypatch: pytest.MonkeyPatch, fault: signal.Signals
 ) -> None:
-    monkeypatch.setattr(caller, "ATTEMPT_S", WAITS_S)
+    monkeypatch.setattr(connections, "ATTEMPT_S", WAITS_S)
     leader = await cluster.leader()
     with Client(cluster.urls, timeout=SOON_S) as log:
         log.create_stream("s")
@@ -92,7 +92,7 @@ async def test_blocking_client_fails_over_with_every_append_once_and_in_order(
             for _ in range(10_000):
                 assert log.produce("s", b"%d" % count).first_offset == count
                 count += 1
-                if log._client._caller._direct._idle:
+                if log._client._caller._connections._direct._idle:
                     return
             raise AssertionError("no direct connection")
 

@@ -52,7 +52,7 @@ async def test_clients_use_frames_and_http_over_tls(node, folder) -> None:
         receipt = await log.produce("orders", b"x" * 300_000)
         (record,) = await log.read("orders", offset=receipt.first_offset)
         assert record.value == b"x" * 300_000
-        assert log._caller._framed._connections, "appends went by HTTP"
+        assert log._caller._connections.framed._connections, "appends went by HTTP"
 
 
 async def test_large_page_of_batches_is_encrypted(node, folder) -> None:
@@ -149,7 +149,7 @@ async def test_client_trusts_a_ca_added_while_it_runs(node, folder, tmp_path) ->
         for name in ("n1.pem", "n1-key.pem", "ca.pem"):
             (folder / name).write_bytes((tmp_path / "new" / name).read_bytes())
         node.context.certificates.check()
-        for connection in [*log._caller._framed._connections.values()]:
+        for connection in [*log._caller._connections.framed._connections.values()]:
             connection.abort()
         await log.produce("orders", b"x")
         async with AsyncClient(node.config.http_url, ca=tmp_path / "new" / "ca.pem") as newer:
@@ -170,7 +170,7 @@ async def test_new_files_are_used_for_new_connections(node, folder, monkeypatch,
     async with AsyncClient(node.config.http_url, ca=folder / "ca.pem") as log:
         await log.create_stream("orders")
         await log.produce("orders", b"before")
-        (connection,) = log._caller._framed._connections.values()
+        (connection,) = log._caller._connections.framed._connections.values()
         (folder / "n1.pem").write_bytes(b"half a certifica")
         with caplog.at_level(logging.INFO):
             node.context.certificates.check()
@@ -182,7 +182,7 @@ async def test_new_files_are_used_for_new_connections(node, folder, monkeypatch,
             assert caplog.messages[-1] == "new certificates are in use"
         assert await certificate_of(node, folder) != before
         await log.produce("orders", b"after")
-        assert [*log._caller._framed._connections.values()] == [connection]
+        assert [*log._caller._connections.framed._connections.values()] == [connection]
 
 
 async def test_mismatched_certificate_and_key_are_reported_until_fixed(

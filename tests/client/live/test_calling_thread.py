@@ -29,9 +29,8 @@ from cute_logger.client import (
     Unauthenticated,
     UnknownStream,
 )
-from cute_logger.client.blocking import direct
 from cute_logger.client.producer import producer_pool
-from cute_logger.client.transport import caller, leader_watch
+from cute_logger.client.transport import connections, direct, leader_watch
 from support.certificates import HOST, certified, settings_of
 from support.extent import extent
 from support.ports import free_ports
@@ -132,15 +131,17 @@ class Setup:
 def connect_directly(log: Client) -> None:
     for _ in range(10_000):
         log.produce("warm", b"x", create=True)
-        if log._client._caller._direct._idle:
+        if log._client._caller._connections._direct._idle:
             return
     raise AssertionError("no direct connection")
 
 
 @pytest.fixture
 async def unstarted(start_node: Any, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Setup]:
-    monkeypatch.setattr(caller, "WAITED_S", DEADLINE_S)  # no response is late on a busy machine
-    monkeypatch.setattr(caller, "ATTEMPT_S", DEADLINE_S)
+    monkeypatch.setattr(
+        connections, "WAITED_S", DEADLINE_S
+    )  # no response is late on a busy machine
+    monkeypatch.setattr(connections, "ATTEMPT_S", DEADLINE_S)
     monkeypatch.setattr(direct, "REOPEN_S", 0.0)
     async with AsyncExitStack() as stack:
         yield Setup(stack, start_node)
@@ -154,7 +155,7 @@ async def setup(unstarted: Setup) -> Setup:
 
 @pytest.fixture
 def impatient(monkeypatch: pytest.MonkeyPatch, unstarted: Setup) -> None:
-    monkeypatch.setattr(caller, "WAITED_S", 0.02)
+    monkeypatch.setattr(connections, "WAITED_S", 0.02)
 
 
 async def test_appends_and_refusals_need_no_thread_switch(setup: Setup) -> None:
@@ -230,7 +231,7 @@ async def test_late_response_is_awaited_without_sending_again(setup: Setup, impa
     setup.relay.passes.set()
     assert not (await appending).duplicate
     assert setup.relay.requests.count(b"held") == 1
-    assert log._client._caller._direct._idle
+    assert log._client._caller._connections._direct._idle
 
 
 async def test_lost_response_is_retried_under_the_same_sequence(setup: Setup) -> None:
@@ -270,7 +271,7 @@ async def test_deadline_leaves_the_outcome_unknown_and_the_sequence_unused(setup
 async def test_connection_that_closed_while_idle_leaves_a_refusal_certain(setup: Setup) -> None:
     log = await setup.client()
     setup.relay.cut()
-    framed = log._client._caller._framed
+    framed = log._client._caller._connections.framed
     await until(lambda: not framed.is_open(setup.url, log._client._caller.session.cluster))
     await until(lambda: not setup.relay.open)
     with pytest.raises(UnknownStream):
@@ -283,7 +284,7 @@ async def test_close_from_another_thread_leaves_the_outcome_unknown(
     setup: Setup, monkeypatch: pytest.MonkeyPatch, has_moved: bool
 ) -> None:
     log = await setup.client()
-    monkeypatch.setattr(caller, "WAITED_S", 0.01 if has_moved else 0.5)
+    monkeypatch.setattr(connections, "WAITED_S", 0.01 if has_moved else 0.5)
     appending = await setup.held(lambda: log.produce("s", b"held"))
     await until(lambda: setup.moves >= has_moved)
     await in_thread(log.close)
@@ -384,7 +385,7 @@ async def test_signal_handler_may_raise_or_append_at_any_point(
                 assert kind is None, f"the interrupt at step {step} was swallowed"
             assert log._client._caller.lifetime.calling_thread is None
             append(b"after %d" % step)
-            if not log._client._caller._direct._idle:
+            if not log._client._caller._connections._direct._idle:
                 connect_directly(log)
 
     await in_thread(sweep)
@@ -415,7 +416,7 @@ async def test_refusal_raised_by_a_signal_handler_does_not_cost_the_next_record(
                     return
             acknowledged.append(value := b"after %d" % step)
             log.produce("s", value)
-            if not log._client._caller._direct._idle:
+            if not log._client._caller._connections._direct._idle:
                 connect_directly(log)
 
     await in_thread(sweep)
@@ -445,7 +446,7 @@ log = Client(sys.argv[1])
 def append(name):
     for _ in range(10_000):
         log.produce("warm", b"x", create=True)
-        if log._client._caller._direct._idle:
+        if log._client._caller._connections._direct._idle:
             break
     for number in range(10):
         assert not log.produce("s", f"{name} {number}", create=True).duplicate

@@ -26,7 +26,7 @@ from cute_logger.client import (
     Unauthenticated,
     UnknownKey,
 )
-from cute_logger.client.transport import caller
+from cute_logger.client.transport import connections
 from cute_logger.common.headers import to_mapping
 from support.certificates import certified, settings_of
 from support.extent import extent
@@ -53,7 +53,7 @@ READS: dict[str, Callable[[Client, bytes], Any]] = {
 
 def connect_directly(log: Client, nodes: int = 1) -> None:
     deadline = monotonic() + DEADLINE_S
-    pools = log._client._caller._direct_reads.pools
+    pools = log._client._caller._connections._direct_reads.pools
     while sum(bool(pool._idle) for pool in [*pools.values()]) < nodes:
         assert monotonic() < deadline, "no direct connection"
         log.read("s")
@@ -152,7 +152,7 @@ async def test_close_from_another_thread_ends_the_read(
     setup: Setup, monkeypatch: pytest.MonkeyPatch, has_moved: bool
 ) -> None:
     log = await reader(setup)
-    monkeypatch.setattr(caller, "WAITED_S", 0.01 if has_moved else 0.5)
+    monkeypatch.setattr(connections, "WAITED_S", 0.01 if has_moved else 0.5)
     reading = await setup.held(lambda: log.get("s", "held"))
     await until(lambda: setup.moves >= has_moved)
     await in_thread(log.close)
@@ -309,7 +309,8 @@ def read(offset):
     for _ in range(10):
         assert log.read("s", offset)[0].offset == offset
 def connect():
-    while not any(pool._idle for pool in log._client._caller._direct_reads.pools.values()):
+    pools = log._client._caller._connections._direct_reads.pools
+    while not any(pool._idle for pool in pools.values()):
         read(0)
 connect()
 """

@@ -25,14 +25,14 @@ import msgspec
 from ..platforms import has_poll
 from ..protocol import frames
 from ..protocol.frames import Frame, MalformedFrame, ProblemResponse, ReceiptResponse
-from ..transport import http
-from ..transport.connecting import CONNECT_TIMEOUT_S, connected_socket
-from ..transport.failures import NoResponse
-from ..transport.framed import IDLE_S, SILENT_S
-from ..transport.response_parser import ResponseParser
-from ..transport.trust import current_tls_context
+from . import http
+from .connecting import CONNECT_TIMEOUT_S, connected_socket
+from .failures import NoResponse
+from .framed import IDLE_S, SILENT_S
+from .response_parser import ResponseParser
+from .trust import current_tls_context
 
-_log = logging.getLogger("cute_logger.client.transport.direct")  # the released name
+_log = logging.getLogger(__name__)
 
 BATCH_BYTES_MAX: Final = 64 * 1024
 """Largest batch that is sent directly. For larger ones the thread switch is a small cost."""

@@ -1,0 +1,304 @@
+"""Sending one attempt to a given node, over the kind of connection that suits it."""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from collections.abc import Awaitable
+from time import monotonic
+from typing import TypeAlias, TypeVar
+
+from ..errors import (
+    ClientUnusable,
+    CuteError,
+    NoLeader,
+    Refused,
+)
+from ..protocol import wire
+from ..protocol.frames import ProblemResponse
+from .call import Call
+from .direct import BATCH_BYTES_MAX, DirectConnection, DirectPool, DirectReads
+from .endpoints import Endpoints
+from .failures import NoResponse
+from .framed import error_from_frame
+from .framed_pool import FramedPool, FramedResponse
+from .http import HttpPool, HttpResponse, build_response, parse_destination
+from .leader_watch import LAG_S, WAITED_S, LeaderWatch, Waiting
+from .lifetime import Lifetime
+from .retry import Attempts
+from .session import Session
+
+ATTEMPT_S = 10.0
+"""Longest wait for a response, besides the time to send the body and a long poll's wait. An
+idempotent call is abandoned sooner if probes show that waiting is pointless (`leader_watch.py`).
+"""
+BODY_BYTES_PER_S = 2 * 1024 * 1024
+SERVER_SHARE = 0.8
+"""Fraction of an attempt's time that the node may use, so that its response still arrives."""
+
+T = TypeVar("T")
+Response: TypeAlias = HttpResponse | FramedResponse
+
+
+class Connections:
+    """A client's four pools: HTTP and framed, each for the event loop and for a calling thread.
+
+    It chooses no node, and retries no failure.
+    """
+
+    def __init__(
+        self,
+        endpoints: Endpoints,
+        session: Session,
+        lifetime: Lifetime,
+        watch: LeaderWatch,
+        *,
+        trust: ssl.SSLContext | None,
+        token: str | None,
+    ) -> None:
+        self._endpoints = endpoints
+        self._session = session
+        self._lifetime = lifetime
+        self._watch = watch
+        self._http = HttpPool(trust, token)
+        self.framed = FramedPool(trust, token)
+        self._direct = DirectPool(trust, token, DirectConnection)
+        self._direct_reads = DirectReads(trust)
+
+    def send(self, call: Call, node: str, attempts: Attempts) -> Awaitable[Response]:
+        """Send one attempt to `node`, and return its response.
+
+        Raises NotSent, NoResponse, BatchTooLarge; ClientUnusable after `close`.
+        """
+        if self._lifetime.is_off_loop():
+            return self._request_directly(call, node, attempts)
+        return self._watched(self._request(call, node, attempts), call, node)
+
+    async def _watched(
+        self, request: Awaitable[T], call: Call, node: str, sent: tuple[float, int] | None = None
+    ) -> T:
+        """Await `request`; if `call` is idempotent, let `LeaderWatch` abort the wait when `node`
+        appears to be stuck. Raises NotSent, NoResponse.
+
+        `sent` is the time and the known term at which the request was sent, if it already is.
+        """
+        if not call.repeatable:
+            return await request
+        began, term = sent or (monotonic(), self._endpoints.term)
+        task = asyncio.current_task(self._lifetime.loop)
+        assert task is not None
+        cancellations = task.cancelling()
+        reasons: list[str] = []
+
+        def abandon(reason: str) -> None:
+            reasons.append(reason)
+            task.cancel()
+
+        is_held = call.wait_s > 0 and not call.writes
+        waiting = Waiting(node, began + call.wait_s, term, call.writes, abandon, is_held)
+        if self._endpoints.read_from and call.is_read:
+            waiting.is_held = True
+            waiting.needs_leader_index = call.query.get("consistency") == "linearizable"
+            self._watch.watch_for_lag(waiting, max(self._session.index, call.given_index), began)
+        self._watch.begin(waiting)
+        try:
+            return await request
+        except asyncio.CancelledError:
+            if not reasons or task.cancelling() > cancellations + 1:
+                raise
+            self.framed.drop_if_silent(node, began)
+            raise NoResponse(*reasons) from None
+        finally:
+            self._watch.end(waiting)
+            if reasons:
+                task.uncancel()
+
+    async def _request_directly(self, call: Call, node: str, attempts: Attempts) -> Response:
+        """Send `call` from the calling thread if the direct connection can take it, and otherwise
+        from the event loop. Raises NotSent, NoResponse.
+        """
+        if call.is_inline:
+            direct = await self._read_directly(call, node, attempts)
+            return direct or await self._read_on_loop(call, node, attempts)
+        cluster = attempts.cluster or self._session.cluster
+        is_small = call.framed is not None and len(call.body or b"") <= BATCH_BYTES_MAX
+        is_direct = is_small and self._endpoints.may_lead(node)
+        response = await self._append_directly(call, node, attempts, cluster) if is_direct else None
+        if response is not None and not isinstance(response.failure(), NoLeader):
+            return response
+        await self._lifetime.switch_to_loop()
+        if response is None:
+            if is_direct and self.framed.is_open(node, cluster):
+                self._direct.open_soon(node)
+            return await self._watched(self._request(call, node, attempts), call, node)
+        if self._must_forward(response.failure()):
+            return await self._watched(self.send_http(call, node, attempts), call, node)
+        return response
+
+    async def _read_directly(
+        self, call: Call, node: str, attempts: Attempts
+    ) -> HttpResponse | None:
+        """Send a read over the direct connection to `node`; return None if there is none, or it
+        ends at once. Raises NotSent, NoResponse.
+        """
+        began, term = monotonic(), self._endpoints.term
+        pool = self._direct_reads.pools.get(node)
+        if pool is None or (connection := pool.take_idle(node, None, began)) is None:
+            return None
+        try:
+            timeout_s = self._timeout_s(call, attempts)
+            method, target, headers, body = self._http_request(call, attempts, timeout_s)
+            destination = parse_destination(self._endpoints.with_password(node))
+            head = self._http.encode_head(method, destination, target, headers, body)
+            wait_s = min(LAG_S if self._endpoints.read_from else WAITED_S, timeout_s)
+            try:
+                received = connection.read(head + (body or b""), wait_s)
+            except NoResponse:
+                return None  # the node may have closed it while it was idle
+            if received is None:
+                await self._lifetime.switch_to_loop()
+                late = connection.response(timeout_s)
+                received = await self._watched(late, call, node, (began, term))
+        finally:
+            pool.release(connection)
+        if received.status == 429 and not received.is_persistent:
+            return None  # the node has too many connections, but the loop's may be open
+        response = build_response(destination.url, received)
+        self._endpoints.record_fitness(node, response.headers.get(wire.UNFIT_HEADER))
+        return response
+
+    async def _read_on_loop(self, call: Call, node: str, attempts: Attempts) -> HttpResponse:
+        """Send a read that no direct connection could take. Raises NotSent, NoResponse."""
+        await self._lifetime.switch_to_loop()
+        response = await self._watched(self.send_http(call, node, attempts), call, node)
+        await self._direct_reads.record_miss(node, self._endpoints.urls)
+        return response
+
+    async def _append_directly(
+        self, call: Call, node: str, attempts: Attempts, cluster: str | None
+    ) -> FramedResponse | None:
+        """Send an append over the direct connection; return None, with nothing sent, if that does
+        not lead to `node`. Raises NoResponse.
+        """
+        assert call.framed is not None
+        assert call.body is not None
+        began, term = monotonic(), self._endpoints.term
+        connection = self._direct.take_idle(node, cluster, began)
+        if connection is None:
+            return None
+        try:
+            timeout_s = self._timeout_s(call, attempts)
+            head = call.framed.head(_server_timeout_ms(timeout_s))
+            if not connection.fits(head, call.body):
+                return None
+            # Set until the node refuses: a signal handler may raise a refusal of its own.
+            was_unanswered, attempts.unanswered = attempts.unanswered, True
+            response = connection.append(head, call.body, min(WAITED_S, timeout_s))
+            if response is None:
+                try:
+                    await self._lifetime.switch_to_loop()
+                except ClientUnusable as error:
+                    raise NoResponse(error.detail) from None
+                try:
+                    late = connection.response(timeout_s)
+                    response = await self._watched(late, call, node, (began, term))
+                except NoResponse:
+                    self.framed.drop_if_silent(node, began)  # the retry would use that one
+                    raise
+            if isinstance(response, ProblemResponse) and isinstance(
+                error_from_frame(response), Refused
+            ):
+                attempts.unanswered = was_unanswered
+            return FramedResponse.from_frame(node, response, connection.cluster)
+        finally:
+            self._direct.release(connection)
+
+    async def _request(self, call: Call, node: str, attempts: Attempts) -> Response:
+        """Send an append as a frame if the node may be the leader, else over HTTP.
+
+        Raises NotSent, NoResponse.
+        """
+        if call.framed is not None and self._endpoints.may_lead(node):
+            assert call.body is not None
+            timeout_s = self._timeout_s(call, attempts)
+            response = await self.framed.append(
+                node,
+                call.framed,
+                call.body,
+                cluster=attempts.cluster or self._session.cluster,
+                timeout_s=timeout_s,
+                timeout_ms=_server_timeout_ms(timeout_s),
+            )
+            if response is not None and not self._must_forward(response.failure()):
+                return response
+            # Over HTTP the node waits for a leader, and forwards the append.
+        return await self.send_http(call, node, attempts)
+
+    def _must_forward(self, failure: CuteError | None) -> bool:
+        """Return whether a refused framed append must be resent over HTTP, so that the node
+        forwards it to the leader.
+
+        That is the case if the node knows no leader yet, or names one that this client has not
+        reached.
+        """
+        if not isinstance(failure, NoLeader):
+            return False
+        self._endpoints.record_leader_hint(failure)
+        return not self._endpoints.is_leader_reachable
+
+    def _timeout_s(self, call: Call, attempts: Attempts) -> float:
+        wanted_s = ATTEMPT_S + call.wait_s + len(call.body or b"") / BODY_BYTES_PER_S
+        return max(0.001, min(wanted_s, attempts.deadline - monotonic()))
+
+    def _http_request(
+        self, call: Call, attempts: Attempts, timeout_s: float
+    ) -> tuple[str, str, dict[str, str], bytes | None]:
+        """Return the method, target, headers and body of an attempt."""
+        query = dict(call.query)
+        if self.sends_token(call):
+            query["after"] = max(self._session.index, call.given_index) or None
+        if call.tells_timeout:
+            query["timeout_ms"] = _server_timeout_ms(timeout_s)
+        headers = {"Accept": wire.MSGPACK, **call.headers}
+        cluster = attempts.cluster or self._session.cluster
+        if cluster is not None:
+            headers[wire.CLUSTER_HEADER] = cluster
+        method, address, body = call.method, call.path + wire.build_query(query), call.body
+        if method == "QUERY" or (method == "GET" and len(address) > wire.ADDRESS_BYTES_MAX):
+            method, address, body = "QUERY", call.path, wire.build_query(query)[1:].encode()
+            headers["Content-Type"] = wire.FORM
+        elif call.body is not None:
+            headers["Content-Type"] = call.content_type
+        return method, address, headers, body
+
+    async def send_http(self, call: Call, node: str, attempts: Attempts) -> HttpResponse:
+        """Send `call` from the event loop, unwatched. Raises NotSent, NoResponse."""
+        timeout_s = self._timeout_s(call, attempts)
+        method, address, headers, body = self._http_request(call, attempts, timeout_s)
+        url = self._endpoints.with_password(node)
+        response = await self._http.request(
+            method, url, address, headers=headers, body=body, timeout_s=timeout_s
+        )
+        self._endpoints.record_fitness(node, response.headers.get(wire.UNFIT_HEADER))
+        return response
+
+    def sends_token(self, call: Call) -> bool:
+        """Return whether the call's `after` is raised to the session token."""
+        if self._endpoints.read_from is None:
+            return call.needs_session_token
+        return "after" in call.query and not call.is_after_position
+
+    def is_waiting(self, path: str) -> bool:
+        """Return whether requests for `path` are in flight, all on open and silent connections."""
+        return self._http.is_waiting(path)
+
+    async def close(self) -> None:
+        await self._direct.close()
+        await self._direct_reads.close()
+        await self.framed.close()
+        await self._http.close()
+
+
+def _server_timeout_ms(timeout_s: float) -> int:
+    """Return the `timeout_ms` to send to the node: `SERVER_SHARE` of the attempt's timeout."""
+    return min(60_000, int(timeout_s * SERVER_SHARE * 1000)) or 1
