@@ -91,12 +91,14 @@ class PushedPages:
             if self._subscription is None or offset is None or offset != self._next_offset:
                 self.close()
                 after = self._required_index() or max(session.index, self._min_index)
-                self._subscription = await self._caller.follow(
+                self._subscription = await self._caller.subscriptions.follow(
                     self.stream, offset, after or None, self._stream_id
                 )
                 if self._subscription is None:
                     return None
-            head, batches = self._rest or await self._caller.next_page(self._subscription, after)
+            head, batches = self._rest or await self._caller.subscriptions.next_page(
+                self._subscription, after
+            )
             warn_of_partitions(self.stream, head.partitions, self._caller.partitioned)
             page = _decode_page(self.stream, head, batches)
             self._rest = None
@@ -115,7 +117,7 @@ class PushedPages:
             raise
         self._next_offset = page.next_offset
         session.advance(page.index)
-        if self._subscription is not None and self._caller.has_better_node(
+        if self._subscription is not None and self._caller.subscriptions.has_better_node(
             self._subscription, self.stream
         ):
             self.close()

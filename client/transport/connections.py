@@ -244,7 +244,7 @@ class Connections:
         if not isinstance(failure, NoLeader):
             return False
         self._endpoints.record_leader_hint(failure)
-        return not self._endpoints.is_leader_reachable
+        return self._endpoints.reachable_leader is None
 
     def _timeout_s(self, call: Call, attempts: Attempts) -> float:
         wanted_s = ATTEMPT_S + call.wait_s + len(call.body or b"") / BODY_BYTES_PER_S

@@ -1,7 +1,7 @@
 """The leader watch: background probes that find the leader and the reachable nodes.
 
-While the client is in use, one node is asked for the members periodically, and nodes that were set
-aside are probed (`endpoints.py`).
+While the client is in use, one node is asked for the members periodically, and unavailable nodes
+are probed (`endpoints.py`).
 
 A missing response may mean that the node hangs, or that it is busy. To tell these apart, all nodes
 are probed while an attempt is slow: one probe per node at a time, however many attempts wait. An
@@ -34,9 +34,11 @@ from time import monotonic
 
 from ..errors import CuteError, NotCaughtUp, ShuttingDown
 from ..models.cluster import ClusterInfo
-from .endpoints import Endpoints, base_url
+from . import selection
+from .endpoints import Endpoints, Probe
 from .lifetime import Lifetime
 from .session import Session
+from .urls import base_url
 
 _log = logging.getLogger(__name__)
 
@@ -45,9 +47,11 @@ WAITED_S = 0.25
 PERIOD_S = 0.1
 """Shortest time between two probes of a node."""
 STEADY_PERIOD_S = 0.4
-"""The same while no change of leader is in sight. It is below the default election timeout."""
+"""Shortest time between two probes of a node while the leader is stable. It is below the default
+election timeout.
+"""
 DOUBT_MS = 150
-"""Time without a heartbeat, or a response of the leader's disk, that may precede such a change."""
+"""Time without a heartbeat, or a response of the leader's disk, that may precede an election."""
 WAKE_S = 1.0
 """Shortest time after which a calling thread wakes the event loop to start the probes that are due.
 """
@@ -162,7 +166,7 @@ class LeaderWatch:
         self._looked_around_at = float("-inf")
         self._poll_checks: asyncio.Task[None] | None = None
         self._doubted: set[str] = set()
-        """Nodes that are set aside if their running probe fails."""
+        """Nodes that become unavailable if their running probe fails."""
         self._asking: dict[str, asyncio.Task[None]] = {}
 
     def watch_for_lag(self, waiting: Waiting, index: int, began: float) -> None:
@@ -195,7 +199,7 @@ class LeaderWatch:
         began = monotonic()
         deadline = began + min(timeout_s, DISCOVERY_S)
         # One URL at a time: as for any call, the first that responds determines the cluster.
-        for node in self._endpoints.candidates(leader_first=False):
+        for node in selection.candidates(self._endpoints):
             if self._heard_at or self._lifetime.is_over or monotonic() >= deadline:
                 break
             self._start_probe(node, RESPONSE_S)
@@ -214,7 +218,8 @@ class LeaderWatch:
             polls = [each for each in self._waiting if _is_long_poll(each)]
             if not polls:
                 break
-            nodes = set(filter(self._endpoints.has_other_fit_node, {each.node for each in polls}))
+            polled = {poll.node for poll in polls}
+            nodes = {node for node in polled if selection.has_other_fit_node(self._endpoints, node)}
             for node in nodes:
                 self._start_probe(node, SILENT_S)
             await asyncio.sleep(WAITED_S)
@@ -238,7 +243,7 @@ class LeaderWatch:
         endpoints = self._endpoints
         if endpoints.has_applied(waiting.node, waiting.index):
             return
-        if endpoints.has_other_fit_node(waiting.node):
+        if selection.has_other_fit_node(endpoints, waiting.node):
             leader = endpoints.reachable_leader if waiting.committed_at is None else None
             self._start_probe(leader or waiting.node, SILENT_S)
 
@@ -257,7 +262,7 @@ class LeaderWatch:
                     self._schedule_lag_check(waiting)
             elif waiting.node == node and info.applied_index < waiting.index:
                 is_overdue = asked_at >= waiting.committed_at + LAG_S - TIMER_SLACK_S
-                if is_overdue and self._endpoints.has_other_fit_node(node):
+                if is_overdue and selection.has_other_fit_node(self._endpoints, node):
                     del self._waiting[waiting]
                     waiting.give_up(f"it has not applied index {waiting.index}")
 
@@ -279,17 +284,16 @@ class LeaderWatch:
             return
         self._endpoints.record_refusal(node, monotonic())
         if isinstance(refusal, NotCaughtUp | ShuttingDown):
-            self._endpoints.suspend(node, monotonic())
+            self._endpoints.exclude_from_reads(node, monotonic())
 
     def check_node(self, node: str) -> None:
-        """Probe `node`, and set it aside if it does not respond either."""
+        """Probe `node`, and mark it as unavailable if it does not respond either."""
         self._doubted.add(node)
         self._start_probe(node, SILENT_S)
 
     def probe_unconfirmed(self) -> None:
-        """If all nodes are set aside, probe the learnt ones that have never responded."""
-        candidates = self._endpoints.candidates(leader_first=True)
-        for node in islice(filter(self._endpoints.is_unconfirmed, candidates), ASKED_MAX):
+        """If all nodes are unavailable, probe the learnt ones that have never responded."""
+        for node in selection.unconfirmed_nodes(self._endpoints)[:ASKED_MAX]:
             self._start_probe(node, RESPONSE_S)
 
     def _probe_due_nodes(self, now: float) -> None:
@@ -313,7 +317,7 @@ class LeaderWatch:
             return
         now, late_at = monotonic(), WAITED_S + min(waiting.since for waiting in self._waiting)
         if now >= late_at and len(self._endpoints.urls) > 1:
-            best = self._endpoints.candidates(leader_first=True)
+            best = selection.candidates(self._endpoints, leader_first=True)
             everybody = dict.fromkeys([*best, *self._endpoints.urls])
             spared = self._spared_nodes(now)
             for node in islice(everybody, ASKED_MAX):
@@ -334,9 +338,9 @@ class LeaderWatch:
     async def _probe_node(self, node: str, timeout_s: float) -> None:
         self._steady_at.pop(node, None)
         committed_index = self._session.index
-        is_suspended = self._endpoints.is_suspended(node)
+        is_excluded = self._endpoints.is_excluded_from_reads(node)
         try:
-            if is_suspended:
+            if is_excluded:
                 await asyncio.sleep(LAG_S / 2)  # its time to apply `committed_index`
             began = monotonic()
             info = await self._ask(node, timeout_s)
@@ -345,30 +349,24 @@ class LeaderWatch:
             if node in self._doubted:
                 self._endpoints.record_failure(node, monotonic())
             else:
-                self._endpoints.is_still_avoided(node, monotonic())
+                self._endpoints.record_probe_failure(node, monotonic())
             return
         finally:
             del self._asking[node]
             self._doubted.discard(node)
         now = self._heard_at[node] = monotonic()
-        is_lonely = info is not None and info.leader is None
-        self._endpoints.is_reachable(node, now, is_lonely=is_lonely)
-        own = [each.behind_ms or 0 for each in info.nodes if each.id == info.node] if info else []
-        self._endpoints.record_latency(node, now - began, max(own, default=0))
-        if info is not None:
-            self._learn(info)
-            is_drained = any(each.drained for each in info.nodes if each.id == info.node)
-            self._endpoints.record_identity(node, info.node, is_drained=is_drained)
-            self._endpoints.record_applied(node, info.applied_index)
-            if is_suspended and info.applied_index >= committed_index and _has_contact(info):
-                self._endpoints.resume(node, now)
-            self._abandon_lagging(node, info, began)
-            if _is_steady(info):
-                self._steady_at[node] = began
-            gone = [each.id for each in info.nodes if (each.last_seen_ms or 0) >= NO_CONTACT_MS]
-            unheard = [_url_in(info, each) for each in gone]
-            self._abandon_stalled(View(node, info.term, _url_in(info, info.leader), unheard), now)
-            self._probe_due_nodes(now)  # the view may list new nodes
+        probe = probe_from(info, now - began, committed_index if is_excluded else None)
+        self._endpoints.record_probe(node, probe, now)
+        if info is None:
+            return
+        self._learn(info)
+        self._abandon_lagging(node, info, began)
+        if _is_steady(info):
+            self._steady_at[node] = began
+        gone = [member.id for member in info.nodes if (member.last_seen_ms or 0) >= NO_CONTACT_MS]
+        unheard = [_url_in(info, name) for name in gone]
+        self._abandon_stalled(View(node, info.term, _url_in(info, info.leader), unheard), now)
+        self._probe_due_nodes(now)  # the view may list new nodes
 
     def _abandon_stalled(self, view: View, now: float) -> None:
         for waiting in list(self._waiting):
@@ -387,6 +385,26 @@ class LeaderWatch:
         for task in asking:
             task.cancel()
         await asyncio.gather(*asking, return_exceptions=True)
+
+
+def probe_from(info: ClusterInfo | None, latency_s: float, needed_index: int | None) -> Probe:
+    """Return the facts about a node in its own view of the cluster.
+
+    `needed_index` is the Raft index that ends its exclusion from reads; None if it is not excluded.
+    """
+    if info is None:
+        return Probe(latency_s)
+    own = [member for member in info.nodes if member.id == info.node]
+    has_index = needed_index is not None and info.applied_index >= needed_index
+    return Probe(
+        latency_s,
+        info.node,
+        info.applied_index,
+        behind_ms=max((member.behind_ms or 0 for member in own), default=0),
+        knows_no_leader=info.leader is None,
+        is_drained=any(member.drained for member in own),
+        has_caught_up=has_index and _has_contact(info),
+    )
 
 
 def _is_steady(info: ClusterInfo) -> bool:

@@ -134,7 +134,7 @@ def async_command(command: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, T
 
 def server_urls(server: str | None) -> list[str]:
     """Return the URLs from `--server`, CUTE_SERVER or the default, in that order."""
-    from ...client.transport.endpoints import split_urls
+    from ...client.transport.urls import split_urls
 
     group_server = click.get_current_context().find_root().obj
     text = server or group_server or os.environ.get("CUTE_SERVER") or DEFAULT_SERVERS

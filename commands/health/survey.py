@@ -19,8 +19,8 @@ from cute_logger.client.api.reads import ReadCalls
 from cute_logger.client.errors import ClusterUnreachable, CuteError
 from cute_logger.client.models.cluster import ClusterInfo, NodeInfo
 from cute_logger.client.models.groups import GroupInfo
-from cute_logger.client.transport.endpoints import without_password
 from cute_logger.client.transport.trust import failure_reason, load_ca_context, system_tls_context
+from cute_logger.client.transport.urls import without_password
 from cute_logger.common.health.model import CertificateValidity
 from cute_logger.node.addresses import is_loopback
 

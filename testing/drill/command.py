@@ -14,7 +14,7 @@ from typing import Final, TextIO
 
 import click
 
-from ...client.transport.endpoints import mask_passwords
+from ...client.transport.urls import mask_passwords
 from ...commands.cli.connect import ca_option, connected_client, json_option, token_option
 from ...commands.cli.output import print_json
 from ...common.units import duration_text, parse_period_ms

@@ -4,19 +4,20 @@ import random
 
 import pytest
 
-from cute_logger.client.transport.endpoints import Endpoints
+from cute_logger.client.transport.endpoints import Endpoints, Probe
+from cute_logger.client.transport.selection import candidates, current_node, should_move
 
 A, B, C = "http://a:1", "http://b:1", "http://c:1"
 
 
 def test_nodes_come_in_the_order_given() -> None:
-    assert Endpoints([A, B + "/", C]).candidates(leader_first=False) == [A, B, C]
+    assert candidates(Endpoints([A, B + "/", C])) == [A, B, C]
 
 
 def test_the_node_that_answered_last_is_asked_first() -> None:
     endpoints = Endpoints([A, B, C])
     endpoints.record_response(B, "n1")
-    assert endpoints.candidates(leader_first=False) == [B, A, C]
+    assert candidates(endpoints) == [B, A, C]
 
 
 def test_current_node_is_the_first_of_the_ranking() -> None:
@@ -26,17 +27,19 @@ def test_current_node_is_the_first_of_the_ranking() -> None:
         lambda url, now: endpoints.record_response(url, "n1"),
         lambda url, now: endpoints.record_response(url, None),
         lambda url, now: endpoints.record_fitness(url, rng.choice([None, None, "stalled"])),
-        lambda url, now: endpoints.record_latency(url, rng.choice([0, 1, 1])),
-        lambda url, now: endpoints.record_latency(url, 1, rng.choice([0, 9_000])),
+        lambda url, now: endpoints.record_probe(url, Probe(rng.choice([0, 1, 1])), now),
+        lambda url, now: endpoints.record_probe(
+            url, Probe(1, behind_ms=rng.choice([0, 9_000])), now
+        ),
         endpoints.record_failure,
         endpoints.record_refusal,
-        endpoints.resume,
+        lambda url, now: endpoints.record_probe(url, Probe(0, has_caught_up=True), now),
     ]
     seen = set()
     for minute in range(5_000):
         rng.choice(events)(rng.choice([A, B, C]), 60 * minute)
-        assert endpoints.current_node in (None, endpoints.candidates(leader_first=False)[0])
-        seen.add(endpoints.current_node)
+        assert current_node(endpoints) in (None, candidates(endpoints)[0])
+        seen.add(current_node(endpoints))
     assert seen == {None, A, B, C}
 
 
@@ -44,37 +47,37 @@ def test_node_without_a_leader_is_tried_last() -> None:
     """Such a node may have been removed, and still answers reads."""
     endpoints = Endpoints([A, B])
     endpoints.record_response(A, None)
-    assert endpoints.candidates(leader_first=False) == [B, A]
-    endpoints.is_reachable(A, now=1.0)
-    assert endpoints.candidates(leader_first=False) == [A, B]
+    assert candidates(endpoints) == [B, A]
+    endpoints.record_probe(A, Probe(0.001), now=1.0)
+    assert candidates(endpoints) == [A, B]
 
 
 def test_writes_go_to_the_leader_once_its_address_is_known() -> None:
     endpoints = Endpoints([A, B])
     endpoints.learn([("n1", A), ("n3", C)], leader="n3")
-    endpoints.is_reachable(C, now=0.0)
-    assert endpoints.candidates(leader_first=True)[0] == C
-    assert endpoints.candidates(leader_first=False) == [A, C, B]
+    endpoints.record_probe(C, Probe(0.001), now=0.0)
+    assert candidates(endpoints, leader_first=True)[0] == C
+    assert candidates(endpoints) == [A, C, B]
 
 
 def test_leader_is_learned_from_any_response() -> None:
     endpoints = Endpoints([A, B])
     endpoints.learn([("n1", A), ("n2", B)], leader="n1")
     endpoints.record_response(A, leader="n2")
-    assert endpoints.candidates(leader_first=True)[0] == B
+    assert candidates(endpoints, leader_first=True)[0] == B
 
 
 def test_failing_node_is_skipped_until_it_responds() -> None:
     endpoints = Endpoints([A, B])
     endpoints.urls_to_probe(now=9.0)
     endpoints.record_failure(A, now=10.0)
-    assert endpoints.candidates(leader_first=False) == [B]
+    assert candidates(endpoints) == [B]
     assert endpoints.urls_to_probe(now=10.5) == []
-    endpoints.is_reachable(A, now=10.6)  # it was asked before it failed
-    assert endpoints.candidates(leader_first=False) == [B]
+    endpoints.record_probe(A, Probe(0.001), now=10.6)  # it was asked before it failed
+    assert candidates(endpoints) == [B]
     assert endpoints.urls_to_probe(now=11.5) == [A]
-    endpoints.is_reachable(A, now=11.6)
-    assert endpoints.candidates(leader_first=False) == [A, B]
+    endpoints.record_probe(A, Probe(0.001), now=11.6)
+    assert candidates(endpoints) == [A, B]
 
 
 def test_probes_of_a_failed_node_back_off() -> None:
@@ -83,7 +86,7 @@ def test_probes_of_a_failed_node_back_off() -> None:
     for now in range(100):
         if A in endpoints.urls_to_probe(now):
             asked.append(now)
-            endpoints.is_still_avoided(A, now)
+            endpoints.record_probe_failure(A, now)
     assert asked == [1, 3, 7, 15, 31, 61, 91]
 
 
@@ -101,7 +104,7 @@ def test_all_nodes_are_candidates_when_all_have_failed() -> None:
     endpoints.learn([("n3", C)], None)
     endpoints.record_failure(A, now=1.0)
     endpoints.record_failure(B, now=0.0)
-    assert endpoints.candidates(leader_first=False) == [C, B, A]
+    assert candidates(endpoints) == [C, B, A]
 
 
 def test_simultaneous_failures_count_once() -> None:
@@ -126,7 +129,7 @@ def test_a_dead_leader_is_not_asked_first() -> None:
     endpoints = Endpoints([A, B])
     endpoints.learn([("n1", A)], leader="n1")
     endpoints.record_failure(A, now=1.0)
-    assert endpoints.candidates(leader_first=True) == [B]
+    assert candidates(endpoints, leader_first=True) == [B]
 
 
 def test_configured_urls_stay_and_discovered_urls_follow_membership() -> None:
@@ -140,12 +143,12 @@ def test_configured_urls_stay_and_discovered_urls_follow_membership() -> None:
 def test_discovered_address_is_not_used_until_probed() -> None:
     endpoints = Endpoints([A])
     endpoints.learn([("n1", A), ("n2", B)], leader="n2")
-    assert endpoints.candidates(leader_first=True) == [A]
-    assert not endpoints.is_leader_reachable
+    assert candidates(endpoints, leader_first=True) == [A]
+    assert not endpoints.reachable_leader
     assert B in endpoints.urls_to_probe(now=0.0)
-    endpoints.is_reachable(B, now=0.1)
-    assert endpoints.candidates(leader_first=True) == [B, A]
-    assert endpoints.is_leader_reachable
+    endpoints.record_probe(B, Probe(0.001), now=0.1)
+    assert candidates(endpoints, leader_first=True) == [B, A]
+    assert endpoints.reachable_leader
 
 
 def test_removed_node_does_not_restore_stale_membership() -> None:
@@ -230,18 +233,18 @@ def test_reads_go_to_a_near_node_and_writes_to_the_leader() -> None:
     endpoints.learn([("n1", far), ("n4", near)], "n1")
     endpoints.record_response(far, "n1")
     assert set(endpoints.urls_to_probe(0.0)) == {far, near}
-    endpoints.record_latency(near, 0.002)
+    endpoints.record_probe(near, Probe(0.002), now=0.0)
     for _ in range(2):
-        endpoints.record_latency(far, 0.2)
-        assert endpoints.candidates(leader_first=False) == [far, near], "it may have been busy"
+        endpoints.record_probe(far, Probe(0.2), now=0.0)
+        assert candidates(endpoints) == [far, near], "it may have been busy"
         assert endpoints.urls_to_probe(1.0) == [far]
-    endpoints.record_latency(far, 0.2)
+    endpoints.record_probe(far, Probe(0.2), now=0.0)
     assert endpoints.urls_to_probe(1.0) == []
-    assert endpoints.candidates(leader_first=False) == [near, far]
-    assert endpoints.candidates(leader_first=True) == [far, near]
-    assert (endpoints.has_nearer_node(far), endpoints.has_nearer_node(near)) == (True, False)
+    assert candidates(endpoints) == [near, far]
+    assert candidates(endpoints, leader_first=True) == [far, near]
+    assert (should_move(endpoints, far), should_move(endpoints, near)) == (True, False)
     endpoints.record_refusal(near, 2.0)
-    assert endpoints.candidates(leader_first=False) == [far, near], "it is too far behind"
+    assert candidates(endpoints) == [far, near], "it is too far behind"
 
 
 def test_nearby_node_gets_no_reads_until_it_has_caught_up() -> None:
@@ -249,20 +252,20 @@ def test_nearby_node_gets_no_reads_until_it_has_caught_up() -> None:
     endpoints = Endpoints([near, far])
     endpoints.urls_to_probe(0.0)
     for _ in range(3):
-        endpoints.record_latency(near, 0.002, behind_ms=300_000)
-        endpoints.record_latency(far, 0.2)
+        endpoints.record_probe(near, Probe(0.002, behind_ms=300_000), now=0.0)
+        endpoints.record_probe(far, Probe(0.2), now=0.0)
     endpoints.record_response(near, "n1")
-    assert endpoints.candidates(leader_first=False) == [far, near]
-    assert not endpoints.has_nearer_node(far)
+    assert candidates(endpoints) == [far, near]
+    assert not should_move(endpoints, far)
     assert all(near in endpoints.urls_to_probe(now) for now in (30.0, 60.0))
-    endpoints.record_latency(near, 0.002, behind_ms=200)
-    assert endpoints.candidates(leader_first=False) == [near, far]
+    endpoints.record_probe(near, Probe(0.002, behind_ms=200), now=0.0)
+    assert candidates(endpoints) == [near, far]
 
 
 def test_one_fast_response_marks_a_node_as_near() -> None:
     busy, other = "http://busy:1", "http://other:1"
     endpoints = Endpoints([busy, other])
-    endpoints.record_latency(other, 0.002)
+    endpoints.record_probe(other, Probe(0.002), now=0.0)
     for taken_s in (0.3, 0.003, 0.3):
-        endpoints.record_latency(busy, taken_s)
-    assert endpoints.candidates(leader_first=False) == [busy, other]
+        endpoints.record_probe(busy, Probe(taken_s), now=0.0)
+    assert candidates(endpoints) == [busy, other]

@@ -31,7 +31,7 @@ async def test_direct_reads_follow_read_from_and_leave_a_frozen_node(
     def read_until_direct(log: Client, urls: set[str]) -> None:
         deadline = monotonic() + DEADLINE_S
         used.clear()
-        while set(used[-4 * caller.READS_PER_TURN :]) != urls:
+        while set(used[-4 * caller.READS_PER_FOLLOWER :]) != urls:
             assert monotonic() < deadline, f"expected direct reads at {urls}, got {set(used)}"
             assert log.get("s", "k").value == b"v"
 
@@ -49,7 +49,7 @@ async def test_direct_reads_follow_read_from_and_leave_a_frozen_node(
         cluster.signal(signal.SIGSTOP, frozen)
         for log in (rotating, steady):
             used.clear()
-            for _ in range(4 * caller.READS_PER_TURN):
+            for _ in range(4 * caller.READS_PER_FOLLOWER):
                 assert log.get("s", "k").value == b"v"
             assert used.count(urls[frozen]) <= 1
         read_until_direct(rotating, {urls[other]})

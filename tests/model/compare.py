@@ -50,7 +50,7 @@ def client_of(run: Run, node: str) -> AsyncClient:
     """Return a client that is pinned to one node, because other nodes' files may differ."""
     url = run.cluster.url(node)
     client = AsyncClient(url, timeout=DEADLINE_S / 2)
-    client._caller._endpoints.candidates = lambda **_: [url]
+    client._caller._endpoints._add_endpoint = lambda url: None
     return client
 
 

@@ -101,7 +101,7 @@ class Story:
 
             async def has_moved() -> bool:
                 await anext(records)
-                return log._caller._endpoints._preferred not in (None, far)
+                return log._caller._endpoints.preferred not in (None, far)
 
             await until(has_moved, "a subscription at a near node")
             began = time.monotonic()

@@ -85,7 +85,7 @@ async def _report_to_cluster(
     from cute_logger.client import CuteError
     from cute_logger.client.api.backups import BackupCalls
     from cute_logger.client.api.base import Calls
-    from cute_logger.client.transport.endpoints import split_urls
+    from cute_logger.client.transport.urls import split_urls
     from cute_logger.replication.levels import NEWEST_LEVEL
 
     from ...backup.verify import report_verification

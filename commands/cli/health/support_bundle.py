@@ -24,7 +24,7 @@ from cute_logger.common.plain_text import read_plain
 from cute_logger.node.config import SETTINGS
 from cute_logger.replication.levels import build_version
 
-from ....client.transport.endpoints import without_password
+from ....client.transport.urls import without_password
 from ...health.diagnosis import build_report
 from ...health.survey import Survey, tls_context
 from ..connect import async_command, connected_client, server_option, server_urls

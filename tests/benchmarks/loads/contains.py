@@ -62,7 +62,7 @@ async def contains(
     async with cute_cluster(trial.folder) as cluster:
         leader = await cluster.leader()
         async with AsyncClient(leader.place.http, timeout=600) as log:
-            log._caller._endpoints.candidates = lambda **_: [leader.place.http]
+            log._caller._endpoints._add_endpoint = lambda url: None
             await _fill(log, leader.place.http, lines)
             for name, search in _searches(log).items():
                 costs, size = [], lines // SINGLE_SHARE if name == SINGLE else lines

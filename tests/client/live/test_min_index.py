@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from cute_logger import AsyncClient, Client, ClusterUnreachable, SessionLost
+from cute_logger.client.transport.selection import candidates
 
 FORGED = 10**9
 STREAM = ("orders",)
@@ -77,7 +78,7 @@ async def test_timeout_on_a_forged_index_sets_no_node_aside(cluster) -> None:
         await log.produce("orders", "a pear", create=True)
         with pytest.raises(ClusterUnreachable):
             await log.read("orders", after=FORGED, timeout=0.1)
-        assert sorted(log._caller._endpoints.candidates(leader_first=False)) == sorted(urls)
+        assert sorted(candidates(log._caller._endpoints)) == sorted(urls)
 
 
 async def test_lost_session_restarts_although_an_older_index_is_given(node) -> None:

@@ -295,7 +295,7 @@ async def test_probes_find_a_node_that_came_up_after_the_given_one_failed(
     async with RestartingProxy(node.config.http) as proxy, AsyncClient(proxy.url) as log:
         await log.cluster()
         await log.create_stream("orders")
-        await until(lambda: log._caller._endpoints._endpoints[own_address.url].failures)
+        await until(lambda: log._caller._endpoints.by_url[own_address.url].failures)
         await proxy.stop()
         async with own_address:
             assert (await log.produce("orders", "a", timeout=DEADLINE_S)).first_offset == 0

@@ -246,7 +246,7 @@ async def test_segments_come_from_the_node_that_holds_them(
                 await checkpointed(node)
             others = [node for node in cluster if not first_segment(node).exists()]
             assert len(others) == 2
-            endpoints._preferred = others[0].config.http_url
+            endpoints.preferred = others[0].config.http_url
             if is_balanced:
                 holder.url = others[0].config.http_url
             assert all(await copy(calls, state))

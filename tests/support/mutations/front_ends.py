@@ -100,7 +100,7 @@ BUGS = {
         "client.work.worker:Worker._send", "is_ahead=is_ahead", "is_ahead=False", "producer worker"
     ),
     "a client that only follows learns no other node": Bug(
-        "client.transport.caller:ClusterCaller.next_page",
+        "client.transport.subscriptions:Subscriptions.next_page",
         "self._watch.record_response(node)",
         "pass",
         "appender tail",

@@ -9,8 +9,8 @@ from collections.abc import AsyncIterable
 from typing import TYPE_CHECKING
 
 from cute_logger import AsyncClient, Record
-from cute_logger.client.transport.caller import ClusterCaller
 from cute_logger.client.transport.framed import Subscription
+from cute_logger.client.transport.subscriptions import Subscriptions
 
 if TYPE_CHECKING:
     from cute_logger.testing.sim import Sim
@@ -21,13 +21,13 @@ RECORDS = 25
 def simulate(sim: Sim) -> None:
     seen: list[float] = []
     followed: list[str] = []
-    next_page = ClusterCaller.next_page
+    next_page = Subscriptions.next_page
 
-    def noting(caller: ClusterCaller, subscription: Subscription, *more: object) -> object:
+    def noting(owner: Subscriptions, subscription: Subscription, *more: object) -> object:
         followed.append(subscription.node)
-        return next_page(caller, subscription, *more)
+        return next_page(owner, subscription, *more)
 
-    ClusterCaller.next_page = noting  # type: ignore[method-assign,assignment]
+    Subscriptions.next_page = noting  # type: ignore[method-assign,assignment]
 
     async def append() -> None:
         async with AsyncClient(sim.urls) as log:

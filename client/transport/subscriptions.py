@@ -1,0 +1,125 @@
+"""Subscriptions over the framed protocol: opening them, and waiting for their pages."""
+
+from __future__ import annotations
+
+from time import monotonic
+from zlib import crc32
+
+from ..errors import (
+    ClientUnusable,
+    ClusterUnreachable,
+    Unavailable,
+)
+from ..protocol.frames import MalformedFrame, PageHead
+from . import selection
+from .endpoints import Endpoints
+from .failures import NoResponse, NotSent
+from .framed import Subscription
+from .framed_pool import FramedPool
+from .leader_watch import LeaderWatch, Waiting
+from .lifetime import Lifetime
+from .session import Session
+from .trust import join_reasons
+
+CONNECT_S = 5.0
+"""Longest wait for a framed connection."""
+PATIENCE_S = 5.0
+"""Longest wait for a pushed page, even an empty one, before another node is asked."""
+
+
+class Subscriptions:
+    """The transport of one client's subscriptions; used on its event loop. `tail/` retries."""
+
+    def __init__(
+        self,
+        endpoints: Endpoints,
+        session: Session,
+        lifetime: Lifetime,
+        watch: LeaderWatch,
+        *,
+        framed: FramedPool,
+        first_rotation: int,
+    ) -> None:
+        self._endpoints = endpoints
+        self._session = session
+        self._lifetime = lifetime
+        self._watch = watch
+        self._framed = framed
+        self._first_rotation = first_rotation
+
+    async def follow(
+        self, stream: str, offset: int | None, after: int | None, stream_id: str | None
+    ) -> Subscription | None:
+        """Subscribe to a stream; return None if the best node lacks the framed protocol, or seems
+        to belong to another cluster.
+
+        Raises ClusterUnreachable, and ClientUnusable as `ClusterCaller.call` does.
+        """
+        self._lifetime.check_loop()
+        if self._watch.needs_discovery:
+            await self._watch.discover(CONNECT_S)
+        tried = []
+        for node in selection.confirmed_nodes(self._endpoints, rotation=self._rotation_of(stream)):
+            try:
+                connection = await self._framed.connection_to(
+                    node, self._session.cluster, CONNECT_S
+                )
+                if connection is None:
+                    return None
+                self._session.record_response(connection.cluster, monotonic())
+                if unfit := connection.unfit:
+                    connection.unfit = None
+                    self._endpoints.record_fitness(node, unfit)
+                    if selection.fitter_than(self._endpoints, node):
+                        tried.append(f"{node}: not ready: {unfit}")
+                        continue
+                return connection.follow(node, stream, offset, after, stream_id)
+            except NotSent as error:
+                self._endpoints.record_failure(node, monotonic())
+                tried.append(f"{node}: {error}")
+        self._watch.probe_unconfirmed()
+        raise ClusterUnreachable(f"no node is reachable: {join_reasons(tried)}")
+
+    async def next_page(
+        self, subscription: Subscription, min_index: int = 0
+    ) -> tuple[PageHead, bytes]:
+        """Return the head and the batches of the page that comes next.
+
+        `min_index` is the Raft index for which the node waits before its first page.
+
+        Raises the refusal that ends the subscription, ClusterUnreachable, ClientUnusable.
+        """
+        node, began = subscription.node, monotonic()
+        try:
+            if subscription.has_page:
+                head, batches = await subscription.page(PATIENCE_S)
+            else:
+                due, term = began + subscription.heartbeat_s, self._endpoints.term
+                waiting = Waiting(node, due, term, False, subscription.on_lost, is_held=True)
+                self._watch.watch_for_lag(waiting, min_index, began)
+                self._watch.begin(waiting)
+                try:
+                    head, batches = await subscription.page(PATIENCE_S)
+                finally:
+                    self._watch.end(waiting)
+                self._endpoints.record_page(node, head.index, self._session.index, monotonic())
+        except (NoResponse, MalformedFrame) as error:
+            if self._lifetime.is_over:
+                raise ClientUnusable("the client is closed") from error
+            self._framed.drop_if_silent(node, began)
+            self._endpoints.record_failure(node, monotonic())
+            raise ClusterUnreachable(f"{node}: {error}") from error
+        except Unavailable as refusal:
+            self._watch.record_refusal(node, refusal, min_index)
+            raise
+        self._endpoints.record_response(node, head.leader)
+        self._watch.record_response(node)
+        return head, batches
+
+    def has_better_node(self, subscription: Subscription, stream: str) -> bool:
+        """Return whether the subscription should move to another node."""
+        return selection.should_move(self._endpoints, subscription.node, self._rotation_of(stream))
+
+    def _rotation_of(self, stream: str) -> int | None:
+        """Return the constant rotation of a stream's subscriptions; None without `read_from`."""
+        return self._first_rotation + crc32(stream.encode()) if self._endpoints.read_from else None
