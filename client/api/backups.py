@@ -12,6 +12,7 @@ from ..errors import CuteError, InvalidRequest
 from ..models.groups import Lease
 from ..protocol import wire
 from ..transport.call import Affinity, Call
+from ..transport.freshness import NO_SESSION
 from .base import Calls
 
 CHECKPOINT_S = 300.0
@@ -44,7 +45,16 @@ class BackupCalls(Calls):
     async def _fetch_checkpoint(self, hold: str | None, holder: Affinity | None) -> bytes:
         path = wire.build_path("v1", "backup", "checkpoint")
         query = {"consistency": "linearizable", "hold": hold}
-        call = Call("GET", path, query, self._headers, wait_s=CHECKPOINT_S, affinity=holder)
+        freshness = NO_SESSION if holder is None else None
+        call = Call(
+            "GET",
+            path,
+            query,
+            self._headers,
+            wait_s=CHECKPOINT_S,
+            affinity=holder,
+            freshness=freshness,
+        )
         return await self._caller.call(call, self._new_attempts(None, CHECKPOINT_S), bytes)
 
     @asynccontextmanager
@@ -95,13 +105,15 @@ class BackupCalls(Calls):
         """
         query: dict[str, Any] = {"stream": stream, "base_offset": base_offset}
         query |= {"generation": generation, "position": position, "max_bytes": max_bytes}
-        call = Call("GET", wire.build_path("v1", "backup", "segment"), query, affinity=self._holder)
+        path = wire.build_path("v1", "backup", "segment")
+        freshness = NO_SESSION if self._holder is None else None
+        call = Call("GET", path, query, affinity=self._holder, freshness=freshness)
         return await self._caller.call(call, self._new_attempts(None), bytes)
 
     async def log(self, first: int, *, digest: bool = False, timeout: float) -> bytes:
         """Return committed entries from Raft index `first` on, from a node that is up to date."""
         query: dict[str, Any] = {"first": first, "digest": int(digest)}
-        call = Call("GET", wire.build_path("v1", "backup", "log"), query)
+        call = Call.read(wire.build_path("v1", "backup", "log"), query, NO_SESSION)
         return await self._caller.call(call, self._new_attempts(timeout), bytes)
 
     @property

@@ -21,6 +21,7 @@ from ..protocol import wire
 from ..transport.call import Call
 from ..transport.caller import ClusterCaller
 from ..transport.endpoints import Endpoints, ReadFrom
+from ..transport.freshness import NO_SESSION
 from ..transport.retry import Attempts
 from ..transport.trust import load_ca_context
 from .partial_results import PartialResults
@@ -133,7 +134,7 @@ class Calls:
         `largest` has pairs of a stream's name and the size of a record for it, in bytes.
         """
         for stream, size in dict(sorted(largest, key=itemgetter(1))).items():
-            call = Call("GET", wire.build_path("v1", "streams", stream))
+            call = Call.read(wire.build_path("v1", "streams", stream), freshness=NO_SESSION)
             try:
                 info = await self._caller.call(call, self._new_attempts(None), stream_info_from)
             except CuteError:

@@ -21,6 +21,7 @@ from ..models.counts import Count, Counts, CountSums, count_page_from
 from ..models.streams import streams_from
 from ..protocol import wire
 from ..transport.call import Call
+from ..transport.freshness import Freshness
 from .base import Calls
 from .read_options import CONSISTENCIES, to_epoch_ms
 from .record_filter import NEEDS_NEWER_NODES, RecordFilter, checked_text, record_filter
@@ -98,9 +99,8 @@ class CountCalls(Calls):
         """Yield the entries of each page, of each stream that the name or pattern selects."""
         if isinstance(stream, str) and ("*" in stream or "," in stream):
             match = Patterns(checked_patterns(stream)).match
-            freshness = self._caller.session_params(min_index)
-            freshness["consistency"] = query.get("consistency")
-            call = Call("GET", "/v1/streams", freshness, min_index=min_index)
+            freshness = Freshness(min_index, session="preferred")
+            call = Call.read("/v1/streams", {"consistency": query.get("consistency")}, freshness)
             found = await self._caller.call(call, self._new_attempts(timeout), streams_from)
             names = [each.name for each in found if match(each.name)]
             topics = {each.name.partition("@")[0] for each in found if "@" in each.name}
@@ -112,9 +112,7 @@ class CountCalls(Calls):
             path, cursor = wire.build_path("v1", "streams", name, "counts"), None
             own = {"partition": 0} if name in topics else {}  # the pattern selects the others
             while True:
-                call = Call(
-                    "GET", path, query=query | own | {"cursor": cursor}, min_index=min_index
-                )
+                call = Call.read(path, query | own | {"cursor": cursor}, Freshness(min_index))
                 try:
                     page = await self._caller.call(call, self._new_attempts(timeout), decode)
                 except Refused as refusal:

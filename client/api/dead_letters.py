@@ -32,6 +32,7 @@ from ..models.dead_letters import (
 from ..models.streams import Receipt, receipt_from
 from ..protocol import wire
 from ..transport.call import Call
+from ..transport.freshness import Freshness
 from .reads import ReadCalls
 
 PAGE_LETTERS = 1_000
@@ -182,7 +183,7 @@ class DeadLetterCalls(ReadCalls):
         path = _path(query.pop("stream"), "dead-letters")
         query["limit"] = min(limit, PAGE_LETTERS)
         while query["offset"] is not None:
-            call = Call("GET", path, query=query, min_index=checked_min_index(after))
+            call = Call.read(path, query, Freshness(checked_min_index(after)))
             attempts = self._new_attempts(timeout)
             try:
                 page = await self._caller.call(call, attempts, letter_page_from)

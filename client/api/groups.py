@@ -48,6 +48,7 @@ from ..models.groups import (
 from ..protocol import wire
 from ..record import build_records
 from ..transport.call import Call
+from ..transport.freshness import Freshness
 from ..transport.retry import refusal_or_unknown
 from .conditions import Conditions, build_conditions
 from .retried_records import TRACE_HEADERS, with_original_headers
@@ -134,11 +135,10 @@ class GroupCalls(TermCalls):
         timeout: float | None = None,
         after: int | None = None,
     ) -> GroupPosition | None:
-        call = Call(
-            "GET",
+        call = Call.read(
             _group_path(group, stream, "offset"),
-            query=self._consistency_params(consistency),
-            min_index=checked_min_index(after),
+            self._consistency_params(consistency),
+            Freshness(checked_min_index(after)),
         )
         try:
             return await self._caller.call(call, self._new_attempts(timeout), position_from)
@@ -216,7 +216,7 @@ class GroupCalls(TermCalls):
             wire.build_path("v1", "groups"),
             query=query,
             wait_s=LIST_S,
-            min_index=checked_min_index(after),
+            freshness=Freshness(checked_min_index(after)),
         )
         return await self._caller.call(call, self._new_attempts(timeout), groups_from)
 
@@ -225,9 +225,7 @@ class GroupCalls(TermCalls):
     ) -> GroupInfo:
         """Return a group with its offsets, lags and leases. Raises UnknownGroup."""
         path = wire.build_path("v1", "groups", checked_group(name))
-        call = Call(
-            "GET", path, query=self._consistency_params(), min_index=checked_min_index(after)
-        )
+        call = Call.read(path, freshness=Freshness(checked_min_index(after)))
         return await self._caller.call(call, self._new_attempts(timeout), group_from)
 
     async def delete_group(self, name: str, *, timeout: float | None = None) -> None:

@@ -10,6 +10,7 @@ from ..arguments import checked_count, checked_group, checked_min_index, checked
 from ..models.jobs import JobInfo, jobs_from
 from ..protocol import wire
 from ..transport.call import Call
+from ..transport.freshness import Freshness
 from ..transport.retry import Backoff
 from .dead_letters import DeadLetterCalls
 from .groups import GroupCalls
@@ -44,7 +45,7 @@ class JobCalls(GroupCalls, DeadLetterCalls):
         while left:
             count = min(left, PAGE_JOBS)
             query = {**self._consistency_params(), "offset": offset, "limit": count}
-            call = Call("GET", path, query=query, min_index=checked_min_index(after))
+            call = Call.read(path, query, Freshness(checked_min_index(after)))
             page = await self._caller.call(call, attempts, jobs_from)
             found += page
             if len(page) < count:

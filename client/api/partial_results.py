@@ -23,6 +23,7 @@ from ..partitions import EXPECTED_MAX
 from ..protocol import wire
 from ..transport.call import Call
 from ..transport.caller import ClusterCaller
+from ..transport.freshness import NO_SESSION, Freshness
 from ..transport.retry import Attempts
 
 T = TypeVar("T")
@@ -109,7 +110,7 @@ class PartialResults:
             if len(self._oldest) >= _REMEMBERED_MAX:
                 self._oldest.clear()
             query: dict[str, int | str] = {"streams": pattern, "limit": 1, "within": ""}
-            call = Call("GET", wire.build_path("v1", "log"), query, {"Accept": wire.LOG})
+            call = Call("GET", "/v1/log", query, {"Accept": wire.LOG}, freshness=NO_SESSION)
             decode = partial(log_page_from, is_down=False)
             self._oldest[pattern] = None  # a request that fails is not repeated
             if records := (await self._caller.call(call, Attempts(deadline), decode)).records:
@@ -190,7 +191,7 @@ class PartialResults:
     async def _get(
         self, deadline: float, decode: Callable[[Any], T], *path: str, **query: int | str
     ) -> T:
-        call = Call("GET", wire.build_path("v1", *path), self._caller.session_params() | query)
+        call = Call.read(wire.build_path("v1", *path), query, Freshness(session="preferred"))
         return await self._caller.call(call, Attempts(deadline), decode)
 
 

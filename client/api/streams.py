@@ -18,6 +18,7 @@ from ..partitions import EXPECTED_MAX, partition_of
 from ..protocol import wire
 from ..record import utf8
 from ..transport.call import Call
+from ..transport.freshness import Freshness
 from ..transport.retry import Attempts
 from .base import Calls
 
@@ -74,8 +75,7 @@ class StreamCalls(Calls):
         return await self._caller.call(call, self._new_attempts(timeout), streams_from)
 
     def _metadata_call(self, path: str, after: int | None) -> Call:
-        min_index = checked_min_index(after)
-        return Call("GET", path, self._caller.session_params(min_index), min_index=min_index)
+        return Call.read(path, freshness=Freshness(checked_min_index(after), session="preferred"))
 
     async def partition(
         self,

@@ -117,7 +117,7 @@ class TermCalls(Calls):
         for at, (stream, wanted) in enumerate(ids):
             if wanted is not None and stream not in found:
                 path = wire.build_path("v1", "streams", stream)
-                call = Call("GET", path, query=self._consistency_params("linearizable"))
+                call = Call.read(path, self._consistency_params("linearizable"))
                 info = await self._caller.call(call, Attempts(attempts.deadline), stream_info_from)
                 found[stream] = info.id
             if wanted is not None and wanted != found[stream]:
@@ -135,7 +135,7 @@ class TermCalls(Calls):
         return session.feature_level >= TYPES_LEVEL
 
     async def _is_json_index(self, stream: str, index: str, timeout: float | None) -> bool:
-        call = Call("GET", index_path(stream, index), query=self._consistency_params())
+        call = Call.read(index_path(stream, index))
         found = await self._caller.call(call, self._new_attempts(timeout), index_from)
         return found.on.startswith("value:")
 

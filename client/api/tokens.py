@@ -9,6 +9,7 @@ from ..errors import Refused
 from ..models.tokens import TokenInfo, secret_from, tokens_from
 from ..protocol import wire
 from ..transport.call import Call
+from ..transport.freshness import Freshness
 from .base import Calls
 
 
@@ -55,11 +56,8 @@ class TokenCalls(Calls):
         self, *, after: int | None = None, timeout: float | None = None
     ) -> list[TokenInfo]:
         """Return all access tokens, without their secrets."""
-        call = Call(
-            "GET",
-            wire.build_path("v1", "tokens"),
-            query={"after": None},
-            min_index=checked_min_index(after),
+        call = Call.read(
+            wire.build_path("v1", "tokens"), freshness=Freshness(checked_min_index(after))
         )
         return await self._caller.call(call, self._new_attempts(timeout), tokens_from)
 

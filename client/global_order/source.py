@@ -18,6 +18,7 @@ from ..models.streams import Page
 from ..protocol import wire
 from ..transport.call import Call
 from ..transport.caller import ClusterCaller
+from ..transport.freshness import Freshness
 from ..transport.retry import Attempts
 from .options import LogOptions, Streams
 
@@ -115,8 +116,7 @@ class NodePages:
             query,
             accept,
             wait_s=wait_s,
-            min_index=options.min_index,
-            is_after_position=True,
+            freshness=Freshness(options.min_index, options.after, session="in_query"),
         )
         try:
             page = await self._caller.call(call, attempts, decode)

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 
 from ..protocol import wire
 from .framed_pool import FramedAppend
+from .freshness import SESSION, Freshness
 
 
 @dataclass(slots=True)
@@ -26,7 +27,6 @@ class Call:
     """The HTTP method. A QUERY is a GET with its parameters in the body; a long GET becomes one."""
     path: str
     query: Mapping[str, wire.Parameter] = field(default_factory=dict)
-    """Query parameters by name; an `after` of None stands for the session token."""
     headers: Mapping[str, str] = field(default_factory=dict)
     body: bytes | None = None
     content_type: str = wire.JSON
@@ -50,25 +50,27 @@ class Call:
     """True for a read whose callers can continue on a calling thread after the response."""
     affinity: Affinity | None = None
     """The series that the request belongs to, if one node should serve all of it."""
-    min_index: int = 0
-    """Raft index that the response must include, besides the session token."""
-    is_after_position: bool = False
-    """True if `after` selects records, so that the session token must not replace it."""
+    freshness: Freshness | None = None
+    """The demands of a read that any node can serve, and to which `read_from` applies; None for
+    every other call.
+    """
 
-    @property
-    def is_read(self) -> bool:
-        """True if the request is a read that any node can serve, and `read_from` applies."""
-        if self.writes or self.leader_first or self.affinity:
-            return False
-        return self.method == "GET" or "after" in self.query
+    @staticmethod
+    def read(
+        path: str,
+        query: Mapping[str, wire.Parameter] | None = None,
+        freshness: Freshness = SESSION,
+        *,
+        is_inline: bool = False,
+    ) -> Call:
+        """Return a plain GET that any node can serve."""
+        return Call("GET", path, query or {}, is_inline=is_inline, freshness=freshness)
 
     @property
     def given_index(self) -> int:
         """The Raft index for which the node must wait, apart from the session token; else 0."""
-        after = self.query.get("after")
-        return max(after, self.min_index) if isinstance(after, int) else self.min_index
+        return 0 if self.freshness is None else self.freshness.given_index
 
     @property
-    def needs_session_token(self) -> bool:
-        """True if the response must be at least as new as the session token."""
-        return "after" in self.query and self.query["after"] is None
+    def is_linearizable(self) -> bool:
+        return self.query.get("consistency") == "linearizable"

@@ -96,9 +96,9 @@ class Connections:
 
         is_held = call.wait_s > 0 and not call.writes
         waiting = Waiting(node, began + call.wait_s, term, call.writes, abandon, is_held)
-        if self._endpoints.read_from and call.is_read:
+        if self._endpoints.read_from and call.freshness is not None:
             waiting.is_held = True
-            waiting.needs_leader_index = call.query.get("consistency") == "linearizable"
+            waiting.needs_leader_index = call.is_linearizable
             self._watch.watch_for_lag(waiting, max(self._session.index, call.given_index), began)
         self._watch.begin(waiting)
         try:
@@ -255,7 +255,7 @@ class Connections:
     ) -> tuple[str, str, dict[str, str], bytes | None]:
         """Return the method, target, headers and body of an attempt."""
         query = dict(call.query)
-        if self.sends_token(call):
+        if self._session.requires_token(call.freshness):
             query["after"] = max(self._session.index, call.given_index) or None
         if call.tells_timeout:
             query["timeout_ms"] = _server_timeout_ms(timeout_s)
@@ -281,12 +281,6 @@ class Connections:
         )
         self._endpoints.record_fitness(node, response.headers.get(wire.UNFIT_HEADER))
         return response
-
-    def sends_token(self, call: Call) -> bool:
-        """Return whether the call's `after` is raised to the session token."""
-        if self._endpoints.read_from is None:
-            return call.needs_session_token
-        return "after" in call.query and not call.is_after_position
 
     def is_waiting(self, path: str) -> bool:
         """Return whether requests for `path` are in flight, all on open and silent connections."""

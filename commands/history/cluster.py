@@ -17,6 +17,7 @@ from cute_logger.client.models.streams import stream_info_from, streams_from
 from cute_logger.client.partitions import EXPECTED_MAX
 from cute_logger.client.protocol import wire
 from cute_logger.client.transport.call import Call
+from cute_logger.client.transport.freshness import NO_SESSION
 
 T = TypeVar("T")
 
@@ -58,16 +59,17 @@ class Cluster(NodePages):
         return any(each.stream_id not in (None, page.stream_id) for each in gaps)
 
     async def stream(self, name: str) -> StreamInfo:
-        return await self._get(stream_info_from, "streams", name, after=None)
+        return await self._get(stream_info_from, "streams", name)
 
     async def streams(self) -> list[StreamInfo]:
-        return await self._get(streams_from, "streams")
+        call = Call.read(wire.build_path("v1", "streams"), freshness=NO_SESSION)
+        return await self._caller.call(call, self._new_attempts(None), streams_from)
 
     async def indexes(self, stream: str) -> dict[str, str]:
         """Return the sources of the indexes that a partition's filters can name."""
         found: dict[str, str] = {}
         for name in dict.fromkeys([stream.partition("@")[0], stream]):
-            indexes = await self._get(indexes_from, "streams", name, "indexes", after=None)
+            indexes = await self._get(indexes_from, "streams", name, "indexes")
             found |= {each.name: each.on for each in indexes}
         return found
 
@@ -80,9 +82,9 @@ class Cluster(NodePages):
             return {*_TOKEN.findall(" ".join(notes))}
 
         with suppress(InvalidRequest):  # an older node lists only all groups
-            return await self._get(decode, "groups", stream=stream, after=None)
-        return await self._get(decode, "groups", after=None)
+            return await self._get(decode, "groups", stream=stream)
+        return await self._get(decode, "groups")
 
     async def _get(self, decode: Callable[[Any], T], *path: str, **query: str | None) -> T:
-        call = Call("GET", wire.build_path("v1", *path), query)
+        call = Call.read(wire.build_path("v1", *path), query)
         return await self._caller.call(call, self._new_attempts(None), decode)
