@@ -9,7 +9,7 @@ refusal applies to every attempt.
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 
 from ..errors import (
@@ -24,8 +24,10 @@ from ..errors import (
     OutcomeUnknown,
     RecordTooLarge,
     Refused,
+    SessionLost,
     Throttled,
 )
+from .call import Call
 from .proxies import is_from_proxy
 from .trust import join_reasons
 
@@ -65,6 +67,97 @@ class Attempts:
 
     def remaining_s(self, now: float) -> float:
         return max(0.0, self.deadline - now)
+
+
+class Retries:
+    """The failures of one call, and their consequences. It is created at the first failure.
+
+    A round asks each node once.
+    """
+
+    def __init__(self, call: Call, attempts: Attempts, began: float) -> None:
+        self.call = call
+        self.attempts = attempts
+        self.round_began = began
+        self.tried: set[str] = set()
+        """The nodes that have failed in this round."""
+        self.errors_by_node: dict[str, str] = {}
+        """The detail of each node's newest failure."""
+        self.refusal: CuteError | None = None
+        """The newest failure that explains more than a timeout does."""
+        self._proxy_refusals: dict[str, CuteError] = {}
+        """Non-retryable refusals from proxies in this round, by URL."""
+
+    def record_failure(self, node: str, failure: CuteError) -> None:
+        self.tried.add(node)
+        self.errors_by_node[node] = failure.detail
+        if _is_barred_by_proxy(failure):
+            self._proxy_refusals[node] = failure
+        if isinstance(failure, SessionLost):
+            return  # it is final, or a new session has resolved it
+        is_from_node = self.call.writes and failure.request_id
+        if is_from_node or not isinstance(failure, ClusterUnreachable | OutcomeUnknown):
+            self.refusal = failure
+
+    def is_final(self, failure: CuteError) -> bool:
+        """Return whether the failure rules out another attempt."""
+        call = self.call
+        if _is_barred_by_proxy(failure):
+            return False  # another URL may lead past the proxy
+        if call.is_sent_once and (self.attempts.unanswered or failure.request_id):
+            return True
+        if isinstance(failure, OutcomeUnknown) and call.writes and not call.repeatable:
+            return True
+        return not is_retryable(failure)
+
+    def proxy_refusal(self, configured_urls: Collection[str]) -> CuteError | None:
+        """Return the proxy's refusal with which the call fails after a round, or None.
+
+        The call fails if a proxy refused the batch as too large, or if proxies refused it at all
+        URLs that the user gave. One bad URL is not enough: another may lead to a node that is
+        restarting.
+        """
+        is_refused_everywhere = all(url in self._proxy_refusals for url in configured_urls)
+        for refusal in self._proxy_refusals.values():
+            if is_refused_everywhere or isinstance(refusal, BatchTooLarge):
+                return refusal
+        return None
+
+    def pause_after(self, failure: CuteError, now: float, *, all_tried: bool) -> float | None:
+        """Return the seconds until the next attempt; None if the deadline comes first."""
+        seconds = pause_s(failure, self.attempts.rounds, Backoff(), all_tried=all_tried)
+        return seconds if seconds < self.attempts.remaining_s(now) else None
+
+    def begin_round(self, now: float) -> None:
+        self.attempts.rounds += 1
+        self.round_began = now
+        self.tried.clear()
+        self._proxy_refusals.clear()
+
+    def repeat_round(self) -> None:
+        """Ask all nodes again without a longer backoff, because the cluster was replaced."""
+        self.tried.clear()
+
+    def timeout_error(self, last_failure: CuteError) -> CuteError:
+        """Return the error to raise at the deadline."""
+        return deadline_error(
+            self.refusal or last_failure,
+            self.attempts,
+            self.errors_by_node,
+            writes=self.call.writes,
+            is_linearizable=self.call.is_linearizable,
+        )
+
+
+def _is_barred_by_proxy(failure: CuteError) -> bool:
+    return is_from_proxy(failure) and not failure.retryable
+
+
+def is_conclusive(outcome: object) -> bool:
+    """Return whether `outcome` is a result, or a node's refusal that would not be retried."""
+    return not (
+        isinstance(outcome, CuteError) and (is_retryable(outcome) or is_from_proxy(outcome))
+    )
 
 
 def is_retryable(failure: CuteError) -> bool:
@@ -116,20 +209,22 @@ def outcome_unknown(failure: CuteError) -> OutcomeUnknown:
 def deadline_error(
     failure: CuteError,
     attempts: Attempts,
-    told: Mapping[str, str],
+    errors_by_node: Mapping[str, str],
     *,
     writes: bool,
     is_linearizable: bool = False,
 ) -> CuteError:
     """Return the error to raise when a call reaches its deadline.
 
-    `failure` is the last error, and `told` has the last error message of each node.
+    `failure` is the last error, and `errors_by_node` has the last error message of each node.
     """
     if writes and attempts.unanswered:
         return outcome_unknown(failure)
-    if told and isinstance(failure, ClusterUnreachable | OutcomeUnknown):
-        reasons = join_reasons(told.values())
+    if errors_by_node and isinstance(failure, ClusterUnreachable | OutcomeUnknown):
+        reasons = join_reasons(errors_by_node.values())
         if is_linearizable and attempts.unanswered:
             reasons += "; a linearizable read waits for a leader, so the cluster may have none"
-        return ClusterUnreachable(f"no node responded in time: {reasons}", facts={"tried": [*told]})
+        return ClusterUnreachable(
+            f"no node responded in time: {reasons}", facts={"tried": [*errors_by_node]}
+        )
     return failure
