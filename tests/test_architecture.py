@@ -60,18 +60,24 @@ def test_tour_names_only_what_its_files_define() -> None:
     assert named - defined == {"SyncObj", "_onTick"}  # these are pysyncobj's
 
 
-def test_figure_2_table_names_existing_code_and_tests() -> None:
-    page = (ROOT / "replication/raft/DESIGN.md").read_text()
-    table = page.split("| rule | code | test |\n|---|---|---|\n")[1].split("\n\n")[0]
-    tests = "".join(file.read_text() for file in (ROOT / "tests/replication/raft").glob("*.py"))
-    classes = {}
-    for file in (ROOT / "replication/raft").glob("[a-z]*.py"):
-        classes |= vars(import_module(f"cute_logger.replication.raft.{file.stem}"))
-    for row in table.splitlines():
+@pytest.mark.parametrize(
+    ("package", "code"), [("replication/raft", "replication/raft"), ("client", "client/transport")]
+)
+def test_tables_of_rules_name_existing_code_and_tests(package: str, code: str) -> None:
+    page = (ROOT / package / "DESIGN.md").read_text()
+    _, *tables = page.split("| rule | code | test |\n|---|---|---|\n")
+    rows = [row for table in tables for row in table.split("\n\n")[0].splitlines()]
+    tests = "".join(file.read_text() for file in (ROOT / "tests" / package).rglob("*.py"))
+    owners = {}
+    for file in (ROOT / code).glob("[a-z]*.py"):
+        module = import_module(f"cute_logger.{code.replace('/', '.')}.{file.stem}")
+        owners |= vars(module) | {file.stem: module}
+    assert rows
+    for row in rows:
         _, code_cell, test_cell = row.replace("`", "").strip("| ").split(" | ")
         for name in code_cell.split(", "):
             owner, attribute = name.split(".")
-            assert hasattr(classes[owner], attribute), name
+            assert hasattr(owners[owner], attribute), name
         for name in test_cell.split(", "):
             assert f"def {name}(" in tests, name
 
