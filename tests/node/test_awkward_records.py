@@ -107,7 +107,7 @@ async def check_every_reader(
     found = await node.call("POST", f"/v1/streams/{name}/search", status=200, json={"any": [[]]})
     check(map(wire.decode_record, found["records"]))
     url = node.url(f"{path}?offset=0")
-    async with node.http.get(url, headers={"Accept": wire.EVENT_STREAM}) as response:
+    async with node.http.get(url, headers={"Accept": "text/event-stream"}) as response:
         events: list[Any] = []
         while len(events) < len(rows):
             line = await response.content.readline()
