@@ -17,7 +17,7 @@ _ATTEMPT: Final = re.compile(r"([A-Za-z0-9_-]{8,64}) +([1-9][0-9]{0,8})(?: +(\S+
 class Ticket(NamedTuple):
     """A period in which one leader remembers calls. Later tickets compare as greater."""
 
-    term: int = 0
+    term: int
     window: int = 0
 
     def __str__(self) -> str:
@@ -29,6 +29,10 @@ class Ticket(NamedTuple):
         if not (found := _TICKET.fullmatch(text)):
             raise ValueError(f"expected a ticket from a node, such as 3.0, got {text[:50]!r}")
         return cls(int(found[1]), int(found[2]))
+
+
+NO_TICKET: Final = Ticket(0)
+"""The ticket of a caller that has none; no leader accepts it."""
 
 
 class Attempt(NamedTuple):
@@ -49,5 +53,5 @@ class Attempt(NamedTuple):
                 "expected an id of 8 to 64 letters, digits, _ and -, a number from 1 on, and "
                 f"optionally a ticket, separated by spaces; got {text[:120]!r}"
             )
-        ticket = Ticket() if found[3] is None else Ticket.parse(found[3])
+        ticket = NO_TICKET if found[3] is None else Ticket.parse(found[3])
         return cls(found[1], int(found[2]), ticket)

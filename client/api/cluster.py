@@ -23,7 +23,15 @@ class ClusterCalls(Calls):
         """
         body = wire.json_body({"without": checked_items("without", without, str)})
         path = wire.build_path("v1", "cluster", "found")
-        call = Call("POST", path, body=body, writes=True, tells_timeout=True, repeatable=False)
+        call = Call(
+            "POST",
+            path,
+            body=body,
+            writes=True,
+            tells_timeout=True,
+            repeatable=False,
+            is_numbered=False,
+        )
         return await self._caller.call(call, self._new_attempts(timeout), leader_from)
 
     async def found_cluster(self, without: list[str], *, timeout: float | None = None) -> str:

@@ -92,7 +92,7 @@ class GroupCalls(TermCalls):
     ) -> CommitReceipt:
         """Record that `group` has processed all records below `offset`. Idempotent.
 
-        Under a `lease`, a delayed copy of an older commit cannot undo this one. Without one,
+        Under a `lease`, no other program's commit can undo this one. Without one,
         `stream_id` guards against a later stream of the same name. Raises LeaseLost if another
         member holds the lease, whether or not one is passed; ConditionFailed for moving backwards
         under a lease; BeyondHighWatermark; UnknownStream, also if the stream's id is not
@@ -393,6 +393,7 @@ def transaction_call(idempotency_key: str, body: bytes) -> Call:
         body=body,
         content_type=wire.MSGPACK,
         writes=True,
+        is_numbered=False,
         tells_timeout=True,
     )
 

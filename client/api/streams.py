@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from contextlib import suppress
 
+from ...common.attempts import IF_STREAM_ID_HEADER
 from ..arguments import (
     checked_config,
     checked_count,
@@ -12,7 +13,7 @@ from ..arguments import (
     checked_min_index,
     checked_stream,
 )
-from ..errors import StreamExists, UnknownStream
+from ..errors import Refused, StreamExists, UnknownStream
 from ..models.streams import StreamInfo, log_start_from, stream_info_from, streams_from
 from ..partitions import EXPECTED_MAX, partition_of
 from ..protocol import wire
@@ -21,6 +22,9 @@ from ..transport.call import Call
 from ..transport.freshness import Freshness
 from ..transport.retry import Attempts
 from .base import Calls
+
+_NO_STREAM = "none"
+"""An id that no stream has."""
 
 
 class StreamCalls(Calls):
@@ -56,7 +60,7 @@ class StreamCalls(Calls):
         Failures are raised as Refused, never as OutcomeUnknown, since no record has been sent yet.
         """
         body = wire.json_body({"config": settings} if settings else {})
-        call = Call("PUT", _stream_path(name), body=body)
+        call = Call("PUT", _stream_path(name), body=body, is_numbered=True)
         with suppress(StreamExists):  # with other settings
             await self._caller.call(call, Attempts(deadline), stream_info_from)
 
@@ -128,19 +132,38 @@ class StreamCalls(Calls):
         condition = {} if stream_id is None else {"stream_id": checked_key(stream_id, "stream_id")}
         body = wire.json_body({"before": checked_count("before", before), **condition})
         path = wire.build_path("v1", "streams", checked_stream(stream), "trim")
-        call = Call("POST", path, body=body, writes=True)
-        return await self._caller.call(call, self._new_attempts(timeout), log_start_from)
+        attempts = self._new_attempts(timeout)
+        headers = {} if condition else await self._same_stream(stream, attempts.deadline)
+        call = Call("POST", path, headers=headers, body=body, writes=True)
+        return await self._caller.call(call, attempts, log_start_from)
 
     async def delete_stream(self, name: str, *, timeout: float | None = None) -> None:
         """Delete a stream with all its records. Raises UnknownStream."""
         attempts = self._new_attempts(timeout)
+        headers = await self._same_stream(name, attempts.deadline)
         try:
-            call = Call("DELETE", _stream_path(name), writes=True)
+            call = Call("DELETE", _stream_path(name), headers=headers, writes=True)
             await self._caller.call(call, attempts, lambda body: None)
         except UnknownStream:
             # The retry of a deletion that was applied finds nothing.
             if not attempts.unanswered:
                 raise
+
+    async def _same_stream(self, name: str, deadline: float) -> dict[str, str]:
+        """Return the headers that limit a write to the stream that has `name` now.
+
+        A write that will be refused is sent too, so that it gets its own error and audit record.
+        """
+        call = Call("GET", _stream_path(name), {"consistency": "linearizable"}, leader_first=True)
+        try:
+            info = await self._caller.call(call, Attempts(deadline), stream_info_from)
+        except UnknownStream:
+            return {IF_STREAM_ID_HEADER: _NO_STREAM}
+        except Refused as refusal:
+            if refusal.retryable:
+                raise
+            return {}
+        return {IF_STREAM_ID_HEADER: info.id} if info.id else {}
 
 
 def _stream_path(name: str) -> str:

@@ -36,6 +36,11 @@ class Call:
     """True if the request changes something, so that without a response its outcome is unknown."""
     repeatable: bool = True
     """True if the request is idempotent, and may be resent after an unknown outcome."""
+    is_numbered: bool | None = None
+    """Whether attempts are numbered against late copies (`numbering.py`); None means `writes`.
+
+    A write with a key or a sequence needs no numbers.
+    """
     is_sent_once: bool = False
     """True to end with the first attempt that may have reached a node, although the request is
     idempotent. The outcome is then unknown if its connection to the leader may have closed.

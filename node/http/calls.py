@@ -16,7 +16,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from ...common.attempts import Ticket
+from ...common.attempts import NO_TICKET, Ticket
 from ...replication.api.permits import Permit
 
 WINDOW_CALLS: Final = 5_000
@@ -45,7 +45,7 @@ class RecentCalls:
     """The calls that this node has executed in the newest term in which it led."""
 
     def __init__(self) -> None:
-        self._ticket = Ticket()
+        self._ticket = NO_TICKET
         self._current: dict[bytes, CallState] = {}
         self._previous: dict[bytes, CallState] = {}
 

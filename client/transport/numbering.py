@@ -1,0 +1,65 @@
+"""Numbered attempts of a write, so that none takes effect after its call has returned.
+
+`node/http/calls.py` has the leader's side. Nodes before 0.10.0 ignore the header.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any, Final, Generic, TypeAlias, TypeVar
+
+from ...common.attempts import ATTEMPT_HEADER, STALE_TICKET, Attempt, Ticket
+from ..errors import ClientUnusable, CuteError, DiskFull, NoLeader
+from .call import Call
+from .endpoints import Endpoints
+from .proxies import is_from_proxy
+from .retry import Attempts, outcome_unknown
+from .session import Session
+
+T = TypeVar("T")
+Send: TypeAlias = Callable[[Call, str, Attempts, Callable[[Any], T]], Awaitable[T | CuteError]]
+
+TICKETS_MAX: Final = 3
+"""Number of tickets with which one attempt is sent before another node is asked."""
+
+
+class NumberedCall(Generic[T]):
+    """The id of one call, and the number of its attempts so far."""
+
+    def __init__(self, send: Send[T], session: Session, endpoints: Endpoints) -> None:
+        self._send = send
+        self._session = session
+        self._endpoints = endpoints
+        self._id = os.urandom(12).hex()
+        self._number = 0
+
+    async def attempt(
+        self, call: Call, node: str, attempts: Attempts, decode: Callable[[Any], T]
+    ) -> T | CuteError:
+        """Send the next attempt, and repeat it at once if the leader asks for another ticket."""
+        self._number += 1
+        ticket = max(self._session.ticket, Ticket(self._endpoints.term))
+        for _ in range(TICKETS_MAX):
+            headers = {**call.headers, ATTEMPT_HEADER: str(Attempt(self._id, self._number, ticket))}
+            outcome = await self._send(replace(call, headers=headers), node, attempts, decode)
+            if not isinstance(outcome, CuteError) or outcome.code != STALE_TICKET:
+                return outcome
+            with suppress(ValueError):
+                ticket = Ticket.parse(str(outcome.facts.get("ticket")))
+            self._session.ticket = max(self._session.ticket, ticket)
+        return NoLeader(f"{node}: the leader changed repeatedly")
+
+
+def final_error(call: Call, failure: CuteError, attempts: Attempts) -> CuteError:
+    """Return `failure`, or OutcomeUnknown if an unanswered attempt can still take effect.
+
+    A leader's result rules that out, but these refusals need not come from the current leader. A
+    worker's long poll keeps its refusal: the jobs that it may take return by themselves.
+    """
+    is_inconclusive = isinstance(failure, ClientUnusable | DiskFull) or is_from_proxy(failure)
+    if not (is_inconclusive and call.writes and attempts.unanswered) or call.wait_s:
+        return failure
+    return outcome_unknown(failure)

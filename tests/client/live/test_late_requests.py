@@ -1,0 +1,156 @@
+"""A call that has returned has no further effect, whenever its attempts arrive."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import asynccontextmanager, nullcontext
+from itertools import cycle
+from random import Random
+
+import pytest
+
+from cute_logger.client import (
+    AsyncClient,
+    BeyondHighWatermark,
+    Forbidden,
+    OutcomeUnknown,
+    UnknownStream,
+)
+from cute_logger.node.http import calls
+from cute_logger.replication.errors import DiskFull
+from cute_logger.testing.late_proxy import LateProxy
+from support.waiting import until
+
+ROOT = "root-token-of-these-tests-0123456789"
+
+
+@asynccontextmanager
+async def behind_proxy(nodes, **options):
+    """Yield a proxy that holds every third write, and its client."""
+    async with (
+        LateProxy([each.config.http_url for each in nodes], Random(0)) as proxy,
+        AsyncClient(proxy.url, **options) as log,
+    ):
+        proxy.choose_fate = cycle(["hold", "pass", "pass"]).__next__
+        yield proxy, log
+
+
+async def make_and_undo_changes(log) -> None:
+    for offset in (3, 1):
+        await log.create_stream("gone")
+        await log.delete_stream("gone")
+        await log.produce("orders", ["a"] * 4, create=True)
+        await log.alter_stream("orders", {"retention.records": 100 * offset})
+        await log.trim("orders", offset)
+        await log.create_index("orders", "by", f"header:h{offset}", replace=True)
+        await log.release_lease(await log.lease("billing", "orders"))
+        await log.commit_offset("billing", "orders", offset)
+        if offset == 3:
+            await log.drop_index("orders", "by")
+            await log.delete_group("billing")
+            await log.delete_stream("orders")
+
+
+async def describe(node):
+    await node.replica.reads.barrier(timeout_s=60)
+    machine = node.replica._engine.machine
+    position = node.replica.groups.position("billing", "orders")
+    streams = [
+        (name, each.id, each.log_start_offset, dict(each.config), dict(each.indexes))
+        for name, each in machine.streams.items()
+    ]
+    tokens = [each.name for each in node.replica.tokens.all()]
+    return streams, position.offset, position.lease, tokens, machine.members
+
+
+async def check_copies_change_nothing(proxy, node) -> None:
+    before = await describe(node)
+    assert len(proxy.copies) > 20
+    for request in proxy.copies:
+        await proxy.deliver(request)
+        assert await describe(node) == before, request
+
+
+@pytest.mark.parametrize("cluster", [{"root_token": ROOT}], indirect=True)
+async def test_late_copies_change_nothing_before_or_after_a_failover(cluster) -> None:
+    leader, follower, other = cluster
+    async with behind_proxy(cluster, token=ROOT) as (proxy, log):
+        await make_and_undo_changes(log)
+        await log.drain(other.config.id)
+        await log.undrain(other.config.id)
+        async with AsyncClient(leader.config.http_url, token=ROOT) as direct:
+            await direct.create_token("app", "read")
+            await log.revoke_token("app")
+            await direct.create_token("app", "read")
+        await check_copies_change_nothing(proxy, leader)
+
+        for successor in (follower, leader):
+            await log.transfer_leadership(successor.config.id)
+            await check_copies_change_nothing(proxy, successor)
+            assert successor.replica.status.is_leader
+
+
+async def test_late_copies_change_nothing_after_a_restart(node) -> None:
+    async with behind_proxy([node]) as (proxy, log):
+        await make_and_undo_changes(log)
+        await node.restart()
+        await check_copies_change_nothing(proxy, node)
+
+
+async def test_late_copies_of_forgotten_calls_change_nothing(node, monkeypatch) -> None:
+    monkeypatch.setattr(calls, "WINDOW_CALLS", 2)
+    async with behind_proxy([node]) as (proxy, log):
+        await make_and_undo_changes(log)
+        await check_copies_change_nothing(proxy, node)
+
+
+async def test_late_copy_of_a_refused_call_changes_nothing(node) -> None:
+    await node.create("orders")
+    async with behind_proxy([node]) as (proxy, log):
+        with pytest.raises(BeyondHighWatermark):
+            await log.trim("orders", 1)
+        await node.append("orders", "a")
+        for request in proxy.copies:
+            await proxy.deliver(request)
+        assert (await log.stream("orders")).log_start_offset == 0
+
+
+@pytest.mark.parametrize("is_deletion", [True, False])
+async def test_retry_at_a_new_leader_spares_a_recreated_stream(node, is_deletion) -> None:
+    await node.create("orders")
+    await node.append("orders", "old")
+    async with behind_proxy([node], timeout=120) as (proxy, log):
+        proxy.choose_fate = lambda: "lose response"
+        call = log.delete_stream("orders") if is_deletion else log.trim("orders", 1)
+        retried = asyncio.create_task(call)
+        await until(lambda: len(proxy.copies) > 1)
+        proxy.choose_fate = lambda: "hold"
+        await node.restart()
+        await node.call("DELETE", "/v1/streams/orders", status=404 if is_deletion else 204)
+        await node.create("orders")
+        await node.append("orders", "new")
+        proxy.choose_fate = lambda: "pass"
+        with nullcontext() if is_deletion else pytest.raises(UnknownStream):
+            await retried
+    assert [each["value"] for each in (await node.read("orders"))["records"]] == ["new"]
+
+
+async def test_full_disk_is_no_definite_result_after_an_unanswered_attempt(node, monkeypatch):
+    def refuse(command) -> None:
+        raise DiskFull("full", free_bytes=0)
+
+    monkeypatch.setattr(node.replica.writes, "_check_disk_reserve", refuse)
+    async with behind_proxy([node]) as (_, log):
+        with pytest.raises(OutcomeUnknown, match="full"):
+            await log.create_stream("orders")
+
+
+@pytest.mark.parametrize("cluster", [{"root_token": ROOT}], indirect=True)
+async def test_deletion_without_rights_is_refused_for_the_role(cluster) -> None:
+    url = cluster[0].config.http_url
+    async with AsyncClient(url, token=ROOT) as root:
+        token = await root.create_token("app", "write", streams=["own"])
+    async with AsyncClient(url, token=token) as log:
+        for name in ("own", "foreign"):
+            with pytest.raises(Forbidden, match="admin"):
+                await log.delete_stream(name)
