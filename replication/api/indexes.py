@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from ...storage.batches.record import StoredRecord
+from .. import levels
 from ..engine.engine import Engine
 from ..errors import BadSearch, NotReady, unknown_index
 from ..state.commands import CreateIndex, DropIndex
@@ -85,10 +86,12 @@ class Indexes:
         An index with a different `on` is replaced only with `replaces`: conditions may rely on it.
         Raises UnknownStream, TooManyIndexes, InvalidRequest and the errors of `Writes`.
         """
-        found = self._engine.machine.streams.get(stream)
+        machine = self._engine.machine
+        found = machine.streams.get(stream)
         known = found.indexes.get(name) if found is not None else None
-        # Apply checks it only from feature level 6 on.
-        if not replaces and (refusal := refusal_to_replace(stream, name, known, on)) is not None:
+        # Apply decides where it can, because a deposed leader's state may be outdated.
+        is_checked_here = not replaces and machine.feature_level < levels.INDEX_REPLACEMENT
+        if is_checked_here and (refusal := refusal_to_replace(stream, name, known, on)) is not None:
             raise refusal
         # An older leader would find nothing in it, and let every condition hold.
         if value_extractor(on).is_array and (known is None or known.on != on):

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from cute_logger.replication.levels import INDEX_REPLACEMENT
 from cute_logger.replication.streams.search import parts, scan
 
 INDEXES = "/v1/streams/orders/indexes"
@@ -330,3 +331,16 @@ async def test_a_large_array_is_not_checked_on_the_streams_thread(node, monkeypa
     assert await find(node, index="tags", **term) == [0]
     assert threads
     assert not threads & {threading.get_ident(), await node.replica.reads.run(threading.get_ident)}
+
+
+async def test_definition_is_compared_in_log_order(node) -> None:
+    """The applied state may be outdated: here by a drop in flight, elsewhere by a new leader."""
+    await node.create("orders")
+    replica = node.replica
+    await node.until(lambda: replica._engine.machine.feature_level >= INDEX_REPLACEMENT)
+    await replica.indexes.create("orders", "by", "btree", "key", timeout_s=60)
+    _, (info, _) = await asyncio.gather(
+        replica.indexes.drop("orders", "by", timeout_s=60),
+        replica.indexes.create("orders", "by", "btree", "header:h", timeout_s=60),
+    )
+    assert info.on == "header:h"
