@@ -107,8 +107,10 @@ class GroupCalls(TermCalls):
         if metadata:
             body["metadata"] = metadata
         path = _group_path(group, stream, "offset")
+        is_numbered = lease is None or bool(metadata)  # a lease keeps the offset from going back
+        cluster = _lease_cluster_id(lease)
         receipt = await self._send_write(
-            "PUT", path, body, commit_receipt_from, timeout, _lease_cluster_id(lease)
+            "PUT", path, body, commit_receipt_from, timeout, cluster, is_numbered=is_numbered
         )
         self._caller.session.advance(receipt.index)
         return receipt
@@ -347,6 +349,7 @@ class GroupCalls(TermCalls):
         *,
         hold_ms: int = 0,
         resend: bool = True,
+        is_numbered: bool = True,
     ) -> T:
         """Send an idempotent write; if `cluster` is given, only that cluster may apply it."""
         attempts = self._new_attempts(timeout, hold_ms / 1000)
@@ -358,6 +361,7 @@ class GroupCalls(TermCalls):
             body=wire.json_body(body),
             wait_s=hold_ms / 1000,
             writes=True,
+            is_numbered=is_numbered,
             is_sent_once=not resend,
             tells_timeout=True,
         )
