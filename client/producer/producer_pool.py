@@ -18,6 +18,7 @@ from dataclasses import dataclass, field
 from time import monotonic
 
 from ..errors import (
+    IdempotencyConflict,
     OutOfOrderSequence,
     ProducerExpired,
     ProducerFenced,
@@ -39,7 +40,16 @@ _LOST_MAX = 3
 Stamp = tuple[int, int, int]
 """The producer id, epoch and sequence number by which the cluster deduplicates a batch."""
 
-PRODUCER_LOST = (OutOfOrderSequence, ProducerExpired, ProducerFenced, SessionLost)
+PRODUCER_LOST = (
+    OutOfOrderSequence,
+    ProducerExpired,
+    ProducerFenced,
+    SessionLost,
+    IdempotencyConflict,
+)
+"""Refusals after which a producer is of no more use. The conflict means that a clone of this
+process has taken the sequence.
+"""
 
 
 @dataclass(slots=True)
