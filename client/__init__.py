@@ -11,7 +11,17 @@ else:
 
     def __getattr__(name: str) -> object:
         """Import the public names at first use: commands that need a part start faster."""
-        return getattr(import_module("cute_logger.client.public"), name)
+        try:
+            public = import_module("cute_logger.client.public")
+        except ImportError as error:
+            if "interpreter" in str(error).lower():
+                error.add_note(
+                    "The client loads in only one interpreter of a process. Under mod_wsgi, give "
+                    "each application a WSGIDaemonProcess and set WSGIApplicationGroup %{GLOBAL}; "
+                    "under uWSGI, use --single-interpreter."
+                )
+            raise
+        return getattr(public, name)
 
     def __dir__() -> list[str]:
         return import_module("cute_logger.client.public").__all__

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any, Final, Generic, TypeVar, cast
 
 from .native import thread_rlock
@@ -17,7 +18,14 @@ def import_lock() -> threading.RLock:
     otherwise inherit the half-imported module and its lock, but not the thread that imports it.
     """
     lock = thread_rlock()
-    register_at_fork(before=lock.acquire, after_in_parent=lock.release, after_in_child=lock.release)
+
+    def release_in_child() -> None:
+        with suppress(RuntimeError):  # older versions of uWSGI call only the child's hooks
+            lock.release()
+
+    register_at_fork(
+        before=lock.acquire, after_in_parent=lock.release, after_in_child=release_in_child
+    )
     return lock
 
 

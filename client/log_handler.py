@@ -22,14 +22,15 @@ from .arguments import checked_stream, checked_token
 from .async_client import CLOSING_S
 from .blocking.client_loop import ClientLoop
 from .blocking.loop_thread import LoopThread
-from .blocking.process_end import ProcessEnd
+from .blocking.process_end import Hooks, process_end
 from .blocking.sent_future import SentFuture
+from .blocking.stderr import write_line
 from .blocking.waiting import Latch
 from .errors import ClientUnusable
+from .forks import after_fork, notice_fork
 from .json_values import to_json
 from .lazy import LazyAttribute
 from .native import thread_id, unpatched_attribute
-from .platforms import register_at_fork
 from .producer.producer import BatchingProducer, ProducerConfig
 from .record import Record
 from .sync_client import Client
@@ -206,7 +207,8 @@ class LogHandler(logging.Handler):
             self.setFormatter(_JsonFormatter(service or os.environ.get("OTEL_SERVICE_NAME")))
         _handlers.add(self)
         if process_hooks:
-            _process_end.install_hooks()
+            process_end.hosts_serve_handlers = True
+            process_end.install_hooks()
 
     def _open(self) -> _HandlerResources:
         client, stream, config = self._new_client(), self._stream, self._config
@@ -252,8 +254,9 @@ class LogHandler(logging.Handler):
 
     def handle(self, record: logging.LogRecord) -> bool:
         """Emit the record if the filters pass it; with `wait`, wait for its acknowledgement."""
+        notice_fork()
         if self._reporters and thread_id() in self._reporters:
-            _write_line(sys.__stderr__, record.getMessage())  # stderr is redirected to a logger
+            write_line(sys.__stderr__, record.getMessage())  # stderr is redirected to a logger
             return False
         if self._client._thread.is_current:
             return self._defer(record)
@@ -266,7 +269,7 @@ class LogHandler(logging.Handler):
         is_builtin = type(self) is LogHandler and type(self.formatter) in _STATELESS_FORMATTERS
         with nullcontext() if is_builtin else self.lock or nullcontext():
             self.emit(passed if isinstance(passed, logging.LogRecord) else record)
-        if (self._waits or _process_end.is_reached) and not _is_from_new_loop(record):
+        if (self._waits or process_end.is_reached) and not _is_from_new_loop(record):
             self._flush_unless_stalled(monotonic() + CLOSING_S)
         return True
 
@@ -288,6 +291,7 @@ class LogHandler(logging.Handler):
         return True
 
     def emit(self, record: logging.LogRecord) -> None:
+        notice_fork()
         entry = self._build_entry(record)
         if entry is None:
             return
@@ -310,7 +314,7 @@ class LogHandler(logging.Handler):
                 self._report_to_stderr(f"log record dropped for stream {self._stream}: {text}")
                 return None
             if self._has_process_hooks:
-                _process_end.install_hooks()
+                process_end.install_hooks()
             headers = {"level": record.levelname, "logger": record.name}
             if not isinstance(self.formatter, _JsonFormatter):
                 headers |= _span_ids(record)
@@ -387,7 +391,7 @@ class LogHandler(logging.Handler):
     def _report_to_stderr(self, text: str) -> None:
         try:
             self._reporters.add(thread_id())
-            _write_line(sys.stderr, text)
+            write_line(sys.stderr, text)
         finally:
             self._reporters.discard(thread_id())
 
@@ -399,6 +403,7 @@ class LogHandler(logging.Handler):
         A timeout is reported on stderr, and the records stay in the buffer. Until they are sent,
         later calls wait only if a node names a leader within 0.5 s.
         """
+        notice_fork()
         deadline = monotonic() + CLOSING_S
         if _is_reconfiguring():
             self._wait(monotonic() + RECONFIGURING_S)
@@ -468,8 +473,9 @@ class LogHandler(logging.Handler):
         When `dictConfig` or `fileConfig` closes the handler, it keeps its records and goes on
         sending them.
         """
+        notice_fork()
         if self._can_wait() and not _is_reconfiguring():
-            self._finish(monotonic() + CLOSING_S, is_last=_process_end.is_reached)
+            self._finish(monotonic() + CLOSING_S, is_last=process_end.is_reached)
         super().close()
 
     def _finish(self, deadline: float, *, is_last: bool = True) -> None:
@@ -498,15 +504,6 @@ def _is_reconfiguring() -> bool:
     return bool(logging._lock._is_owned())  # type: ignore[attr-defined]
 
 
-def _write_line(file: Any, text: str) -> None:
-    if file is not None:  # as in a program without a console
-        with suppress(
-            Exception
-        ):  # closed, interrupted by a signal, or a substitute without `flush`
-            file.write(f"{text}\n")
-            file.flush()
-
-
 _handlers: WeakSet[LogHandler] = WeakSet()
 """All handlers. The list in `logging` lacks those that `dictConfig` has closed."""
 
@@ -518,13 +515,16 @@ def _call_on_handlers(method: Callable[[LogHandler, float], None]) -> None:
 
 
 def _reset_in_child() -> None:
-    _process_end.reset()
     for handler in _handlers:
         handler._reset()
 
 
-_process_end = ProcessEnd(
-    flush=partial(_call_on_handlers, LogHandler._flush_in_hook),
-    finish=partial(_call_on_handlers, LogHandler._finish),
+_flush_handlers = partial(_call_on_handlers, LogHandler._flush_in_hook)
+process_end.add_handlers(
+    Hooks(
+        after_task=_flush_handlers,
+        flush=_flush_handlers,
+        finish=partial(_call_on_handlers, LogHandler._finish),
+    )
 )
-register_at_fork(after_in_child=_reset_in_child)
+after_fork(_reset_in_child)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import mmap
 import os
 import select
 import sys
@@ -14,6 +15,11 @@ from typing import Final
 _SIGNAL_CHECK_S: Final = 0.1
 _CLOCK_BOOTTIME: Final = 7
 """Linux's id of the clock; `time` lacks it if Python was built against an old C library."""
+_MADV_WIPEONFORK: Final = 18
+"""Linux's number of that advice, which `mmap` does not name."""
+
+process_id: Final[Callable[[], int]] = sys.modules.get("posix", os).getpid
+"""A function that returns the real process id; the simulator replaces `os.getpid`."""
 
 
 def acquire_interruptibly(lock: threading.Lock, timeout_s: float = -1) -> bool:
@@ -39,6 +45,18 @@ def register_at_fork(**hooks: Callable[[], object]) -> None:
     """Call `os.register_at_fork`, except on Windows, which cannot fork."""
     if sys.platform != "win32":
         os.register_at_fork(**hooks)
+
+
+def byte_cleared_by_fork() -> mmap.mmap | None:
+    """Return a byte that the kernel sets to 0 in the child of any fork; None if it cannot."""
+    if sys.platform != "linux":
+        return None
+    try:
+        byte = mmap.mmap(-1, 1, flags=mmap.MAP_PRIVATE)
+        byte.madvise(_MADV_WIPEONFORK)
+    except OSError:
+        return None
+    return byte
 
 
 def has_hung_up(descriptor: int) -> bool:

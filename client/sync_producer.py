@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
+import sys
 import weakref
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from datetime import datetime, timedelta
+from functools import partial
 from types import TracebackType
 from typing import Self, TypeAlias
 
 from msgspec import UNSET, UnsetType
 
 from .blocking.loop_thread import LoopThread
+from .blocking.process_end import process_end
 from .blocking.sent_future import SentFuture
 from .errors import ClientUnusable, CuteError
+from .forks import notice_fork, same_process
 from .producer.bulk import Bulk, listed_values
 from .producer.producer import BatchingProducer, add_failure, sized_row
 from .protocol.batches import BARE_ROW_BYTES, RecordRow, row_size, to_row
@@ -107,8 +111,8 @@ class SyncProducer:
         """Queue a record for the event loop; return False if there is no room."""
         if self._is_closed:
             raise ClientUnusable("the producer is closed")
-        if not self._handed:
-            self._handed_bytes = 0
+        if not self._handed or not same_process[0]:
+            self._begin_batch()
         if self._producer.free_bytes < self._handed_bytes + size:
             return False
         self._handed_bytes += size
@@ -121,6 +125,16 @@ class SyncProducer:
             self._schedule_drain(self._linger_s, self._send_queued, handed)
             self._lingering_round = this_round
         return True
+
+    def _begin_batch(self) -> None:
+        """Do the checks that would cost too much for every record."""
+        notice_fork()
+        if not self._handed:
+            self._handed_bytes = 0
+        if self._producer._is_checked_at_exit:
+            process_end.install_hooks()
+            if self._round == 0 and "uvicorn" in sys.modules:
+                self._thread.call_later(0, partial(process_end.watch_for_server, self._linger_s))
 
     def _schedule_drain(self, seconds: float, taking: Callable[[], None], handed: _Handed) -> None:
         """Schedule the callback `taking`, which drains the queue, on the event loop in `seconds`.
@@ -210,6 +224,7 @@ class SyncProducer:
         future: SentFuture[list[int]] = SentFuture()
         # In this thread: a generator is the caller's code.
         bulk = Bulk(listed_values(values, json), future)
+        self._begin_batch()
         self._thread.run(self._add_bulk(bulk))
         return future
 
@@ -222,6 +237,7 @@ class SyncProducer:
 
         Failures are not raised here, but by the records' futures and by `close`.
         """
+        notice_fork()
         self._thread.run(self._flush())
 
     async def _flush(self) -> None:
@@ -230,6 +246,7 @@ class SyncProducer:
 
     def close(self) -> None:
         """Flush, then accept nothing more. Raises the first failure that was never inspected."""
+        notice_fork()
         self._is_closed = True
         if self._thread.is_running:
             self._thread.run(self._close())

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
+import errno
 import selectors
 import socket
 from collections.abc import Callable
@@ -23,6 +24,8 @@ class ClientLoop(asyncio.SelectorEventLoop):
     _selector: selectors.BaseSelector
     _ssock: socket.socket
     _csock: socket.socket
+    is_unreachable = False
+    """True if the program has closed the descriptor that wakes the loop."""
 
     def __init__(self) -> None:
         super().__init__(_new_selector())
@@ -46,6 +49,8 @@ class ClientLoop(asyncio.SelectorEventLoop):
         except OSError as error:  # the socket is full, or the loop is closed
             if error.errno is None or isinstance(error, TimeoutError):
                 raise
+            if error.errno in (errno.EBADF, errno.ENOTSOCK) and wake.fileno() >= 0:
+                self.is_unreachable = True
 
     def renew_selector(self) -> None:
         """Move the open sockets to a new selector, in case the old one is broken."""

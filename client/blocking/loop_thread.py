@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import atexit
+import errno
 import logging
 import sys
 import threading
@@ -15,6 +15,7 @@ from functools import partial
 from typing import Any, Final, Generic, NamedTuple, TypeAlias, TypeVar, cast
 
 from ..errors import ClientUnusable, OutcomeUnknown
+from ..forks import after_fork, notice_fork
 from ..lazy import LazyAttribute
 from ..native import (
     Deliver,
@@ -26,9 +27,10 @@ from ..native import (
     threads_are_greenlets,
     threads_share_id,
 )
-from ..platforms import acquire_interruptibly, register_at_fork
+from ..platforms import acquire_interruptibly
 from ..transport.lifetime import Lifetime
 from .client_loop import ClientLoop
+from .uwsgi import warn_of_options
 from .waiting import Latch, run_shielded
 
 _log = logging.getLogger("cute_logger.client.loop_thread")  # the released name
@@ -38,6 +40,10 @@ Cleanup: TypeAlias = Callable[[], Coroutine[Any, Any, None]]
 
 ENDING_S = 3.0
 """Time that calls get to notice that their client was closed, before they are cancelled."""
+_CLOSED_DESCRIPTORS = (
+    "the program has closed the client's file descriptors, as python-daemon does; "
+    "create a new client after that"
+)
 
 
 class LoopThread:
@@ -64,6 +70,7 @@ class LoopThread:
         """True in a forked child if the loop was open in the parent. The child cannot use that
         loop.
         """
+        notice_fork()
         return self._runner.is_inherited
 
     @property
@@ -81,6 +88,7 @@ class LoopThread:
 
         Raises ClientUnusable after `stop`, and on the loop's own thread, where it would deadlock.
         """
+        notice_fork()
         if self.is_current:
             work.close()
             raise ClientUnusable(
@@ -141,9 +149,10 @@ class LoopThread:
     def call_later(self, seconds: float, callback: Callable[[], object]) -> None:
         """Schedule `callback` on the loop. Raises ClientUnusable after `stop`."""
         loop = self._runner.open_loop()
-        if loop is None:
+        if loop is not None:
+            self._runner.call_soon(loop, loop.call_later, seconds, callback)
+        if loop is None or loop.is_unreachable:
             raise ClientUnusable(str(self._runner.refusal))
-        _call_soon(loop, loop.call_later, seconds, callback)
 
     def stop(self) -> None:
         """Take no more work, run the cleanup, and wait for the thread to end."""
@@ -200,15 +209,6 @@ class _LoopAndThread(NamedTuple):
     """None under gevent, whose `threading` cannot start a real thread."""
 
 
-def _call_soon(loop: ClientLoop, callback: Callable[..., object], *args: object) -> None:
-    """Schedule `callback` from any thread, unless the loop has ended."""
-    try:
-        loop.call_soon_threadsafe(callback, *args)
-    except RuntimeError:
-        if not loop.is_closed():
-            raise
-
-
 class _Runner:
     """The part of a `LoopThread`'s state that the background thread references.
 
@@ -253,12 +253,28 @@ class _Runner:
 
     def open_loop(self) -> ClientLoop | None:
         """Return the loop, started if necessary; None if no more work is accepted."""
+        notice_fork()
         if self.refusal is not None:
             return None
         return (self._started.get(None) or self._start()).loop
 
+    def call_soon(self, loop: ClientLoop, callback: Callable[..., object], *args: object) -> None:
+        """Schedule `callback` from any thread, unless the loop has ended.
+
+        If the loop cannot be woken, fail all calls: its thread may sleep for ever.
+        """
+        try:
+            loop.call_soon_threadsafe(callback, *args)
+        except RuntimeError:
+            if not loop.is_closed():
+                raise
+        if loop.is_unreachable:
+            self.refusal = _CLOSED_DESCRIPTORS
+            self._fail_pending_calls(partial(OutcomeUnknown, _CLOSED_DESCRIPTORS))
+
     def _start(self) -> _LoopAndThread:
         """Start a loop on a thread. Raises RuntimeError or OSError; the next call tries again."""
+        warn_of_options()
         loop = ClientLoop()
         unclaimed = {loop: True}  # the thread that removes the loop closes it
 
@@ -288,7 +304,7 @@ class _Runner:
             return call.wait()
         except BaseException:
             if call in self._calls and self.loop_and_thread:
-                _call_soon(self.loop_and_thread.loop, self._cancel, call)
+                self.call_soon(self.loop_and_thread.loop, self._cancel, call)
             raise
 
     def resume(self, call: _Call[Any]) -> None:
@@ -303,7 +319,7 @@ class _Runner:
         if loop is None or self.refusal is not None:
             self._refuse(call)
         else:
-            _call_soon(loop, self._start_task, loop, call)
+            self.call_soon(loop, self._start_task, loop, call)
 
     def _start_task(self, loop: ClientLoop, call: _Call[Any]) -> None:
         if self._ending is not None:
@@ -342,14 +358,18 @@ class _Runner:
 
     def stop(self) -> None:
         """Take no more work, and have the thread clean up and end."""
+        notice_fork()
         if self.refusal is None:
             self.refusal = "the client is closed"
         if self.loop_and_thread and self._ending is None:
-            _call_soon(self.loop_and_thread.loop, self._begin_shutdown, self.loop_and_thread.loop)
+            loop = self.loop_and_thread.loop
+            self.call_soon(loop, self._begin_shutdown, loop)
 
     def join(self) -> None:
         # A `__del__` may get here while Python shuts down, when the thread runs no more.
         if self.loop_and_thread is None or self.is_current() or sys.is_finalizing():
+            return
+        if self.loop_and_thread.loop.is_unreachable:
             return
         self._ended.wait()
         if self._thread is not None and not threads_are_greenlets():
@@ -382,7 +402,9 @@ class _Runner:
     def _fail(self, loop: ClientLoop, error: BaseException) -> None:
         """Fail waiting and later calls, then clean up, which resolves producers' futures."""
         reason = f"the client's thread has failed: {error!r}"
-        self.refusal = f"{reason}; create a new client"
+        is_closed = isinstance(error, OSError) and error.errno in (errno.EBADF, errno.EINVAL)
+        advice = _CLOSED_DESCRIPTORS if is_closed else "create a new client"
+        self.refusal = f"{reason}; {advice}"
         self._fail_pending_calls(partial(OutcomeUnknown, reason))
         _log.error("%s", reason, exc_info=error)
         loop.renew_selector()
@@ -425,8 +447,7 @@ _parents_loops: Final[list[_LoopAndThread]] = []
 """The loops that a forked child has inherited, which it must never close."""
 
 
-@atexit.register
-def _join_stopped_threads() -> None:
+def join_stopped_threads() -> None:
     """Wait for the threads of stopped or garbage-collected clients to end, since they may still
     have lost records to log.
     """
@@ -441,4 +462,4 @@ def _detach_after_fork() -> None:
         runner.detach_after_fork()
 
 
-register_at_fork(after_in_child=_detach_after_fork)
+after_fork(_detach_after_fork)

@@ -14,6 +14,7 @@ from typing import Any, Literal, NamedTuple, Self, get_args
 
 from ..api.groups import GroupCalls
 from ..arguments import checked_choice, checked_count, checked_timeout
+from ..cancellation import shielded_cleanup
 from ..errors import ClientUnusable, ConditionFailed, CuteError
 from ..iterators import mark_retrieved
 from ..models.groups import Lease, TxAppend, TxCommit, TxReceipt
@@ -133,6 +134,7 @@ class Consumer:
             raise
         return replace(lease, offset=offset)
 
+    @shielded_cleanup
     async def __aexit__(
         self,
         kind: type[BaseException] | None,

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import atexit
 import logging
-import os
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
@@ -17,11 +15,14 @@ from typing import Self
 from msgspec import UNSET, UnsetType
 
 from ..arguments import checked_compression, checked_count
+from ..blocking.process_end import process_end
 from ..blocking.sent_future import SentFuture
+from ..cancellation import shielded_cleanup
 from ..delays import due_after, with_due_time
 from ..errors import ClientUnusable, CuteError, Refused
 from ..protocol.batches import BARE_ROW_BYTES, RecordRow, row_size, to_row
 from ..record import Data, Record, build_record
+from . import open_producers
 from .bulk import Bulk, listed_values
 from .pending_batch import PendingBatch
 from .producer_pool import RegisteredProducer
@@ -106,6 +107,7 @@ class BatchingProducer:
         self._batch_bytes = config.batch_bytes
         self._batch_records = config.batch_records
         self._buffer_bytes = config.buffer_bytes
+        self._linger_s = config.linger_ms / 1000
         self._on_close = on_close
         self._bind_loop = bind_loop
         self._unseen = UncheckedFailures()
@@ -165,10 +167,15 @@ class BatchingProducer:
             size = len(value) + BARE_ROW_BYTES
         else:
             row, size = sized_row(value, json, key, headers, timestamp, delay)
+        loop = self._loop
+        if loop is None or not loop.is_running():
+            self._check_open()
+            loop = self._bound_loop()
         if self._is_turn_due or self._buffered_bytes + size > self._buffer_bytes:
             await self.wait_for_room(size)
-        self._check_open()
-        future: asyncio.Future[int] = (self._loop or self._bound_loop()).create_future()
+        if self._is_closed:
+            raise ClientUnusable("the producer is closed")
+        future: asyncio.Future[int] = loop.create_future()
         self.take(row, size, future)
         return future
 
@@ -216,6 +223,8 @@ class BatchingProducer:
         """Add the validated records of `bulk` to batches, waiting while the buffer is full."""
         self.check_fits(bulk.row_bytes_max)
         self._check_open()
+        if self._loop is None:
+            self._bound_loop()
         while size := bulk.next_size:
             if self._is_turn_due or self._buffered_bytes + size > self._buffer_bytes:
                 await self.wait_for_room(size)
@@ -235,10 +244,23 @@ class BatchingProducer:
 
         Raises ClientUnusable if the loop has changed.
         """
-        if self._loop is None and self._is_checked_at_exit:
-            _used[self] = os.getpid()
-        self._loop = self._bind_loop()
-        return self._loop
+        try:
+            loop = self._bind_loop()
+        except ClientUnusable:
+            open_producers.report_stranded()
+            raise
+        if self._is_checked_at_exit:
+            process_end.install_hooks()
+            if self._loop is None:
+                open_producers.add(self, loop)
+                process_end.watch_for_server(self._linger_s)
+        self._loop = loop
+        return loop
+
+    def _check_can_flush(self) -> None:
+        """Raise ClientUnusable if records wait on an event loop that no longer runs."""
+        if self._buffered_bytes and self._loop is not None and not self._loop.is_running():
+            self._bound_loop()
 
     def _check_open(self) -> None:
         if self._is_closed:
@@ -255,13 +277,22 @@ class BatchingProducer:
 
     async def wait_for_room(self, size: int) -> None:
         self.check_fits(size)
-        if self._is_turn_due:
+        if self._is_turn_due and not self._is_last_send():
             # A sender that never waits would keep the loop from sending what it has filled.
             self._is_turn_due = False
             await asyncio.sleep(0)
         while self._buffered_bytes + size > self._buffer_bytes:
             self.close_batch()
             await self._wait_for_outcome()
+
+    def _is_last_send(self) -> bool:
+        """Return whether a cancelled task is adding a record as it cleans up, and need not yield.
+
+        anyio would cancel it again before the record is accepted.
+        """
+        task = asyncio.current_task()
+        is_cancelled = task is not None and task.cancelling() > 0
+        return is_cancelled and self._window.has_room
 
     def _batch_for(self, size: int) -> PendingBatch:
         """Return the open batch, a new one if it has no room for a record of `size`."""
@@ -276,7 +307,7 @@ class BatchingProducer:
             self.close_batch()
         elif self._linger is None:
             loop = self._loop or self._bound_loop()
-            self._linger = loop.call_later(self.config.linger_ms / 1000, self.end_linger)
+            self._linger = loop.call_later(self._linger_s, self.end_linger)
 
     def end_linger(self) -> None:
         """Send the open batch now or, if the in-flight limit is reached, keep it open for more
@@ -285,6 +316,11 @@ class BatchingProducer:
         self._is_due = not self._window.has_room
         if not self._is_due:
             self.close_batch()
+
+    def _stop_lingering(self) -> None:
+        """Send records at once from now on, since the process is about to end."""
+        self._linger_s = 0
+        self.end_linger()
 
     def close_batch(self) -> None:
         """Hand the open batch over for sending."""
@@ -324,11 +360,13 @@ class BatchingProducer:
 
         Failures are not raised here, but by the records' futures.
         """
+        self._check_can_flush()
         self.close_batch()
         wanted = self._closed_count
         while self._settled_count < wanted:
             await self._wait_for_outcome()
 
+    @shielded_cleanup
     async def close(self) -> None:
         """Flush, then accept nothing more. Raises the first failure that was never inspected.
 
@@ -336,6 +374,7 @@ class BatchingProducer:
         """
         if self._is_closed:
             return
+        self._check_can_flush()
         try:
             await self.flush()
         except BaseException:
@@ -358,20 +397,30 @@ class BatchingProducer:
 
     def log_unseen(self) -> None:
         """Log how many records are pending, or failed without their futures being inspected."""
-        failed_count, failure = self._unseen.take()
-        open_count = self._window.record_count + len(self._open.rows)
-        if failed_count + open_count:
+        self._log_unacknowledged("their producer was not closed")
+        self._unseen.take()
+
+    @property
+    def _unacknowledged_count(self) -> int:
+        """Number of records that are pending, or have failed unnoticed. Any thread may read it."""
+        failed_count, _ = self._unseen.peek()
+        return failed_count + self._window.record_count + len(self._open.rows)
+
+    def _log_unacknowledged(self, cause: str) -> None:
+        """Log `_unacknowledged_count` with the first failure, or else with `cause`."""
+        if count := self._unacknowledged_count:
+            _, failure = self._unseen.peek()
             _log.error(
                 "records sent to stream %s but not acknowledged: %d (%s)",
                 self.stream,
-                failed_count + open_count,
-                failure or "their producer was not closed",
+                count,
+                failure or cause,
             )
 
     async def abort(self) -> None:
         """Accept nothing more; records that are still pending fail with OutcomeUnknown."""
         self._is_closed = True
-        _used.pop(self, None)
+        open_producers.discard(self)
         self._on_close(self)
         self.close_batch()
         if self._runner is not None:
@@ -402,14 +451,8 @@ def add_failure(error: BaseException, failure: CuteError) -> None:
     """
     if failure is not error:
         error.add_note(f"Also, records sent earlier were refused or lost: {failure}")
+    if isinstance(error, asyncio.CancelledError | GeneratorExit):  # their notes are never printed
+        _log.error("records sent before a cancellation were refused or lost: %s", failure)
 
 
-_used: dict[BatchingProducer, int] = {}
-"""Open producers that have accepted a record, each with the id of its process."""
-
-
-@atexit.register
-def _log_unclosed_producers() -> None:
-    for producer, process in _used.items():
-        if process == os.getpid():
-            producer.log_unseen()
+_log_unclosed_producers = open_producers.report_unclosed  # for the simulator

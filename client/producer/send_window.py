@@ -10,6 +10,8 @@
   registered producer, because a late copy must not find its old sequence in use again.
 - Outcome unknown: nothing may be sent after it without risking reordering. Everything accepted so
   far fails with OutcomeUnknown; later records are sent by a newly registered producer.
+- Sequence taken by a clone of this process: a later batch may have been appended after the clone's.
+  All flights are awaited, and only those after the last appended one are sent again.
 """
 
 from __future__ import annotations
@@ -23,6 +25,7 @@ from typing import Protocol
 
 from ..errors import (
     CuteError,
+    IdempotencyConflict,
     OutcomeUnknown,
     OutOfOrderSequence,
     Refused,
@@ -97,8 +100,8 @@ class SendWindow:
 
     @property
     def record_count(self) -> int:
-        """Number of records that are not resolved yet."""
-        batches = [*self._queue, *(flight.batch for flight in self._flights)]
+        """Number of records that are not resolved yet. Any thread may read it."""
+        batches = [*self._queue, *(flight.batch for flight in [*self._flights])]
         return sum(batch.count for batch in batches)
 
     @property
@@ -181,7 +184,10 @@ class SendWindow:
         try:
             receipt = flight.task.result()
         except PRODUCER_LOST as lost:
-            await self._resolve_lost(flight, lost)
+            if _is_sequence_taken(flight, lost):
+                await self._resolve_taken(flight, lost)
+            else:
+                await self._resolve_lost(flight, lost)
         except Refused as refusal:
             failure = refusal_or_unknown(refusal, unanswered=flight.attempts.unanswered)
             if isinstance(failure, OutcomeUnknown):
@@ -222,6 +228,32 @@ class SendWindow:
             await self._resolve_refused(flight, lost)
         else:
             await self._requeue_in_flight()
+
+    async def _resolve_taken(self, oldest: _InFlightBatch, refusal: Refused) -> None:
+        """Handle a batch whose sequence was used by a clone of this process."""
+        flights = self._flights
+        for flight in flights:
+            flight.is_oldest.set()
+        await asyncio.wait([flight.task for flight in flights if flight.task is not None])
+        if any(flight.attempts.unanswered and flight.receipt() is None for flight in flights):
+            await self._abandon(outcome_unknown(refusal))
+            return
+        appended = [flight for flight in flights if flight.receipt() is not None]
+        if not appended:
+            await self._resolve_lost(oldest, refusal)
+            return
+        overtaken = IdempotencyConflict(
+            "a clone of this process shares the producer, and later records were appended first: "
+            "create the client after the snapshot is restored"
+        )
+        while appended[-1] in flights:
+            flight = flights.popleft()
+            if (receipt := flight.receipt()) is None:
+                self._fail(flight.batch, overtaken)
+            else:
+                flight.batch.succeed(receipt)
+                self._on_resolved(flight.batch)
+        await self._requeue_in_flight()
 
     async def _requeue_in_flight(self) -> None:
         """Put the batches in flight back into the queue, for another producer to send."""
@@ -264,8 +296,15 @@ class SendWindow:
             self._fail(self._queue.popleft(), failure)
 
     def _fail(self, batch: PendingBatch, failure: CuteError) -> None:
-        self._unseen.add(batch.fail(failure))
+        self._unseen.add(batch.fail(failure), failure)
         self._on_resolved(batch)
+
+
+def _is_sequence_taken(flight: _InFlightBatch, refusal: Refused) -> bool:
+    if isinstance(refusal, OutOfOrderSequence):
+        expected = refusal.facts.get("expected")
+        return isinstance(expected, int) and expected > flight.stamp[2]
+    return isinstance(refusal, IdempotencyConflict)
 
 
 def _is_done(flight: _InFlightBatch) -> bool:

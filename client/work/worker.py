@@ -14,6 +14,7 @@ from typing import Self, TypeVar
 
 from ...common.removed_jobs import BEFORE_FIRST_WORKER, RemovedJobs
 from ..api.jobs import JobCalls
+from ..cancellation import shielded_cleanup
 from ..errors import ClientUnusable, CuteError, Gap
 from ..models.groups import TxAppend, TxJob, TxReceipt
 from ..transport.retry import Backoff
@@ -133,6 +134,7 @@ class Worker:
         self._running = self._loop.create_task(self._run())
         return self
 
+    @shielded_cleanup
     async def __aexit__(
         self,
         kind: type[BaseException] | None,

@@ -63,8 +63,10 @@ class AsyncHistoryClient(AsyncClient):
         self._source = HistoryPages(Cluster(self._caller, self._timeout), parsed, self._partial)
 
     async def close(self) -> None:
-        await super().close()
-        self._source.close()
+        try:
+            await super().close()
+        finally:
+            self._source.close()
 
 
 class HistoryClient(Client):

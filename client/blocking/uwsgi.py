@@ -1,0 +1,59 @@
+"""Warnings about options of uWSGI under which a client's thread cannot work."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+from typing import Any, Final
+
+from .stderr import write_line
+
+_FALSE: Final = (b"false", b"off", b"no", b"n", b"0")
+_reported: Final[set[str]] = set()
+
+
+def warn_of_options() -> None:
+    """Print each problem once, if this process belongs to uWSGI."""
+    uwsgi = sys.modules.get("uwsgi")
+    if not hasattr(uwsgi, "has_threads"):  # a program may have its own module of that name
+        return
+    for problem in _problems(uwsgi):
+        if problem not in _reported:
+            _reported.add(problem)
+            write_line(sys.__stderr__, f"cute_logger: {problem}")
+
+
+def _problems(uwsgi: Any) -> Iterator[str]:
+    if not uwsgi.has_threads:
+        yield (
+            "uWSGI runs without threads, so an idle worker sends no buffered records and renews no "
+            "leases: start it with --enable-threads"
+        )
+    if _will_fork(uwsgi) and not _is_set(uwsgi, "py-call-uwsgi-fork-hooks"):
+        yield (
+            "a client is in use before uWSGI forks, so a worker can hang at its start: "
+            "start uWSGI with --lazy-apps or --py-call-uwsgi-fork-hooks"
+        )
+    for option in ("skip-atexit", "skip-atexit-teardown"):
+        if _is_set(uwsgi, option):
+            yield (
+                f"with uWSGI's --{option}, a worker that ends drops its buffered records: remove "
+                "that option, or use a producer's flush() and LogHandler(wait=True)"
+            )
+
+
+def _will_fork(uwsgi: Any) -> bool:
+    """Return whether this process loads the application for workers that are yet to be forked."""
+    if uwsgi.worker_id():
+        return False
+    helpers = ("mule_id", "i_am_the_spooler")  # these have no worker id either
+    if any(hasattr(uwsgi, name) and getattr(uwsgi, name)() for name in helpers):
+        return False
+    return getattr(uwsgi, "numproc", 0) != 1 or bool(uwsgi.masterpid())
+
+
+def _is_set(uwsgi: Any, option: str) -> bool:
+    value = uwsgi.opt.get(option)
+    if isinstance(value, list):  # the option was repeated
+        value = value[-1]
+    return value.lower() not in _FALSE if isinstance(value, bytes) else bool(value)
