@@ -29,7 +29,7 @@ export PYTHONDONTWRITEBYTECODE =
 PEER_LOADS := figures paths calls peers small many
 
 .PHONY: help up test test-core test-slow test-fast test-all lint docs site dist load figures \
-	peers-installed screenshots hours model chaos mutations \
+	peers-installed screenshots hosts hours model chaos mutations \
 	contract fuzz kafka takeover linearizability properties saturation overload senders deployment constraints clean
 
 help:
@@ -133,6 +133,10 @@ model: $(STAMP)  ## check the whole product against a model, for ten minutes
 
 kafka: $(STAMP)
 	TEST_ALL=1 $(BIN)/pytest -raP --no-skips tests/campaigns/kafka $(BENCH)
+
+hosts: $(STAMP)
+	$(INSTALL) --editable '.[hosts]'
+	TEST_ALL=1 $(BIN)/pytest -v --no-skips tests/campaigns/hosts $(BENCH)
 
 takeover: $(STAMP)
 	$(MODULE) campaigns.takeover $(BENCH)
