@@ -158,7 +158,7 @@ class SuspectQueue:
         """Dequeue the next jobs to release, which are reported as begun together or not at all."""
         # A crash counts as an attempt for each of them: jobs beyond what the waiting loops can take
         # would be blamed without having run.
-        is_together = self._attempts is None and not self._turns.must_wait()
+        is_together = self._attempts is None and not self._turns.is_contended()
         count = TOGETHER if is_together else self._wanted()
         jobs = [self.waiting.popleft()]
         while self.waiting and len(jobs) < count:

@@ -209,15 +209,17 @@ async def test_jobs_after_a_crashing_job_keep_all_their_attempts(
         assert first_attempts == dict.fromkeys(range(JOBS), 1), f"seed {seed}"
 
 
-async def test_last_attempt_keeps_its_turn_until_it_is_reported() -> None:
+async def test_kept_turn_protects_a_last_attempt_until_it_is_reported() -> None:
     """Its outcome may be sent only with the request that begins the next suspect."""
     last = cast("Any", SimpleNamespace(admitted_at=None, is_noted=False, ends_at=math.inf))
     own, other = turns.Turns(lambda: [last]), turns.Turns(list)
     with own.joined(), other.joined():
         await own.wait_for(turn := own.ask(last))
         own.begin(turn, [last])
+        turn.kept_until = turn.busy_at = math.inf
 
         await own.wait_for(own.ask(None))
         assert other.must_wait()
         last.is_noted = True
+        await own.wait_for(own.ask(None))
         assert not other.must_wait()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import AsyncIterator
+from contextlib import ExitStack
 from typing import Any
 
 import pytest
@@ -105,14 +106,61 @@ async def test_other_workers_get_a_turn_between_two_last_attempts(log: AsyncClie
             assert job.is_suspect
 
 
-async def test_ordinary_jobs_after_a_last_attempt_keep_no_other_worker_waiting(
-    log: AsyncClient,
+@pytest.mark.parametrize("slow", ["healthy", "suspects"])
+async def test_worker_keeps_its_turn_for_as_long_as_it_has_waited(
+    log: AsyncClient, monkeypatch: pytest.MonkeyPatch, slow: str
 ) -> None:
+    """With one job for each turn, a queue of fast jobs would run at the pace of the slow one."""
+    monkeypatch.setattr(turns, "GAP_S", 3600.0)
+    await log.create_stream("suspects")
+    await log.produce("suspects", ["suspect"] * 5)
+    await log.produce("healthy", ["c", "d", "e"])
+    await take_and_fall_silent(log, "suspects", 5)
+    async with log.work("suspects", **LAST) as risky, log.work("healthy", group="g") as healthy:
+        first, second = (healthy, risky) if slow == "healthy" else (risky, healthy)
+        async with await anext(first):
+            waiting = asyncio.ensure_future(anext(second))
+            await until(lambda: second._turns._own)
+            second._turns._own.asked_at -= 600
+        async with await waiting:
+            behind = asyncio.ensure_future(anext(first))
+            await until(lambda: first._turns._own and first._turns._own.is_waiting)
+        for _ in range(3):
+            async with await anext(second):
+                assert not behind.done()
+        monkeypatch.setattr(turns, "GAP_S", 0.0)  # it begins no further job
+        async with await behind:
+            pass
+
+
+async def test_ordinary_jobs_after_a_last_attempt_keep_no_other_worker_waiting(
+    log: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(turns, "GAP_S", 3600.0)
     async with log.work("risky", **LAST) as risky, log.work("healthy", group="g") as healthy:
-        async with await anext(risky):
+        async with await anext(healthy):
+            last = asyncio.ensure_future(anext(risky))
+            await until(lambda: risky._turns._own)
+            risky._turns._own.asked_at -= 600
+        async with await last:
             await log.produce("risky", "ordinary")
         async with await anext(risky), await anext(healthy) as job:
-            assert job.record.value == b"a"
+            assert job.record.value == b"b"
+
+
+@pytest.mark.parametrize("count", [2, 3, 8])
+async def test_kept_turns_of_all_workers_end_before_the_longest_wait(count: int) -> None:
+    """After that wait, a last attempt would run beside another job."""
+    workers, kept_s = [turns.Turns(list) for _ in range(count)], 0.0
+    with ExitStack() as stack:
+        for worker in workers:
+            stack.enter_context(worker.joined())
+        for worker in workers:
+            turn = worker.ask(None)
+            turn.asked_at -= turns.WAIT_S
+            await worker.wait_for(turn)
+            kept_s += turn.kept_until - turn.busy_at
+    assert kept_s == pytest.approx(turns.ALONE_S)
 
 
 async def test_waiting_last_attempt_keeps_its_lease(log: AsyncClient) -> None:
