@@ -16,6 +16,8 @@ from .failures import NoResponse
 _HEAD_END: Final = re.compile(rb"\n\r?\n")
 _FOLD: Final = re.compile(rb"\r?\n[ \t]+")
 _LENGTH_LINE: Final = re.compile(rb"^content-length:(.*)\n", re.IGNORECASE | re.MULTILINE)
+_CHUNK_HEADER: Final = re.compile(rb"([0-9A-Fa-f]+)[ \t]*(?:;.*|\r)?\n")
+_LINE_END: Final = re.compile(rb"\n")
 _WITHOUT_BODY: Final = (204, 304)
 
 
@@ -50,6 +52,7 @@ class ResponseParser:
         self._parser: HttpResponseParser
         self._events: list[bytes | None] = []
         """The output of `_parser`: parts of the body, and None where a message begins or ends."""
+        self._chunks: _ChunkFilter | None = None
         self._framing_bytes = 0
         """Bytes received since the latest part of the body."""
 
@@ -114,7 +117,6 @@ class ResponseParser:
             lenient_headers=True,
             lenient_chunked_length=True,
             lenient_optional_cr_before_lf=True,
-            lenient_spaces_after_chunk_size=True,
         )
         parser.feed_data(head.replace(b"\t", b" "))  # it overlooks `chunked` before a tab
         self._events.clear()
@@ -127,6 +129,8 @@ class ResponseParser:
 
     def _begin_body(self, arrived: bytearray) -> None:
         length = self._body_length()
+        if length is None and "Transfer-Encoding" in self.headers:
+            self._chunks = _ChunkFilter()
         if length is None or length > self._reserved_bytes_max:
             self._feed_body(arrived)
         elif len(arrived) < length:
@@ -151,7 +155,8 @@ class ResponseParser:
 
     def _feed_body(self, data: bytearray | memoryview) -> None:
         try:
-            self._parser.feed_data(data)
+            for piece in [data] if self._chunks is None else self._chunks.strip(memoryview(data)):
+                self._parser.feed_data(piece)
         except (HttpParserError, HttpParserUpgrade):
             if None not in self._events:
                 raise
@@ -170,6 +175,45 @@ class ResponseParser:
         self.is_complete = True
         if has_excess:  # which would pass for the next response
             self.is_persistent = False
+
+
+class _ChunkFilter:
+    """Reduces each chunk header to its size. httptools refuses valid extensions, such as `; a`."""
+
+    def __init__(self) -> None:
+        self._line = bytearray()
+        self._data_bytes = 0
+        """Bytes that are left of the current chunk."""
+        self._is_in_trailer = False
+
+    def strip(self, data: memoryview) -> list[bytes | memoryview]:
+        """Return the pieces to parse instead of `data`. Raises InvalidResponse."""
+        pieces: list[bytes | memoryview] = []
+        while data and not self._is_in_trailer:
+            if self._data_bytes:
+                size = min(self._data_bytes, len(data))
+                self._data_bytes -= size
+                pieces.append(data[:size])
+            else:
+                line_end = _LINE_END.search(data)
+                size = line_end.end() if line_end else len(data)
+                self._line += data[:size]
+                if line_end:
+                    pieces.append(self._take_line())
+            data = data[size:]
+        return [*pieces, data] if data else pieces
+
+    def _take_line(self) -> bytes:
+        line = bytes(self._line)
+        self._line.clear()
+        if line.isspace():  # it ends a chunk
+            return line
+        header = _CHUNK_HEADER.fullmatch(line)
+        if header is None:
+            raise InvalidResponse(f"expected the size of a chunk, got {line!r:.50}")
+        self._data_bytes = int(header[1], 16)
+        self._is_in_trailer = self._data_bytes == 0
+        return header[1] + b"\r\n"
 
 
 @lru_cache(maxsize=32)  # most fields repeat in every response
