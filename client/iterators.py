@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Iterator
-from contextlib import aclosing, suppress
+from contextlib import suppress
 from functools import partial
 from types import TracebackType
 from typing import Any, NoReturn, TypeVar
@@ -88,8 +88,11 @@ class ResumablePages(_Generator[T]):
     async def fetch_first_page(self) -> T:
         """Fetch the first page in the caller's own task, and end the iteration."""
         self._is_closed = True
-        async with aclosing(self._pages):
-            return await anext(self._pages)
+        # No `finally`: an error ends the generator, and one that an interrupt has left in the
+        # middle of a step refuses to be closed.
+        page = await anext(self._pages)
+        await self._pages.aclose()
+        return page
 
     async def aclose(self) -> None:
         """End the iteration, also for a caller that is waiting."""

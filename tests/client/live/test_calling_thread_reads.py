@@ -26,7 +26,9 @@ from cute_logger.client import (
     Unauthenticated,
     UnknownKey,
 )
+from cute_logger.client.blocking.loop_thread import LoopThread
 from cute_logger.client.transport import connections
+from cute_logger.client.transport.direct import DirectPool
 from cute_logger.common.headers import to_mapping
 from support.certificates import certified, settings_of
 from support.extent import extent
@@ -263,6 +265,27 @@ async def test_error_of_a_signal_handler_is_not_taken_for_a_malformed_response(
     await in_thread(sweep, lambda: log.get("s", "missing"))
     assert reached == decoders
     gc.collect()
+
+
+@pytest.mark.parametrize("name", READS)
+async def test_read_that_is_interrupted_before_it_moves_to_the_loop_closes_quietly(
+    setup: Setup, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    log = await reader(setup)
+    abandoned = []
+
+    def interrupt(self: LoopThread, work: Any) -> None:
+        abandoned.append(work)
+        raise TimeoutError("from the handler")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(DirectPool, "take_idle", lambda *_: None)
+        patch.setattr(LoopThread, "run", interrupt)
+        with pytest.raises(TimeoutError, match="from the handler"):
+            await in_thread(READS[name], log, b"a")
+    assert abandoned[0].cr_suspended
+    abandoned.pop().close()  # as the garbage collector does
+    assert (await in_thread(READS[name], log, b"b")).key == b"b"
 
 
 async def test_reads_run_no_finalizer_that_could_swallow_an_interrupt(setup: Setup) -> None:
