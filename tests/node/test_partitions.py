@@ -133,6 +133,23 @@ async def test_http_responses_list_the_other_partitions(clicks) -> None:
         assert answer.headers["Cute-Partitions"] == "3"
 
 
+async def test_token_learns_only_the_partitions_of_its_own_streams(start_node, tmp_path) -> None:
+    root = tmp_path / "root"
+    root.touch(mode=0o600)
+    root.write_text("r" * 40)
+    node = await start_node(root_token_file=str(root))
+    await node.until(lambda: node.replica.status.cluster().feature_level == NEWEST_LEVEL)
+    async with AsyncClient(node.config.http_url, token=root.read_text()) as log:
+        token = await log.create_token("t", "read", streams=["own"])
+    headers = {"Authorization": f"Bearer {token}"}
+    for stream, expected in ("own", "3"), ("other", None):
+        await node.replica.writes.create_stream(stream, {}, partitions=3, timeout_s=60)
+        url = node.url(f"/v1/streams/{stream}/records")
+        for method in "GET", "POST", "PATCH":
+            async with node.http.request(method, url, headers=headers) as response:
+                assert response.headers.get("Cute-Partitions") == expected, method
+
+
 @pytest.mark.parametrize("way", ["read", "tail", "consume", "produce"])
 async def test_python_client_warns_once_about_other_partitions(
     clicks, way: str, caplog: pytest.LogCaptureFixture
