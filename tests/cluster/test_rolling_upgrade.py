@@ -8,6 +8,7 @@ import os
 import signal
 from collections.abc import Callable, Iterator
 from dataclasses import replace
+from itertools import product
 from pathlib import Path
 
 import pytest
@@ -42,8 +43,10 @@ SMALL_LOG = (
 class MixedCluster(ProcessCluster):
     """Nodes that run this build, or an earlier one."""
 
-    def __init__(self, folder: Path, earlier: tuple[str, ...], settings: tuple[str, ...]) -> None:
-        super().__init__(folder, settings=settings)
+    def __init__(
+        self, folder: Path, earlier: tuple[str, ...], settings: tuple[str, ...], size: int = 3
+    ) -> None:
+        super().__init__(folder, size, settings=settings)
         self._earlier = earlier
 
     def downgrade(self, *names: str) -> None:
@@ -66,9 +69,11 @@ class MixedCluster(ProcessCluster):
 def make(tmp_path: Path) -> Iterator[Callable[..., MixedCluster]]:
     made: list[MixedCluster] = []
 
-    def of(*earlier: str, build: Path = LEVEL_1, settings: tuple[str, ...] = ()) -> MixedCluster:
-        """Start three nodes, of which those named run the earlier build."""
-        made.append(MixedCluster(tmp_path, command_of(build), settings))
+    def of(
+        *earlier: str, build: Path = LEVEL_1, settings: tuple[str, ...] = (), size: int = 3
+    ) -> MixedCluster:
+        """Start `size` nodes, of which those named run the earlier build."""
+        made.append(MixedCluster(tmp_path, command_of(build), settings, size))
         made[-1].downgrade(*earlier)
         made[-1].start()
         return made[-1]
@@ -123,7 +128,7 @@ async def refusal_of_kafka_batch(cluster: MixedCluster, leader: str, stream: str
         beyond_sample(RELEASE_0_6, 7, "0.6.0"),
         beyond_sample(RELEASE_0_7, 8, "0.7.0"),
         beyond_sample(RELEASE_0_8, 9, "0.8.0"),
-        (RELEASE_0_9, 9, "0.9.0"),
+        beyond_sample(RELEASE_0_9, 9, "0.9.0"),
     ],
 )
 async def test_rolling_upgrade_rollback_and_second_upgrade(
@@ -183,6 +188,53 @@ async def test_rollback_while_an_older_member_holds_the_level(
         await history.wait_acknowledged(len(history.acknowledged) + 50)
         again = await client.produce("once", "a", idempotency_key="k")
         assert (again.first_offset, again.duplicate) == (first.first_offset, True)
+
+
+@pytest.mark.parametrize("size", [3, beyond_sample(5)])
+async def test_whole_cluster_is_upgraded_and_rolled_back_under_load(
+    make: Callable[..., MixedCluster], size: int
+) -> None:
+    """Each node is replaced while it leads. The rollback begins with a crash."""
+    names = [f"n{number}" for number in range(1, size + 1)]
+    cluster = make(*names, build=RELEASE_0_9, settings=SMALL_LOG, size=size)
+    await cluster.leader()
+    steps = [*product([cluster.upgrade, cluster.downgrade], names)]
+    async with load_on(cluster) as history, AsyncClient(cluster.urls, timeout=DEADLINE_S) as client:
+        await client.create_stream("reused")
+        for number, (change_build, name) in enumerate(steps):
+            await client.transfer_leadership(name)
+            async with AsyncClient(cluster.url(names[0]), timeout=DEADLINE_S) as through_first:
+                await recreate_stream(through_first, f"step-{number}")
+            change_build(name)
+            if number == size:
+                await until_versions(cluster, build_version())
+                cluster.kill(name)
+                cluster.start(name)
+                await cluster.leader()
+            else:
+                await cluster.restart(name)
+            await history.wait_acknowledged(len(history.acknowledged) + 50)
+            await check_recreated_stream(cluster.url(name), f"step-{number}")
+        await until_versions(cluster, "0.9.0")
+
+
+async def recreate_stream(client: AsyncClient, label: str) -> None:
+    """Replace the stream `reused` by one with a trim, an index, a commit and an idempotency key."""
+    await client.delete_stream("reused")
+    await client.create_stream("reused")
+    await client.create_index("reused", "by-key", "key")
+    await client.produce("reused", "trimmed", key="k")
+    await client.produce("reused", label, key="k", idempotency_key=label)
+    await client.trim("reused", before=1)
+    await client.commit_offset(label, "reused", 2)
+
+
+async def check_recreated_stream(url: str, label: str) -> None:
+    async with AsyncClient(url, timeout=DEADLINE_S) as client:
+        page = await client.search_page("reused", "by-key", eq="k", consistency="linearizable")
+        assert [(record.offset, record.value) for record in page.records] == [(1, label.encode())]
+        assert await client.committed_offset(label, "reused") == 2
+        assert (await client.produce("reused", label, key="k", idempotency_key=label)).duplicate
 
 
 async def claim(client: AsyncClient, name: str) -> None:
