@@ -10,6 +10,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from ..common.type_mismatch import TypeMismatch
+from ..common.where import first_name
 
 T = TypeVar("T")
 
@@ -24,12 +25,13 @@ class TypeNotes:
         self.has_remedy = False
         """True once a warning has named a term to use instead."""
         self._warned: set[int] = set()
-        """Hashes of the warnings, which may be long."""
+        """Hashes of the streams and fields that have had a warning; names may be long."""
 
     def report(self, streams: str, mismatches: Iterable[TypeMismatch]) -> None:
-        """Log each mismatch once for a stream with its partitions, or for a pattern."""
-        for mismatch in mismatches:
-            key = hash((streams.partition("@")[0], mismatch.detail))
+        """Log one mismatch for each field of a stream with its partitions, or of a pattern."""
+        remedies_first = sorted(mismatches, key=lambda mismatch: mismatch.instead is None)
+        for mismatch in remedies_first:
+            key = hash((streams.partition("@")[0], first_name(mismatch.term)))
             if key in self._warned or len(self._warned) >= _WARNED_MAX:
                 continue
             self._warned.add(key)

@@ -41,6 +41,7 @@ _DECIMAL: Final = re.compile(
 _DECIMAL_CHARS_MAX: Final = 400
 _VALUE: Final = re.compile(rf"({_QUOTED}|[^,]*)(?:,|\Z)", re.DOTALL)
 _BARE_NAME: Final = re.compile(r'[^\s"=!<>~]+')
+_NAME: Final = re.compile(f"{_QUOTED}|{_BARE_NAME.pattern}")
 _BARE_VALUE: Final = re.compile(r'[^\s",]*')
 _string: Final = msgspec.json.Decoder(str).decode
 
@@ -208,6 +209,12 @@ def _quote(text: str) -> str:
 
 def _name_text(name: str) -> str:
     return name if _BARE_NAME.fullmatch(name) else _quote(name)
+
+
+def first_name(text: str) -> str:
+    """Return the first field name of a filter that `where_text` has written, however long."""
+    found = _NAME.match(text)
+    return parse_literal(found[0]).text if found else ""
 
 
 def where_text(groups: Groups) -> str:

@@ -131,7 +131,7 @@ def range_check(index: str, terms: Terms) -> tuple[SearchRequest, TypeMismatch] 
     plain = [Comparison(index, operator, bound.text) for operator, bound in bounds.items()]
     instead = [str(term.converting()) for term in plain]
     detail = (
-        f"this range of the index {index} skipped values that are stored as {kind};"
+        f"this range of the index {index} may have skipped values that are stored as {kind};"
         f" to compare both as numbers, filter by {shlex.join(instead)}"
     )
     return search, TypeMismatch(" ".join(map(str, plain)), detail, " ".join(instead))

@@ -151,6 +151,8 @@ class Page:
     """None for conditions and look-ups of a key, which must never wait for scans."""
     is_strict: bool = False
     """True to raise for trimmed offsets and undecodable batches, which a search skips."""
+    is_sample: bool = False
+    """True if it only looks for a type mismatch: it takes turns by `budget`, but is not charged."""
     records: list[StoredRecord] = field(default_factory=list)
     size: int = 0
     values_seen: int = 0
@@ -287,11 +289,13 @@ def _add_rows(
     if len(left) > 1 and any(each.is_array for each in page.sources(wanted)):
         count = count // VALUE_COST or 1
 
-    def accepts(number: int) -> bool:
-        return is_match(wanted, rows.record(number))
+    def check_types(number: int) -> None:
+        seen = wanted.values_seen
+        is_match(wanted, rows.record(number))
+        wanted.values_seen = seen  # a report adds nothing to the page's cost
 
     while left:
-        numbers = left[:count] if sieve is None else sieve.select(rows, left[:count], accepts)
+        numbers = left[:count] if sieve is None else sieve.select(rows, left[:count], check_types)
         if sieve is None or not sieve.is_exact:
             numbers = [each for each in numbers if is_match(wanted, rows.record(each))]
         if numbers and (refused := page.add(rows, numbers)) is not None:

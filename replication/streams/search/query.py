@@ -138,10 +138,16 @@ class Query:
             if term.type_check is not None and not term.type_check.is_reported(found)
         }
 
-    def points_of(self, term: Term) -> list[bytes]:
-        """Return the values to look up for a term: its own, and those that its check looks for."""
+    def add_mismatches(self, reports: Collection[TypeMismatch]) -> None:
+        """Report mismatches, and stop checking their terms."""
+        if reports and self._mismatches is not None:
+            self._mismatches.update(reports)
+            self.report_mismatches(self._mismatches)
+
+    def twin_points(self, term: Term) -> list[bytes]:
+        """Return the encoded values that a term misses for their type; none once it is reported."""
         check = self.checks.get(term)
-        return term.points if check is None else sorted({*term.points, *check.points})
+        return [] if check is None else check.points
 
     @property
     def sources(self) -> Collection[Source]:
@@ -198,7 +204,6 @@ class Query:
         for source in self.sources:
             if id(source) not in known:
                 known[id(source)] = source.values(record)
-                self.values_seen += len(known[id(source)])
         causes: set[TypeMismatch] = set()
         for item in self._items:
             verdicts = [term.accepts(known[id(term.source)]) for term in item]
@@ -208,9 +213,7 @@ class Query:
                 return
             if passes_untyped != all(verdicts):
                 causes.update(*reports)
-        if causes and self._mismatches is not None:
-            self._mismatches.update(causes)
-            self.report_mismatches(self._mismatches)
+        self.add_mismatches(causes)
 
     def may_be_in(self, body: bytes) -> bool:
         """Return False if a batch with this uncompressed body certainly has no match."""
@@ -234,7 +237,7 @@ class Query:
         index_cached_records(used, reader, end)
         items = []
         for item in self.plan_items:
-            trees = [(term.tree, self.points_of(term)) for term in item if term.tree is not None]
+            trees = [(term.tree, term.points) for term in item if term.tree is not None]
             # One that is still being built would hold back those that are ready.
             trees = [each for each in trees if each[0].is_ready] or trees
             terms = [(view, points) for tree, points in trees if (view := tree.view()) is not None]
@@ -242,6 +245,23 @@ class Query:
                 return [], 0
             items.append(terms)
         return items, min(view.end for terms in items for view, _ in terms)
+
+    def indexed_twins(self, end: int) -> Items:
+        """Return the look-up of the records below `end` that indexes skip for a value's type."""
+        items = []
+        for item in self.plan_items if self.checks else ():
+            views = {
+                term: view
+                for term in item
+                if term.tree is not None and (view := term.tree.view()) and view.end >= end
+            }
+            either_type = {term: term.points + self.twin_points(term) for term in views}
+            for term in filter(self.twin_points, views):
+                others = [
+                    (views[other], either_type[other]) for other in views if other is not term
+                ]
+                items.append([(views[term], self.twin_points(term)), *others])
+        return items
 
     def bloom_term(self) -> Term | None:
         """Return a term with Bloom filters that every match must satisfy, if there is one."""

@@ -94,19 +94,29 @@ class KnownMatches:
 
     def __init__(self) -> None:
         self._marks: dict[Hashable, dict[int, int]] = {}
+        self._with_mismatch: set[Hashable] = set()
         self._count = 0
+
+    def had_mismatch(self, search: Hashable) -> bool:
+        """Return whether a known match of `search` may be one only because of a value's type."""
+        return search in self._with_mismatch
 
     def get(self, search: Hashable, offsets: Sequence[int]) -> dict[int, int]:
         """Return the marks of the known matches among `offsets`, by offset."""
         marks = self._marks.get(search)
         return {offset: marks[offset] for offset in offsets if offset in marks} if marks else {}
 
-    def store(self, search: Hashable, marks: Mapping[int, int]) -> None:
+    def store(
+        self, search: Hashable, marks: Mapping[int, int], *, has_mismatch: bool = False
+    ) -> None:
         """Remember matches of `search`; if there is no room, forget all earlier ones."""
         if self._count + len(marks) > KNOWN_MAX:
             self._marks, self._count = {}, 0
+            self._with_mismatch.clear()
         self._count += len(marks) + _SEARCH_WEIGHT
         self._marks.setdefault(search, {}).update(marks)
+        if has_mismatch:
+            self._with_mismatch.add(search)
 
 
 class RecordLoader:

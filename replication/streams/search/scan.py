@@ -180,11 +180,11 @@ class Scan:
 
         size = sum([found[1] for found in due.values() if found is not None])
         await self._run(job, size, self._pacer)
-        if page.budget is not None:
-            page.budget.charge(size)
+        self._charge(size)
         self._fetched.charge(VALUE_COST * (wanted.values_seen + page.values_seen - seen))
         if marks and self._identity is not None:
-            self._known.store(self._identity, marks)
+            has_mismatch = page.budget is not None and bool(page.budget.mismatches)
+            self._known.store(self._identity, marks, has_mismatch=has_mismatch)
 
     async def _step(self, offsets: range, page: Page) -> range:
         """Add the matches among the next of `offsets` to `page`; return the remaining offsets."""
@@ -229,14 +229,18 @@ class Scan:
         done = 1 - len(remainder(part, reached, is_down)) / max(1, len(part))
         self._expansion = max(1.0, cost / max(1.0, stored * done))
         self.left_bytes -= cost
-        if budget is not None:  # a read pays for bytes, a search for extracted values too
-            budget.charge(page.scanned_bytes - scanned_bytes if page.is_strict else cost)
+        # A read pays for bytes, a search for extracted values too.
+        self._charge(page.scanned_bytes - scanned_bytes if page.is_strict else cost)
         self._hold(0)
         return remainder(offsets, reached, is_down)
 
+    def _charge(self, cost: int) -> None:
+        if self.page.budget is not None and not self.page.is_sample:
+            self.page.budget.charge(cost)
+
     def _hold(self, size: int) -> None:
         """Charge the memory of the results so far, and `size` bytes more."""
-        if self.page.budget is not None:
+        if self.page.budget is not None and not self.page.is_sample:
             self.page.budget.hold(self.page.held_bytes + size)
 
     async def _run(self, job: Callable[[], T], size: int, budget: Budget | None) -> T:

@@ -9,14 +9,14 @@ from __future__ import annotations
 
 from collections.abc import Hashable
 from contextlib import suppress
-from functools import partial
+from functools import cached_property, partial
 from itertools import repeat
 from typing import Final
 
 from cute_logger.storage.indexes.leapfrog import Items, MatchResult, find_matches
 from cute_logger.storage.indexes.value_tree import BadIndex
 
-from ...errors import OffsetTrimmed, check_range
+from ...errors import NotReady, OffsetTrimmed, check_range
 from ...runtime import clock
 from ...state.stream import Stream
 from ..indexes.files import FilterName, IndexFiles
@@ -26,6 +26,7 @@ from .query import Query
 from .scan import ON_LOOP_HITS, ROUNDS, VISITS_MAX, Scan, SearchContext
 from .tally import CountingPage
 from .time_skip import TimeSkip
+from .type_sample import SAMPLE_HITS, TypeSample
 
 ON_LOOP_SEEKS: Final = 500
 """Maximum number of in-memory seeks on the event loop, about 5 µs each."""
@@ -61,8 +62,6 @@ class Search(Scan):
     ) -> None:
         if page.budget is not None:
             query.report_mismatches(page.budget.mismatches)
-        if query.checks and any(term.is_negated for term in query.checks):
-            identity = None  # a remembered match would not be checked for its type
         super().__init__(stream, query, page, shared, identity)
         self._query = query
         self._counts_hits = isinstance(page, CountingPage)
@@ -77,6 +76,11 @@ class Search(Scan):
         self._filter_term = query.bloom_term()
         self._maybe: set[int] = set()
         """Base offsets of segments that no filter could rule out."""
+        self._shared = shared
+        self._twin_offsets: range | None = None
+        """Offsets among which indexes may have skipped a twin; None before the first look-up."""
+        self._twin_segments: list[range] = []
+        """Offsets of the skipped segments whose Bloom filters may have a twin."""
 
     async def fill_ascending(self, start: int, end: int) -> int | None:
         """Fill the page from `[start, end)`, ascending; return the next `start`, None if done."""
@@ -98,6 +102,12 @@ class Search(Scan):
         else:
             rest = await self._use_indexes(items, indexed) or await self._scan(newer)
         self._hold(0)
+        if self._query.checks:
+            if rest:
+                reached = rest.stop if self._is_down else rest.start
+                offsets = remainder(offsets, reached, not self._is_down)
+            with suppress(NotReady):  # a record outside the result must not fail the page
+                await self._sample_types(offsets)
         return rest
 
     def _retained(self, offsets: range) -> range:
@@ -141,7 +151,6 @@ class Search(Scan):
                     first = hits[0] + self._is_down
                     offsets = remainder(self._retained(offsets), first, self._is_down)
                 return await self._scan(offsets)
-            checks = len(self._query.checks)
             done = await self._add_hits(hits)
             self._retained(offsets)  # hits that were trimmed meanwhile have been skipped
             if done < len(hits):
@@ -150,9 +159,6 @@ class Search(Scan):
                 return rest
             if self._misses >= _BLOCKS_FROM_MISSES and span < _BLOCKS_DISTANCE * len(hits):
                 self._skip.may_read = True
-            if len(self._query.checks) < checks:  # stop looking up the values of the other type
-                narrower, covered = self._query.indexed_terms(self._reader, 0)
-                items = narrower if covered >= rest.stop else items
             offsets = rest
         # Entries of compacted records stay until the tree is rebuilt; their segments may be tiny.
         is_stale = not page.records and self._fetched.records.get(hits[-1]) is None
@@ -176,6 +182,9 @@ class Search(Scan):
     async def _look_up(self, items: Items, offsets: range, count: int) -> MatchResult | None:
         """Return the first `count` offsets whose entries match; None if a tree cannot be used."""
         pacer = self._pacer
+        is_first = self._twin_offsets is None
+        if is_first:
+            self._twin_offsets = offsets
         seeks_max = PROBE_SEEKS if pacer else VISITS_MAX
         find = partial(find_matches, items, is_reverse=self._is_down, seeks_max=seeks_max)
         if pacer is not None:
@@ -192,7 +201,11 @@ class Search(Scan):
             if len(hits) == count or not offsets:
                 return first
 
+        twins = self._query.indexed_twins(offsets.stop) if is_first else ()
+
         def job() -> MatchResult:
+            if twins:  # usually there are none, and then the sample needs no thread switch
+                self._rule_out_twins(twins)
             more, rest = find(offsets, count_max=count - len(hits))
             if more and count == 1:
                 # A second thread switch would cost more than the read.
@@ -203,6 +216,35 @@ class Search(Scan):
             return await (pacer.run_on_files if pacer else self._reader.run_together)(job)
         except BadIndex:
             return None
+
+    # ---- type mismatches
+
+    @cached_property
+    def _sample(self) -> TypeSample:
+        return TypeSample(self.stream, self._query, self._shared, self._pacer)
+
+    def _rule_out_twins(self, twins: Items) -> None:
+        """Clear `_twin_offsets` if a few seeks prove that they have no twin. Blocks."""
+        assert self._twin_offsets is not None
+        found = find_matches(twins, self._twin_offsets, count_max=1, seeks_max=MAPPED_SEEKS)
+        if not found.offsets and not found.rest:
+            self._twin_offsets = range(0)
+
+    async def _sample_types(self, covered: range) -> None:
+        """Look for type mismatches in the records that the page has `covered` without parsing."""
+        query = self._query
+        offsets = _overlap(covered, self._twin_offsets or range(0))
+        while offsets and (twins := query.indexed_twins(offsets.stop)):
+            found = await self._look_up(twins, offsets, SAMPLE_HITS)
+            if not (found and found.offsets and await self._sample.check_hits(found.offsets)):
+                break
+        for segment in self._twin_segments:
+            await self._sample.check_range(_overlap(covered, segment))
+        if self._known.had_mismatch(self._identity):
+            matches = [record.offset for record in self.page.records]
+            while any(term.is_negated for term in query.checks):
+                if not await self._sample.check_hits(matches):
+                    break
 
     # ---- scans
 
@@ -271,7 +313,8 @@ class Search(Scan):
         """Return how many leading segments in `rows` their Bloom filters rule out."""
         assert self._filter_term is not None
         content = self._filter_term.filters
-        points = self._query.points_of(self._filter_term)
+        points = self._filter_term.points
+        twins = self._query.twin_points(self._filter_term)
         assert content is not None
         ref = content.ref
 
@@ -280,6 +323,8 @@ class Search(Scan):
                 found = self._files.load_filter(ref, name)
                 if found is None or any(point in found for point in points):
                     return number, name if found is None else None
+                if any(twin in found for twin in twins):
+                    self._twin_segments.append(range(name[0], name[1]))
             return len(rows), None
 
         skipped, bad = await self._reader.run(job)
@@ -290,3 +335,7 @@ class Search(Scan):
         self._counts.skipped += skipped
         self._counts.looked_at += min(len(rows), skipped + 1)
         return skipped
+
+
+def _overlap(first: range, second: range) -> range:
+    return range(max(first.start, second.start), min(first.stop, second.stop))

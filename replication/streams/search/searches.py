@@ -102,15 +102,16 @@ class Searches:
         identity = stream.id, definition.id, digest
         position: int | Hit | None
         if terms.eq is None:
-            if at is None and budget is not None and (check := range_check(index, terms)):
-                other_type, mismatch = check
-                sample = Page(1, 1, budget=budget)
-                others = Terms(other_type, terms.source)
-                await self._by_value(stream, definition, others, sample, None).after(None)
-                if sample.records:
-                    budget.mismatches.add(mismatch)
             by_value = self._by_value(stream, definition, terms, page, identity)
             position = await by_value.after(at.hit if at is not None else None)
+            if at is None and budget is not None and (check := range_check(index, terms)):
+                other_type, mismatch = check
+                sample = Page(1, 1, budget=budget, is_sample=True)
+                others = Terms(other_type, terms.source)
+                with suppress(NotReady):
+                    await self._by_value(stream, definition, others, sample, None).after(None)
+                if sample.records:
+                    budget.mismatches.add(mismatch)
         else:
             query = Query([[self._term(stream, index, definition, [terms.eq])]])
             search = self.build_search(stream, query, page, identity)

@@ -117,6 +117,22 @@ async def test_index_entries_of_another_type_do_not_hide_a_match(log, caplog) ->
     assert len(take_notes(caplog)) == 1
 
 
+async def test_client_warns_once_for_a_stream_and_field(log, caplog) -> None:
+    lines = [json.dumps({"id": str(number), "a>b": "1", "a>c": "1"}) for number in range(3)]
+    for stream in "one", "two":
+        await log.produce(stream, lines, create=True)
+        for filters in ["id=0", "id=1", "id!=2", "id>0"], ["a>b=1", '"a>b">0'], ["a>c=1"]:
+            for where in filters:
+                await log.read(stream, where=where)
+            assert len(take_notes(caplog)) == 1, filters
+
+
+async def test_range_does_not_claim_to_have_skipped_a_text_outside_it(log, caplog) -> None:
+    await log.create_index("s", "status", "value:/status")
+    await log.search_page("s", "status", ge=900)
+    assert ["may have skipped" in note for note in take_notes(caplog)] == [True]
+
+
 async def test_comparison_of_a_header_reports_the_texts_that_it_skips(node, log) -> None:
     record = Record(b"", headers={"plain": "10", "padded": "010", "unit": "10ms"})
     await log.produce("h", [record], create=True)
