@@ -160,8 +160,11 @@ class Turns:
             await asyncio.sleep(POLL_S)
         now = turn.busy_at = monotonic()
         if turn.kept_until is None:
+            waited_s = now - turn.asked_at
+            if waited_s < POLL_S:  # it came at once
+                waited_s = 0.0
             # Each wait is the sum of the others' turns, which together must stay below `WAIT_S`.
-            turn.kept_until = now + min(now - turn.asked_at, ALONE_S / (len(_workers) or 1))
+            turn.kept_until = now + min(waited_s, ALONE_S / (len(_workers) or 1))
         _queue.setdefault(turn, self._self)  # another thread may have taken it for over
 
     def _has_come(self, turn: Turn) -> bool:
