@@ -40,14 +40,12 @@ async def fill(node, log: AsyncClient, lines: list[Any], kind: str | None = "btr
     await log.create_index("s", "user", "value:/user")
     if kind is not None:
         await log.create_index("s", "n", "value:/n", kind=kind)
-    indexes = node.replica.indexes
-    lag_max = {"btree": 0, "bloom": len(NUMBERS)}  # the last segment has no filter
-    await node.until(
-        lambda: all(
-            index.state == "ready" and index.lag <= lag_max[index.kind]
-            for index in indexes.of_stream("s")
-        )
-    )
+
+    def is_built(index: Any) -> bool:
+        has_filters = index.kind != "bloom" or index.records >= len(TEXTS)
+        return index.state == "ready" and not index.lag and has_filters
+
+    await node.until(lambda: all(map(is_built, node.replica.indexes.of_stream("s"))))
 
 
 async def reported_terms(node, **body: Any) -> list[str]:
