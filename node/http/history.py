@@ -29,6 +29,8 @@ class Sample(msgspec.Struct, frozen=True):
     """99th percentile of the time of appends sent to this node, in ms."""
     fsync_p99_ms: float | None
     """99th percentile of the time of log writes with their fsync, in ms."""
+    reads_per_s: float
+    """Reads, searches, counts and Kafka fetches served per second; a subscription counts once."""
 
 
 class MetricsHistory:
@@ -37,6 +39,7 @@ class MetricsHistory:
         self._samples: deque[Sample] = deque(maxlen=_COUNT)
         self._seen: Vitals | None = None
         self._seen_at = 0.0
+        self._read_count = 0
 
     def since(self, moment: int) -> list[Sample]:
         """Return the samples after `moment`, ms since the Unix epoch."""
@@ -55,6 +58,8 @@ class MetricsHistory:
             return
         before, self._seen = self._seen, vitals
         before_at, self._seen_at = self._seen_at, time.monotonic()
+        reads_before = self._read_count
+        self._read_count = self._context.traffic.read_count()
         if before is None:
             return
         sample = Sample(
@@ -65,6 +70,7 @@ class MetricsHistory:
             append_p50_ms=_recent_ms(appends, 0.5),
             append_p99_ms=_recent_ms(appends, 0.99),
             fsync_p99_ms=_recent_ms(vitals.measures.flushes, 0.99),
+            reads_per_s=(self._read_count - reads_before) / (self._seen_at - before_at),
         )
         self._samples.append(sample)
 

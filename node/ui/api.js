@@ -74,6 +74,20 @@ export async function get(path, { signal, timeoutMs = TIMEOUT_MS } = {}) {
   return parse(await response.text());
 }
 
+/** A read that a node passes on to another. Silence then says nothing about the first. */
+export async function getForwarded(path, { signal, timeoutMs }) {
+  const late = new AbortController();
+  const giveUp = () => late.abort();
+  const timer = setTimeout(giveUp, timeoutMs);
+  signal.addEventListener("abort", giveUp);
+  try {
+    return await get(path, { signal: late.signal });
+  } finally {
+    clearTimeout(timer);
+    signal.removeEventListener("abort", giveUp);
+  }
+}
+
 /** A read whose query is in the body. */
 export async function post(path, body, { signal }) {
   const options = { method: "POST", body: JSON.stringify(body), signal, timeoutMs: TIMEOUT_MS };
@@ -159,18 +173,19 @@ async function fromAny(path, options) {
       return await ask(base, path, options);
     } catch (error) {
       if (!(error instanceof Unreachable) && error.code !== "not_ready") throw error;
-      last = error;
+      if (options.signal?.aborted) throw error;
+      if (!(last instanceof Problem)) last = error; // A node's refusal says more than silence.
     }
   }
   throw last;
 }
 
-/** This page's node first, unless it recently failed to respond. */
+/** This page's node first, but those that recently failed to respond last. */
 function inOrder() {
   const all = [HOME, ...others];
   const now = performance.now();
   const fresh = all.filter((base) => !(now - silentSince.get(base) < AVOIDED_MS));
-  return fresh.length ? fresh : all;
+  return [...fresh, ...all.filter((base) => !fresh.includes(base))];
 }
 
 async function ask(base, path, { method = "GET", headers = {}, body, signal, timeoutMs }) {

@@ -14,6 +14,7 @@ const STEP_S = 4; // Nodes measure every 2 s, each at its own moments.
  * A chart with its newest figures above it; under the pointer it shows those of that moment.
  *
  * `lines`: `{label, colour, samples, value}`, where `value` takes a sample. `format` writes a figure.
+ * A line with `isOutdated` has no newest figure.
  */
 export function Chart({ title, lines, format }) {
   const element = useRef();
@@ -53,7 +54,8 @@ export function Chart({ title, lines, format }) {
       <span class="legend">
         ${lines.map((line, place) => {
           const all = data[place + 1];
-          const value = isPointed ? all[at] : all.slice(-LATELY).findLast((each) => each != null);
+          const newest = line.isOutdated ? null : all.slice(-LATELY).findLast((each) => each != null);
+          const value = isPointed ? all[at] : newest;
           return html`<span>
             <i class="swatch ${line.colour}"></i>${line.label}${" "}
             <b>${value == null ? NOTHING : format(value)}</b>

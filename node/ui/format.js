@@ -50,6 +50,7 @@ export function span(milliseconds) {
 
 /** The same, rounded down to one unit. */
 export function about(milliseconds) {
+  if (milliseconds < 1_000) return "under 1 s";
   const [length, name] = SPANS.find(([each]) => milliseconds >= each) ?? SPANS.at(-1);
   return plural(Math.floor(milliseconds / length), name);
 }

@@ -1,6 +1,6 @@
 // The cluster's current status, polled twice a second while the tab is visible.
 
-import { authorization, get, isOfFence, knowNodes, locked } from "./api.js";
+import { authorization, get, getForwarded, isOfFence, knowNodes, locked } from "./api.js";
 import { rest, store, usePolled, useStore } from "./store.js";
 
 const PERIOD_MS = 500;
@@ -65,20 +65,25 @@ async function askMember(id, signal) {
   const old = told.get(id) ?? { samples: [], events: [] };
   const last = Math.max(0, old.samples.at(-1)?.at ?? 0, old.events.at(-1)?.at ?? 0);
   const path = `v1/cluster/members/${encodeURIComponent(id)}?since=${last}`;
-  const news = await get(path, { signal, timeoutMs: 3_000 });
+  const news = await getForwarded(path, { signal, timeoutMs: 3_000 });
   const horizon = Date.now() - KEPT_MS;
   told.set(id, {
     cluster: news.cluster,
+    isCurrent: true,
     samples: [...old.samples, ...news.samples].filter((sample) => sample.at > horizon),
     events: newest([...old.events, ...news.events]),
   });
 }
 
+/** Return a node's newest sample, unless the node has stopped reporting. */
+export const currentSample = (report) => (report?.isCurrent ? report.samples.at(-1) : undefined);
+
 /** Return all nodes' reports, by id; an unreachable node keeps its previous report. */
 export function useMembers(periodMs = 2_000) {
   const ids = (useCluster()?.nodes ?? []).map((node) => node.id);
   const ask = async (signal) => {
-    await Promise.allSettled(ids.map((id) => askMember(id, signal)));
+    const markOutdated = (id) => told.has(id) && told.set(id, { ...told.get(id), isCurrent: false });
+    await Promise.all(ids.map((id) => askMember(id, signal).catch(() => markOutdated(id))));
     return new Map(ids.filter((id) => told.has(id)).map((id) => [id, told.get(id)]));
   };
   return usePolled(ask, periodMs, [ids.join()]).data ?? told;

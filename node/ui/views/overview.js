@@ -63,13 +63,18 @@ const withCode = (text) => text.split("`").map((part, place) => (place % 2 ? htm
 function Charts({ cluster, members }) {
   const samplesOf = (id) => members.get(id)?.samples ?? [];
   const all = cluster.nodes.flatMap((node) => samplesOf(node.id));
-  const whole = samplesOf(cluster.leader ?? cluster.node);
+  const lineOf = (id) => ({ samples: samplesOf(id), isOutdated: !members.get(id)?.isCurrent });
+  const whole = lineOf(cluster.leader ?? cluster.node);
+  whole.isOutdated ||= !cluster.leader;
+  const byNode = (value) =>
+    cluster.nodes.map(({ id }, place) => ({ ...lineOf(id), label: id, colour: `node-${(place % 7) + 1}`, value }));
   return html`<section class="charts" aria-label="The last half hour">
     <${Chart}
       title="Records"
       format=${rate}
-      lines=${[{ label: "appended", colour: "ink", samples: whole, value: (s) => s.records_per_s }]}
+      lines=${[{ ...whole, label: "appended", colour: "ink", value: (s) => s.records_per_s }]}
     />
+    <${Chart} title="Reads" format=${rate} lines=${byNode((s) => s.reads_per_s)} />
     <${Chart}
       title="Append latency"
       format=${ms}
@@ -78,15 +83,6 @@ function Charts({ cluster, members }) {
         { label: "p99", colour: "ink", samples: all, value: (s) => s.append_p99_ms },
       ]}
     />
-    <${Chart}
-      title="Disk write with fsync, p99"
-      format=${ms}
-      lines=${cluster.nodes.map((node, place) => ({
-        label: node.id,
-        colour: `node-${(place % 7) + 1}`,
-        samples: samplesOf(node.id),
-        value: (s) => s.fsync_p99_ms,
-      }))}
-    />
+    <${Chart} title="Disk write with fsync, p99" format=${ms} lines=${byNode((s) => s.fsync_p99_ms)} />
   </section>`;
 }

@@ -1,6 +1,7 @@
 // The cluster as a picture: the leader, and the nodes that it replicates to.
 
-import { NOTHING, about, count, ms, plural, size } from "../format.js";
+import { NOTHING, about, count, ms, plural, rate, size } from "../format.js";
+import { currentSample } from "../live.js";
 import { Dot } from "../parts.js";
 import { html, useState } from "../vendor/preact.js";
 import { isHeard } from "../verdict.js";
@@ -17,6 +18,7 @@ export function Picture({ cluster, members, isOld }) {
     has: (...codes) => cluster.findings?.some((each) => each.node === node.id && codes.includes(each.code)),
     level: cluster.findings?.some((each) => each.node === node.id) ? "warn" : "good",
     lag: lagOf(node, cluster, members),
+    reads: currentSample(members.get(node.id))?.reads_per_s,
   }));
   const leader = nodes.find((node) => node.id === cluster.leader);
   const open = (node) => () =>
@@ -67,6 +69,7 @@ function Node({ node, isLeader, term, onOpen }) {
       ${isLeader
         ? html`<${Fact} name="Term">${count(term)}<//>`
         : html`<${Fact} name="Lag">${lagText(node)}<//>`}
+      <${Fact} name="Reads">${node.reads == null ? NOTHING : rate(node.reads)}<//>
       <${Fact} name="Disk free" alarm=${node.has("appends_refused", "disk_short", "disk_soon")}>
         ${size(node.disk_free_bytes)}
       <//>

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import re
 import signal
 import time
 
@@ -14,6 +15,7 @@ from support.browser import ONE_LOOP
 from support.extent import beyond_sample
 from support.load import Load
 from support.processes import http
+from support.waiting import DEADLINE_S
 
 pytestmark = ONE_LOOP
 
@@ -62,6 +64,35 @@ async def test_new_leader_is_shown_immediately_after_failover(
         running.cancel()
         with contextlib.suppress(asyncio.CancelledError):
             await running
+
+
+async def test_page_shows_each_nodes_reads_and_no_old_rates_without_a_majority(
+    cluster: ProcessCluster, visit
+) -> None:
+    leader = await cluster.leader()
+    reader, other = (name for name in cluster.initial_members if name != leader)
+    await http("PUT", f"{cluster.url(leader)}/v1/streams/s", json={})
+    tab = await visit(cluster.url(reader))
+
+    def reads_of(node: str):
+        return tab.locator(f"[data-node={node}] dt:text-is('Reads') + dd")
+
+    async with asyncio.timeout(DEADLINE_S):
+        while not re.search("[1-9]", await reads_of(reader).inner_text()):
+            await http("GET", f"{cluster.url(reader)}/v1/streams/s/records")
+            await asyncio.sleep(0.1)
+    await reads_of(leader).get_by_text("0/s", exact=True).wait_for()
+
+    cluster.signal(signal.SIGSTOP, leader, other)
+    await reads_of(leader).get_by_text("\N{EN DASH}").wait_for()
+    await tab.get_by_text("appended \N{EN DASH}").wait_for()
+    # Requests for the frozen members have timed out by now, which must not discredit this node.
+    streams = await tab.evaluate("import('./page/api.js').then((api) => api.get('v1/streams'))")
+    assert [stream["name"] for stream in streams["streams"]] == ["s"]
+    assert (
+        await tab.evaluate("import('./page/format.js').then((format) => format.about(0))")
+        == "under 1 s"
+    )
 
 
 async def _elected(cluster: ProcessCluster, dead: str, living: list[str]) -> tuple[str, float]:
