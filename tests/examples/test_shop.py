@@ -36,13 +36,16 @@ FINDINGS = {
 @pytest.mark.parametrize("round_number", range(int(os.environ.get("SHOP_ROUNDS", "1"))))
 def test_each_test_fails_only_with_its_planted_bug(round_number: int, tmp_path: Path) -> None:
     """All copies run in one session, and so share their nodes."""
-    tests = [f"{copy_shop(tmp_path / 'correct')}/test_failover.py"]
+    tests = []
     expected = {}
     for name, bug in BUGS.items():
         tests.append(f"{copy_shop(tmp_path / name, name)}/test_failover.py::{bug.test}")
-        expected["correct", bug.test] = []
         expected[name, bug.test] = [f"AssertionError: {FINDINGS[name]}"]
     options = ["--import-mode=importlib", "--rootdir=.", "--junitxml=run.xml", "--basetemp=base"]
+    if round_number:  # `test_shop_readme.py` runs the correct shop once
+        tests.append(f"{copy_shop(tmp_path / 'correct')}/test_failover.py")
+        expected |= {("correct", bug.test): [] for bug in BUGS.values()}
+    options.append("--override-ini=cute_strict=true")
     run = subprocess.run(
         [sys.executable, "-m", "pytest", "-p", "no:asyncio", *options, *tests],
         cwd=tmp_path,

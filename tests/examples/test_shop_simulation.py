@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from cute_logger.testing.sim.plan import FAULT_SETS, Verdict
-from support.extent import extent, sampled
+from support.extent import beyond_sample, sampled
 from support.scenarios import assert_pass, play
 from support.shop_bugs import BUGS, SHOP, copy_shop
 
@@ -32,5 +32,6 @@ def test_bug_is_found_within_20_seeds(tmp_path: Path, bug: str) -> None:
 
 
 @pytest.mark.timeout(7200)
-def test_correct_shop_passes() -> None:
-    assert_pass(play(SHOP / "sim_shop.py", range(extent(2, 300)), FAULT_SETS["recommended"]))
+@pytest.mark.parametrize("seeds", [beyond_sample(300)])  # `test_shop_readme.py` runs the first two
+def test_correct_shop_passes(seeds: int) -> None:
+    assert_pass(play(SHOP / "sim_shop.py", range(seeds), FAULT_SETS["recommended"]))
