@@ -7,6 +7,7 @@ with any settings, for this project's own tests, campaigns and benchmarks.
 from __future__ import annotations
 
 import asyncio
+import inspect
 import os
 import signal
 import ssl
@@ -14,7 +15,15 @@ import sys
 import tempfile
 import time
 import weakref
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Iterable,
+    Iterator,
+    Mapping,
+    Sequence,
+)
 from contextlib import asynccontextmanager, closing, suppress
 from dataclasses import dataclass
 from http import HTTPStatus
@@ -25,14 +34,27 @@ from subprocess import DEVNULL, Popen, TimeoutExpired
 from typing import Any, Final, Self, TypeVar
 
 from ..client import Client, LeaseLost
-from ..client.arguments import checked_count, checked_group, checked_stream
+from ..client.arguments import checked_choice, checked_count, checked_group, checked_stream
 from ..commands.local_cluster import HOST, MAIN, NodeLayout, query_readiness
 from ..common.platforms import require_unix
 from ..replication.model.partitions import base_stream_name
+from .doubts import why_unmet, why_unnoticed
+from .local_clients import LocalClients
 from .local_node import CLEARING, DELAY_S_MAX, LocalNode
 from .platforms import reserve_port, resident_bytes
 from .program import Program, check_moment
-from .request_fault import HOLD_BACK, LOSE_APPENDS, LOSE_RESPONSES, RequestFault
+from .request_fault import (
+    HOLD_BACK,
+    HTTP_SYMPTOMS,
+    LOSE_APPENDS,
+    LOSE_RESPONSES,
+    LOSSES,
+    NODE_FAULT,
+    STATUS_504,
+    FaultList,
+    Note,
+    RequestFault,
+)
 
 T = TypeVar("T")
 NAMES: Final = ("n1", "n2", "n3")
@@ -58,20 +80,31 @@ class CuteCluster:
     Otherwise the test, or the cluster's `with` block, ends with an AssertionError.
     """
 
-    def __init__(self, folder: Path) -> None:
-        """Start the nodes with their data and logs in `folder`, and wait until all serve."""
+    def __init__(self, folder: Path, *, ports: Sequence[int] = ()) -> None:
+        """Start the nodes with their data and logs in `folder`, and wait until all serve.
+
+        `ports` are three for clients and then three for Raft; by default, free ones.
+        """
+        if ports and len(set(ports)) != 2 * len(NAMES):
+            raise ValueError(f"ports: expected six different numbers, got {ports!r}")
         require_unix("a test cluster")
         self._folder = folder = Path(os.path.abspath(folder))  # programs have other directories
-        self._ports = [reserve_port(HOST) for _ in range(2 * len(NAMES))]
-        numbers = (port.getsockname()[1] for port in self._ports)
+        self._ports = [] if ports else [reserve_port(HOST) for _ in range(2 * len(NAMES))]
+        ports = ports or [port.getsockname()[1] for port in self._ports]
         places = [
-            NodeLayout(name, next(numbers), next(numbers), f"{folder}/{name}") for name in NAMES
+            NodeLayout(name, ports[number], ports[len(NAMES) + number], f"{folder}/{name}")
+            for number, name in enumerate(NAMES)
         ]
         self._nodes = {place.id: LocalNode(place, places) for place in places}
         self._network_delays_s = dict.fromkeys(NAMES, 0.0)
         self._clients: list[Client] = []
         self._last_leader: str | None = None
         self._request_faults: list[RequestFault] = []
+        self._fault_list = FaultList(f"{folder}/faults.jsonl")
+        self._local_clients = LocalClients(self.urls, self._fault_list)
+        self._earlier_doubts: list[str] = []
+        """Doubts about this test that its present faults and programs do not show."""
+        self._is_strict = False
         self.programs: list[Program] = []
         """The programs that `run` has started in this test."""
         self.is_harmed = False
@@ -95,6 +128,7 @@ class CuteCluster:
         self.close_clients()
         for node in self._nodes.values():
             node.kill()
+        self._local_clients.close()
         for port in self._ports:
             port.close()
 
@@ -103,23 +137,31 @@ class CuteCluster:
         while self.programs:
             self.programs.pop().close()
         for fault in self._request_faults:
-            fault.end()
+            if fault.kind != NODE_FAULT:
+                fault.end()
         while self._clients:
             self._clients.pop().close()
 
     def check_faults(self) -> None:
         """Raise AssertionError if a fault has met no request; the fixture calls it for you."""
-        unmet = [fault.description for fault in self._request_faults if not fault.was_met]
-        if unmet:
-            raise AssertionError(f"a fault never met a request: {', '.join(unmet)}")
+        faults = [fault for fault in self._request_faults if fault.kind != NODE_FAULT]
+        if unmet := [fault for fault in faults if not fault.was_met]:
+            names = ", ".join(fault.description for fault in unmet)
+            reasons = dict.fromkeys(map(why_unmet, unmet))
+            raise AssertionError("\n".join([f"a fault never met a request: {names}", *reasons]))
 
     def clear(self) -> bool:
-        """Close the clients, and remove all streams, groups, tokens and idempotency keys.
+        """Close the clients, kill the programs, and remove all streams, groups, tokens and
+        idempotency keys.
 
-        Return whether the cluster is then as good as new.
+        Return whether the cluster is then as good as new; after a fault of a node, it removes
+        nothing. It forgets the faults of requests, so outside pytest call `check_faults` first.
         """
+        self._earlier_doubts = self._doubts()
         self.close_clients()
         self._request_faults.clear()
+        self._fault_list.clear()
+        self._send_request_faults()
         if self.is_harmed or len(self._working_nodes()) < len(NAMES):
             return False
         with Client(self.urls) as log, suppress(LeaseLost):  # a consumer may still be running
@@ -170,6 +212,14 @@ class CuteCluster:
         self._clients.append(Client(urls, **options))
         return self._clients[-1]
 
+    def new_sessions(self) -> None:
+        """Make this process's idle Python clients forget what they have written and read.
+
+        The application then handles its next request as another web worker would, and reads at a
+        follower. The fixture does this before each test.
+        """
+        self._local_clients.new_sessions(self._followers_first()[-1])
+
     @property
     def leader(self) -> str:
         """The node that a majority follows; waits for one."""
@@ -208,30 +258,53 @@ class CuteCluster:
         servers = ",".join(self._followers_first())
         variables |= {"CUTE_SERVER": servers, "PYTHONUNBUFFERED": "1", **(env or {})}
         log = Path(self._new_folder("program-"), "output.log")
-        program = Program(words, log, cwd=cwd, env=variables, fault=fault, inject=self._inject)
+        program = Program(
+            words,
+            log,
+            cwd=cwd,
+            env=variables,
+            fault=fault,
+            inject=self._inject,
+            fault_list=self._fault_list,
+        )
         self.programs.append(program)
         return program
 
     def wait_until(self, condition: Callable[[], T], timeout: float = SETTLE_S) -> T:
-        """Call `condition` until its result is true, and return that. Raises TimeoutError."""
-        deadline = time.monotonic() + timeout
-        while not (result := condition()):
-            if time.monotonic() > deadline:
-                raise TimeoutError(f"the condition still returned {result!r} after {timeout:g} s")
-            time.sleep(5 * POLL_S)
-        return result
+        """Call `condition` until its result is true, and return that.
 
-    def lose_responses(self, stream: str, *, seconds: float | None = None) -> None:
+        Raises TimeoutError, and TypeError for a coroutine. With `cute_strict`, it raises
+        AssertionError once a program has failed without the test looking at its exit code.
+        """
+        deadline = _unfrozen_time() + timeout
+        while True:
+            failures = self._program_failures() if self._is_strict else []
+            if result := condition():
+                self._check_is_result(result)
+                return result
+            if failures and self._program_failures():  # the condition may read an exit code
+                raise AssertionError("\n".join(failures))
+            if _unfrozen_time() > deadline:
+                message = f"the condition still returned {result!r} after {timeout:g} s"
+                raise TimeoutError("\n".join([message, *self._program_failures()]))
+            time.sleep(5 * POLL_S)
+
+    def lose_responses(
+        self, stream: str, *, seconds: float | None = None, http: str = STATUS_504
+    ) -> None:
         """Store the appends to `stream`, but report an unknown outcome for each, and each retry.
 
         This includes transactions, and all partitions. With `seconds` the fault ends by itself,
-        that long after its first append.
+        that long after its first append. `http` is what an HTTP request gets: the status "504", a
+        "reset" of its connection, or "silence" until the fault ends, and then a reset.
         """
-        self._lose(LOSE_RESPONSES, stream, seconds)
+        self._lose(LOSE_RESPONSES, stream, seconds, http)
 
-    def lose_appends(self, stream: str, *, seconds: float | None = None) -> None:
+    def lose_appends(
+        self, stream: str, *, seconds: float | None = None, http: str = STATUS_504
+    ) -> None:
         """Like `lose_responses`, but do not store the appends."""
-        self._lose(LOSE_APPENDS, stream, seconds)
+        self._lose(LOSE_APPENDS, stream, seconds, http)
 
     def hold_back(self, *nodes: str) -> None:
         """Keep the named followers, by default all, at their present state; they still serve reads.
@@ -243,7 +316,7 @@ class CuteCluster:
                 raise ValueError(f"expected a follower, got the leader {node}")
         self._catch_up_followers()
         description = f"hold_back({', '.join(map(repr, nodes))})"
-        self._inject(RequestFault(HOLD_BACK, self._new_folder("fault-"), description), *nodes)
+        self._inject(RequestFault(HOLD_BACK, self._new_folder("fault-"), description, nodes=nodes))
 
     def kill_leader(self) -> str:
         """Kill the node that leads, as `kill` does, and return its name."""
@@ -312,7 +385,8 @@ class CuteCluster:
             program.resume()
         active = [fault for fault in self._request_faults if fault.is_active]
         for fault in active:
-            fault.end()
+            if fault.kind != NODE_FAULT:
+                fault.end()
         for node in self._nodes.values():
             node.resume()
             node.cut_off(())
@@ -323,20 +397,59 @@ class CuteCluster:
         if any(fault.kind == HOLD_BACK for fault in active):
             self._catch_up_followers()
 
+    def _begin_test(self, *, is_strict: bool) -> None:
+        self._is_strict = is_strict
+        self._earlier_doubts.clear()
+        self._local_clients.clear()
+        self._wait_for_leader()  # the last test may have transferred leadership
+        self.new_sessions()
+
+    def _doubts(self) -> list[str]:
+        """Return the reasons why the current test may have passed without testing anything."""
+        doubts = [*self._earlier_doubts, *self._program_failures()]
+        was_program_killed = any(program._was_killed for program in self.programs)
+        others = self._local_clients.other_addresses
+        for fault in self._request_faults:
+            reasons = why_unnoticed(fault, others, was_program_killed=was_program_killed)
+            doubts += [f"{fault.description} proved nothing. {reason}" for reason in reasons]
+        return list(dict.fromkeys(doubts))
+
+    def _program_failures(self) -> list[str]:
+        return [
+            f"A program has failed; call its wait() if the test expects that. {program}"
+            for program in self.programs
+            if program._has_failed_unexpectedly
+        ]
+
+    def _check_is_result(self, result: object) -> None:
+        """Refuse or doubt a condition's result that is true before it is awaited or iterated."""
+        if inspect.iscoroutine(result):
+            result.close()
+            raise TypeError(
+                f"condition: expected a result, got the coroutine {result.__qualname__}, which is"
+                " always true: use the blocking client, from cute_cluster.client()"
+            )
+        if isinstance(result, Awaitable | AsyncIterator | Iterator):
+            self._earlier_doubts.append(
+                f"wait_until did not wait: a {type(result).__name__} is always true."
+                " Return a list or a bool from its condition."
+            )
+
     def _followers_first(self) -> list[str]:
         """Return all URLs, the leader's last: a new client may send a read to the first."""
         nodes = sorted(self._nodes, key=lambda node: node == self._last_leader)
         return [self.url(node) for node in nodes]
 
-    def _lose(self, kind: str, stream: str, seconds: float | None) -> None:
+    def _lose(self, kind: str, stream: str, seconds: float | None, http: str) -> None:
         checked_stream(stream)
+        checked_choice("http", http, HTTP_SYMPTOMS)
         if seconds is not None:
             _checked_delay(seconds)
-        losses = [
-            each for each in self._request_faults if each.kind in (LOSE_APPENDS, LOSE_RESPONSES)
-        ]
+        losses = [each for each in self._request_faults if each.kind in LOSSES]
         folder = self._new_folder("fault-")
-        self._inject(RequestFault(kind, folder, f"{kind}({stream!r})", stream, seconds=seconds))
+        self._inject(
+            RequestFault(kind, folder, f"{kind}({stream!r})", stream, seconds=seconds, http=http)
+        )
         for earlier in losses:
             if earlier.stream == stream:
                 earlier.end()
@@ -372,10 +485,16 @@ class CuteCluster:
     def _new_folder(self, prefix: str) -> str:
         return tempfile.mkdtemp(prefix=prefix, dir=self._folder)
 
-    def _inject(self, fault: RequestFault, *nodes: str) -> None:
+    def _inject(self, fault: RequestFault) -> None:
+        if self._is_strict:
+            fault.note(Note.STRICT)
         self._request_faults.append(fault)
-        for node in nodes or self._nodes:
-            self._node(node).inject(fault)
+        self._fault_list.add(fault)
+        self._send_request_faults()
+
+    def _send_request_faults(self) -> None:
+        for node in self._nodes.values():
+            node.set_request_faults(self._request_faults)
 
     def _catch_up_followers(self) -> None:
         """Wait until the followers have applied every acknowledged write, if they can."""
@@ -396,6 +515,10 @@ class CuteCluster:
 
     def _node_for_fault(self, node: str) -> LocalNode:
         found = self._node(node)
+        if not self.is_harmed:
+            self._inject(
+                RequestFault(NODE_FAULT, self._new_folder("fault-"), f"The fault of {node}")
+            )
         self.is_harmed = True
         return found
 
@@ -672,6 +795,11 @@ def _checked_delay(seconds: float) -> float:
     if not 0 <= seconds <= DELAY_S_MAX:
         raise ValueError(f"seconds: expected 0 to {DELAY_S_MAX}, got {seconds!r}")
     return seconds
+
+
+def _unfrozen_time() -> float:
+    """Read the monotonic clock by a function that freezegun does not replace."""
+    return time.clock_gettime(time.CLOCK_MONOTONIC)
 
 
 def _applied_index(url: str) -> int:

@@ -8,7 +8,7 @@ parent process is gone, and the node exits at once.
 
 A node that is cut off from another one sends it nothing, and cannot connect to it to forward
 requests. A slow link delays messages at their sender. Both ends get these faults; clients' own
-connections have neither: their faults are in `faulty_requests.py`.
+connections have neither: their faults are in `faulty_requests.py` and `faulty_reads.py`.
 
 Between two tests, the fixture can remove what a real node keeps: see `_delete_stream`.
 """
@@ -48,7 +48,7 @@ with quick_imports():
     from ..replication.transport import peers
     from ..replication.transport.links import SEND_BUFFER_BYTES_MAX, Outbound
     from ..storage import filesystem
-    from . import faulty_requests
+    from . import faulty_reads, faulty_requests
 
 T = TypeVar("T")
 CONNECT_S: Final = 1.0
@@ -80,6 +80,7 @@ class Faults:
         self.cut_off_from = frozenset(fields["cut_off_from"])
         self.clock_shift_ns = fields["clock_shift_ns"]
         self.link_delays_s = fields["link_delays_s"]
+        faulty_reads.node_id = fields["node"]
         faulty_requests.faults[:] = [RequestFault(**fault) for fault in fields["request_faults"]]
         with self._changed:
             self.sync_delay_s = fields["sync_delay_s"]
@@ -237,6 +238,7 @@ def install_hooks() -> None:
         (app, "Forwarder", FaultyForwarder),
         (StateMachine, "_delete_stream", _delete_stream),
         *faulty_requests.hooks(),
+        *faulty_reads.hooks(),
     ]
     for owner, name, value in replaced:
         setattr(owner, name, value)

@@ -1,7 +1,6 @@
 """Hooks in a Python program under test, for the moments that no node can see.
 
 `Program` installs them through a `sitecustomize` module, so any command can start the interpreter.
-The client is patched only once the program imports it: gevent, for one, has to be imported first.
 """
 
 from __future__ import annotations
@@ -9,13 +8,17 @@ from __future__ import annotations
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
-from functools import wraps
-from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from functools import cached_property, partial, wraps
 from types import FrameType, ModuleType
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
-from .request_fault import COMMIT, MOMENTS, RECORD, RequestFault
+from .import_hooks import after_import
+from .request_fault import COMMIT, MOMENTS, RECORD, Note, RequestFault
+
+if TYPE_CHECKING:
+    from .background_work import BackgroundWork
 
 POLL_S: Final = 0.01
 COMMIT_WAIT_S: Final = 10.0
@@ -24,9 +27,29 @@ COMMIT_WAIT_S: Final = 10.0
 
 def install_hooks(fault: RequestFault) -> None:
     if fault.kind in (RECORD, COMMIT):
-        sys.meta_path.insert(0, _ClientHooks(fault))
+        _ClientHooks(fault).install()
     elif fault.kind not in MOMENTS:
         _watch_calls(fault)
+    if fault.kind == COMMIT:
+        after_import("confluent_kafka", partial(_patch_confluent_kafka, fault))
+
+
+def _patch_confluent_kafka(fault: RequestFault, module: Any) -> None:
+    """Note asynchronous commits, or under `cute_strict` wait for them as for the client's own."""
+
+    class Consumer(module.Consumer):  # type: ignore[misc]
+        def commit(self, *args: Any, **options: Any) -> Any:
+            is_positional = len(args) > 2
+            if is_positional or not options.get("asynchronous", True) or not fault.is_active:
+                return super().commit(*args, **options)
+            if not fault.notes(Note.STRICT):
+                fault.note(Note.ASYNCHRONOUS_COMMIT)
+                return super().commit(*args, **options)
+            with suppress(module.KafkaException):  # an asynchronous commit does not raise it
+                super().commit(*args, **options | {"asynchronous": False})
+            return None
+
+    module.Consumer = Consumer
 
 
 def _reach_moment(fault: RequestFault) -> None:
@@ -46,12 +69,13 @@ def _watch_calls(fault: RequestFault) -> None:
         if not has_begun and f"/{code.co_filename}".endswith(f"/{file}"):
             _reach_moment(fault)
 
+    fault.note(Note.HOOKED)
     threading.setprofile(on_event)
     sys.setprofile(on_event)
 
 
 class _ClientHooks:
-    """An import hook that patches consumers and jobs.
+    """The patches of consumers and jobs.
 
     The client sends its commits in the background. For the moment `commit` the program waits for
     each, or else a side effect that wrongly follows the commit would usually overtake it.
@@ -59,31 +83,29 @@ class _ClientHooks:
 
     def __init__(self, fault: RequestFault) -> None:
         self._fault = fault
-        self._patches = {
-            "cute_logger.client.consumer.consumer": self._patch_consumer,
-            "cute_logger.client.sync_loops": self._patch_sync_consumer,
-            "cute_logger.client.work.job": self._patch_job,
-        }
 
-    def find_spec(
-        self, name: str, path: Sequence[str] | None, target: ModuleType | None = None
-    ) -> ModuleSpec | None:
-        if name not in self._patches or (spec := PathFinder.find_spec(name, path)) is None:
-            return None
-        patch = self._patches[name]
+    def install(self) -> None:
+        after_import("cute_logger.client.consumer.consumer", self._patch_consumer)
+        after_import("cute_logger.client.sync_loops", self._patch_sync_consumer)
+        after_import("cute_logger.client.work.job", self._patch_job)
 
-        class PatchingLoader(SourceFileLoader):
-            def exec_module(self, module: ModuleType) -> None:
-                super().exec_module(module)
-                patch(module)
+    @cached_property
+    def _background_work(self) -> BackgroundWork:
+        from .background_work import BackgroundWork
 
-        assert spec.origin is not None
-        spec.loader = PatchingLoader(name, spec.origin)
-        return spec
+        return BackgroundWork(self._fault)
 
     def _on_record(self, group: str) -> None:
-        if self._fault.kind == RECORD and self._fault.group in (None, group):
+        if self._fault.group not in (None, group):
+            return
+        if self._fault.kind == RECORD:
             _reach_moment(self._fault)
+        else:
+            self._background_work.begin_record()
+
+    def _on_record_end(self) -> None:
+        if self._fault.kind == COMMIT:
+            self._background_work.end_record()
 
     def _delays_until(self, is_committed: Callable[[], bool]) -> Iterator[float]:
         fault = self._fault
@@ -94,6 +116,7 @@ class _ClientHooks:
             yield POLL_S
 
     def _delays_of_consumer(self, consumer: Any) -> Iterator[float]:
+        self._on_record_end()
         consumer._finish_record()
         return self._delays_until(lambda: consumer._committed == consumer._done)
 
@@ -111,6 +134,7 @@ class _ClientHooks:
 
             return hooked
 
+        self._fault.note(Note.HOOKED)
         module.Consumer.__anext__ = wrap(module.Consumer.__anext__)
         module.Consumer.batch = wrap(module.Consumer.batch)
 
@@ -142,6 +166,7 @@ class _ClientHooks:
             return job
 
         def exit_blocking(job: Any, *error: Any) -> Any:
+            self._on_record_end()
             is_handled = true_exit(job, *error)
             if job._taker is None:  # else this is the event loop that has to send the commit
                 for delay_s in self._delays_until(lambda: job.is_noted or any(error)):
@@ -149,6 +174,7 @@ class _ClientHooks:
             return is_handled
 
         async def exit_async(job: Any, *error: Any) -> Any:
+            self._on_record_end()
             is_handled = true_exit(job, *error)
             for delay_s in self._delays_until(lambda: job.is_noted or any(error)):
                 await asyncio.sleep(delay_s)

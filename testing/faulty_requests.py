@@ -1,38 +1,49 @@
-"""The hooks by which a test node applies each `RequestFault`.
+"""The hooks by which a test node applies the faults of writes, and takes notes on them.
 
-Writes are intercepted where the leader queues their commands, which all protocols share. A follower
-that is held back stores entries as usual, so appends keep their majority, but does not learn that
-they are committed.
+Writes are intercepted where the leader queues their commands, which all protocols share.
 """
 
 from __future__ import annotations
 
 import asyncio
 import copy
-import sys
+import socket
+import struct
 from collections.abc import Callable, Sequence
 from functools import partial
+from http import HTTPStatus
 from typing import Any, Final, NamedTuple
 
-from msgspec.structs import replace
+from aiohttp import web
 
-from ..node.http.request import Request, wait_for_consistency
-from ..node.requests.queries import LevelQuery
+from ..client.protocol.wire import BATCHES, LOG, MSGPACK
+from ..node.http.app import App
+from ..node.http.origin import FORWARDED
+from ..node.http.request import Request
+from ..node.requests.admission.traffic import RequestStats
 from ..replication.api.writes import Writes
 from ..replication.engine.batcher import OnOutcome, PendingCommand
 from ..replication.engine.engine import Engine
 from ..replication.engine.guards import Verdict
-from ..replication.engine.reports import Reports
 from ..replication.errors import OutcomeUnknown
 from ..replication.model.partitions import base_stream_name
 from ..replication.model.types import Append
-from ..replication.raft.messages import AppendEntries, CommitNotice, Message
 from ..replication.state.commands import (
+    AlterStream,
     AppendBatch,
     Command,
     CommitOffset,
+    CreateIndex,
+    CreateStream,
+    CreateToken,
+    DeleteGroup,
+    DeleteStream,
+    DeleteToken,
+    DropIndex,
     EndTransaction,
+    MarkLetters,
     Transact,
+    TrimStream,
     WorkJobs,
 )
 from .request_fault import (
@@ -42,14 +53,24 @@ from .request_fault import (
     HOLD_BACK,
     LOSE_APPENDS,
     LOSE_RESPONSES,
+    LOSSES,
+    NODE_FAULT,
+    SILENCE,
+    STATUS_504,
+    Note,
     RequestFault,
 )
 
+GROUP_PREFIX: Final = "group "
+"""Prefix of a group's name in `Note.WITHHELD`."""
+_POLL_S: Final = 0.05
+_PROBES: Final = ("/readyz", "/v1/cluster")
+"""Routes that the fixture and idle clients poll."""
 _PRODUCERS_MAX: Final = 10_000
 _true_submit: Final = Engine.submit
-_true_receive: Final = Engine.receive
+_true_respond: Final = App._respond
 _true_admit_vector: Final = Writes._admit_vector
-_true_is_behind: Final = Reports._is_behind
+_true_count_response: Final = RequestStats.count_response
 
 
 class Effects(NamedTuple):
@@ -69,7 +90,7 @@ _last_transactions: Final[dict[int, Effects]] = {}
 """The effects of each Kafka producer's last transaction, for retries of its commit."""
 
 
-def _active(*kinds: str) -> list[RequestFault]:
+def active(*kinds: str) -> list[RequestFault]:
     return [fault for fault in faults if fault.kind in kinds and fault.is_active]
 
 
@@ -105,25 +126,56 @@ def _admit_vector(
     writes: Writes, appends: Sequence[Append], on_outcome: OnOutcome
 ) -> PendingCommand | None:
     """Split vectors while there are faults, which must not affect the appends of other streams."""
-    if faults and len(appends) > 1:
+    if len(appends) > 1 and any(fault.kind != NODE_FAULT for fault in faults):
         return None
     return _true_admit_vector(writes, appends, on_outcome)
 
 
 def _submit(engine: Engine, pending: PendingCommand) -> None:
     effects = _effects_of(engine, pending.commands[0])
-    for fault in filter(effects.concern, _active(BEFORE_COMMIT)):
+    _note_command(pending.commands[0], effects)
+    for fault in filter(effects.concern, active(BEFORE_COMMIT)):
         if fault.reach_moment():
             _drop(fault, pending)
             return
-    if fault_of_stream := next(filter(effects.concern, _active(LOSE_APPENDS)), None):
+    if fault_of_stream := next(filter(effects.concern, active(LOSE_APPENDS)), None):
         _drop(fault_of_stream, pending)
         return
-    for fault in filter(effects.concern, _active(LOSE_RESPONSES)):
+    for fault in filter(effects.concern, active(LOSE_RESPONSES)):
         pending = _intercept(pending, partial(_hide_outcome, fault))
-    for fault in filter(effects.concern, _active(COMMIT, APPEND)):
+    for fault in filter(effects.concern, active(COMMIT, APPEND)):
         pending = _intercept(pending, partial(_interrupt_if_stored, fault))
     _true_submit(engine, pending)
+
+
+def _note_command(command: Command, effects: Effects) -> None:
+    for fault in active(HOLD_BACK):
+        for subject in _changed_by(command, effects):
+            fault.note(Note.WITHHELD, subject)
+    if not isinstance(command, AppendBatch) or command.producer is None:
+        return
+    batch = f"{command.stream} {command.producer}"
+    for fault in faults:
+        if fault.kind in LOSSES and effects.concern(fault):
+            if fault.is_active:
+                fault.note(Note.BATCH_LOST, batch)
+            elif batch in fault.notes(Note.BATCH_LOST):
+                fault.note(Note.BATCH_RESENT, batch)
+
+
+def _changed_by(command: Command, effects: Effects) -> list[str]:
+    """Return the names of the streams, groups and tokens whose reads the command changes."""
+    match command:
+        case CreateStream() | AlterStream() | TrimStream() | DeleteStream():
+            return [command.name]
+        case CreateIndex() | DropIndex() | MarkLetters():
+            return [command.stream]
+        case DeleteGroup():
+            return [GROUP_PREFIX + command.name]
+        case CreateToken() | DeleteToken():
+            return ["a token"]
+    groups = [GROUP_PREFIX + group for group in effects.groups]
+    return [*effects.streams, *map(base_stream_name, effects.streams), *groups]
 
 
 def _drop(fault: RequestFault, pending: PendingCommand) -> None:
@@ -163,43 +215,66 @@ def _unknown_outcome(fault: RequestFault) -> OutcomeUnknown:
     return OutcomeUnknown(f"the outcome is unknown, because of the test's {fault.description}")
 
 
-# ---- reads
+# ---- responses
 
 
-def _receive(engine: Engine, peer: str, message: Message) -> None:
-    core = engine.core
-    if isinstance(message, AppendEntries | CommitNotice) and core.synced:
-        is_news = message.commit_index > core.commit_index()
-        for fault in _active(HOLD_BACK) if is_news else ():
-            message = replace(message, commit_index=core.commit_index())
-            if any(core.subscribers):
-                fault.mark_met()
-    _true_receive(engine, peer, message)
+def is_from_python_client(request: Request) -> bool:
+    accepted = request.headers.get("Accept", "")
+    return accepted.startswith((MSGPACK, BATCHES, LOG)) and "User-Agent" not in request.headers
 
 
-def _is_behind(reports: Reports, peer: str, before: float) -> bool:
-    """Keep a node that is held back fit; after 5 s it would send its readers away."""
-    return not _active(HOLD_BACK) and _true_is_behind(reports, peer, before)
+async def _respond(app: App, request: Request) -> web.StreamResponse:
+    if not faults or FORWARDED in request.headers:
+        return await _true_respond(app, request)
+    if request.method == "POST" and is_from_python_client(request):
+        for fault in active(COMMIT):
+            if request.path.startswith(f"/v1/groups/{fault.group}/") and not fault.was_met:
+                fault.note(Note.PYTHON_MEMBER)
+    try:
+        response = await _true_respond(app, request)
+    except Exception as error:
+        await _deliver_loss(request, str(error))
+        raise
+    if isinstance(response, web.Response) and response.status >= HTTPStatus.INTERNAL_SERVER_ERROR:
+        assert isinstance(response.body, bytes | None)
+        await _deliver_loss(request, (response.body or b"").decode(errors="replace"))
+    return response
 
 
-async def _wait_for_consistency(request: Request, query: LevelQuery) -> None:
-    for fault in _active(HOLD_BACK):
-        if not request.context.live_replica().status.is_leader:
+async def _deliver_loss(request: Request, error_text: str) -> None:
+    """If a loss has caused the error, here or at the leader, give it the fault's HTTP symptom.
+
+    Raises ConnectionResetError if the client is to get no response.
+    """
+    causes = [each for each in faults if each.kind in LOSSES and each.description in error_text]
+    if not causes:
+        return
+    fault = causes[-1]
+    if not is_from_python_client(request):
+        fault.note(Note.NOTICED)
+    if fault.http == STATUS_504:
+        return
+    while fault.http == SILENCE and fault.is_active and request.transport:
+        await asyncio.sleep(_POLL_S)
+    if request.transport is not None:
+        connection = request.transport.get_extra_info("socket")
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        request.transport.abort()
+    raise ConnectionResetError(fault.description)
+
+
+def _count_response(stats: RequestStats, route: tuple[str, str], *args: Any) -> None:
+    if route[0] not in _PROBES:
+        for fault in active(NODE_FAULT):
             fault.mark_met()
-    await wait_for_consistency(request, query)
+    _true_count_response(stats, route, *args)
 
 
 def hooks() -> list[tuple[Any, str, Any]]:
     """Return the attributes to replace, each with its owner, name and new value."""
-    read_handlers = [
-        module
-        for name, module in sys.modules.items()
-        if name.startswith("cute_logger.node.") and "wait_for_consistency" in vars(module)
-    ]
     return [
         (Writes, "_admit_vector", _admit_vector),
         (Engine, "submit", _submit),
-        (Engine, "receive", _receive),
-        (Reports, "_is_behind", _is_behind),
-        *((module, "wait_for_consistency", _wait_for_consistency) for module in read_handlers),
+        (App, "_respond", _respond),
+        (RequestStats, "count_response", _count_response),
     ]

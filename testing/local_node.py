@@ -15,7 +15,7 @@ from typing import Final
 
 from ..commands.local_cluster import NodeLayout, node_command, open_log
 from .platforms import wait_until_stopped
-from .request_fault import HOLD_BACK, RequestFault
+from .request_fault import LOSSES, RequestFault
 
 STOP_S: Final = 30.0
 DELAY_S_MAX: Final = 3600
@@ -50,8 +50,8 @@ class LocalNode:
     @property
     def can_apply(self) -> bool:
         """False while a fault keeps the node from applying the entries that it receives."""
-        kinds = [fault.kind for fault in self._request_faults if fault.is_active]
-        return HOLD_BACK not in kinds and not self.has_hung_disk
+        holds = [fault for fault in self._request_faults if fault.holds_back(self.place.id)]
+        return not any(fault.is_active for fault in holds) and not self.has_hung_disk
 
     def start(self) -> None:
         """Start the process if it does not run, without waiting for it."""
@@ -125,9 +125,9 @@ class LocalNode:
         self._link_delays_s = seconds_by_peer
         self._update_faults()
 
-    def inject(self, fault: RequestFault) -> None:
-        active = [earlier for earlier in self._request_faults if earlier.is_active]
-        self._request_faults = [*active, fault]
+    def set_request_faults(self, faults: Iterable[RequestFault]) -> None:
+        """Replace the faults of requests. The node still takes notes on a loss that has ended."""
+        self._request_faults = [each for each in faults if each.is_active or each.kind in LOSSES]
         self._update_faults()
 
     def _update_faults(self) -> None:
@@ -141,11 +141,12 @@ class LocalNode:
         assert self._process is not None
         assert self._process.stdin is not None
         faults = {
+            "node": self.place.id,
             "cut_off_from": [*self.cut_off_from],
             "clock_shift_ns": self._clock_shift_ns,
             "sync_delay_s": self.sync_delay_s,
             "link_delays_s": self._link_delays_s,
-            "request_faults": [asdict(fault) for fault in self._request_faults if fault.is_active],
+            "request_faults": [asdict(fault) for fault in self._request_faults],
         }
         with suppress(BrokenPipeError):  # it has just ended
             self._process.stdin.write(json.dumps(faults).encode() + b"\n")

@@ -1,22 +1,63 @@
 """The pytest fixtures `cute_cluster` and `cute_sim`.
 
 Every pytest run loads this module where the package is installed, so it imports nothing until a
-test uses a fixture.
+test uses a fixture, or `cute_strict` is set.
 """
 
 from __future__ import annotations
 
+import os
+import warnings
 from collections.abc import Callable, Iterator
+from contextlib import closing, nullcontext
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 import pytest
 
 if TYPE_CHECKING:
     from .cluster import CuteCluster
+    from .session import SessionClusters
 
+STRICT: Final = "cute_strict"
+UNCHECKED: Final = "cute_unchecked"
+_DOUBTS: Final = pytest.StashKey[list[str]]()
+_RESTORE: Final = pytest.StashKey[Callable[[], None]]()
+_SHELL_SERVER: Final = os.environ.get("CUTE_SERVER")
+"""The developer's own cluster. Any other value was chosen by the tests or the application."""
+
+_strict_sessions: list[SessionClusters] = []
+"""With `cute_strict`, the clusters whose addresses were reserved before the first import."""
 _in_use: list[CuteCluster] = []
 """The cluster of the current test, if it has one."""
+
+
+class InconclusiveTestWarning(UserWarning):
+    """A test has passed, but may have tested nothing."""
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addini(
+        STRICT,
+        "set CUTE_SERVER to the test cluster before any import, and fail inconclusive tests",
+        type="bool",
+        default=False,
+    )
+
+
+@pytest.hookimpl(tryfirst=True)  # pytest-django imports the application in this hook
+def pytest_load_initial_conftests(early_config: pytest.Config) -> None:
+    if early_config.getini(STRICT) and os.name == "posix":
+        from .session import SessionClusters
+
+        clusters = SessionClusters()
+        _strict_sessions.append(clusters)
+        early_config.add_cleanup(lambda: _strict_sessions.pop().close())
+        clusters.redirect_clients()
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    config.addinivalue_line("markers", f"{UNCHECKED}: never report this test as inconclusive")
 
 
 @pytest.fixture(scope="session")
@@ -28,7 +69,8 @@ def _cute_clusters(
 
     try:
         require_unix("the fixture cute_cluster")
-        from .cluster import CuteCluster
+        from . import cluster  # noqa: F401  # needs the extra `node`
+        from .session import SessionClusters
     except UnsupportedPlatform as error:
         raise pytest.fail.Exception(str(error), pytrace=False) from None
     except ModuleNotFoundError as error:
@@ -36,18 +78,9 @@ def _cute_clusters(
 
         pytest.fail(missing_dependency_message(error), pytrace=False)
 
-    last: list[CuteCluster] = []
-
-    def cluster() -> CuteCluster:
-        if last and not last[0].clear():
-            last.pop().close()
-        if not last:
-            last.append(CuteCluster(tmp_path_factory.mktemp("cute")))
-        return last[0]
-
-    yield cluster
-    for each in last:
-        each.close()
+    owner = nullcontext(_strict_sessions[-1]) if _strict_sessions else closing(SessionClusters())
+    with owner as clusters:
+        yield partial(clusters.empty_cluster, partial(tmp_path_factory.mktemp, "cute"))
 
 
 @pytest.fixture
@@ -56,19 +89,96 @@ def cute_cluster(
 ) -> Iterator[CuteCluster]:
     """Three real nodes with an empty log, and fault injection: see `CuteCluster`."""
     cluster = _cute_clusters()
+    cluster._begin_test(is_strict=_is_strict(request.node))
     _in_use.append(cluster)
+    request.node.stash[_RESTORE] = _redirect_clients(cluster)
     yield cluster
     _in_use.remove(cluster)
     for number, program in enumerate(cluster.programs, 1):
         request.node.add_report_section("teardown", f"program {number}", str(program))
     cluster.close_clients()
+    if _strict_sessions and cluster.is_harmed:
+        _cute_clusters()  # tests and fixtures without `cute_cluster` use these nodes too
+
+
+def _is_strict(item: pytest.Item) -> bool:
+    return item.config.getini(STRICT) and not item.get_closest_marker(UNCHECKED)
+
+
+def _redirect_clients(cluster: CuteCluster) -> Callable[[], None]:
+    """Make the cluster the default of new clients, unless the tests have chosen another.
+
+    Return a function that undoes this. CUTE_TOKEN stays: these nodes ignore it, and a client of
+    another cluster may need it.
+    """
+    servers = ",".join(cluster._followers_first())
+    patches = pytest.MonkeyPatch()
+    if os.environ.get("CUTE_SERVER") in (None, _SHELL_SERVER, ",".join(cluster.urls)):
+        patches.setenv("CUTE_SERVER", servers)
+        patches.delenv("CUTE_CA", raising=False)
+
+    def restore() -> None:
+        current = os.environ.get("CUTE_SERVER")
+        patches.undo()
+        if current is not None and current != servers:  # another fixture has restored its value
+            os.environ["CUTE_SERVER"] = current
+
+    return restore
 
 
 @pytest.hookimpl(trylast=True)
-def pytest_runtest_call() -> None:
-    """After a test has passed, fail it if one of its faults never met a request."""
+def pytest_runtest_call(item: pytest.Item) -> None:
+    """After a test has passed, fail it for an unmet fault, and collect the doubts about it."""
     for cluster in _in_use:
         cluster.check_faults()
+        _report_doubts(item, [*_stray_clients(cluster), *cluster._doubts()])
+
+
+def _report_doubts(item: pytest.Item, doubts: list[str]) -> None:
+    if doubts and _is_strict(item):
+        pytest.fail("\n".join(doubts), pytrace=False)
+    if not item.get_closest_marker(UNCHECKED):
+        item.stash.setdefault(_DOUBTS, []).extend(doubts)
+
+
+@pytest.hookimpl(hookwrapper=True)
+def pytest_runtest_teardown(item: pytest.Item) -> Iterator[None]:
+    yield
+    if _RESTORE in item.stash:  # last, because `monkeypatch` may put back the cluster's addresses
+        item.stash[_RESTORE]()
+    _record_warnings(item)
+
+
+def _record_warnings(item: pytest.Item) -> None:
+    """Give pytest the doubts directly: under `-W error`, `warnings.warn` would fail the test."""
+    doubts = item.stash.get(_DOUBTS, [])
+    while doubts:
+        warning = InconclusiveTestWarning(doubts.pop(0))
+        line = (item.location[1] or 0) + 1
+        message = warnings.WarningMessage(warning, type(warning), str(item.path), line)
+        item.ihook.pytest_warning_recorded.call_historic(
+            kwargs={
+                "warning_message": message,
+                "when": "runtest",
+                "nodeid": item.nodeid,
+                "location": None,
+            }
+        )
+
+
+def _stray_clients(cluster: CuteCluster) -> Iterator[str]:
+    """Yield a doubt if a client from before the fixture has used the developer's own cluster."""
+    from ..common.defaults import DEFAULT_SERVERS
+    from .doubts import REDIRECT_ADVICE
+    from .local_clients import address_of
+
+    defaults = f"{DEFAULT_SERVERS},{_SHELL_SERVER or ''},{os.environ.get('CUTE_SERVER', '')}"
+    addresses = {address_of(url) for url in defaults.split(",")}
+    if used := addresses & cluster._local_clients.inherited_addresses:
+        yield (
+            f"A client that was created before the test used {', '.join(sorted(used))}, and not the"
+            f" test's cluster. {REDIRECT_ADVICE} If that is intended, mark the test {UNCHECKED}."
+        )
 
 
 @pytest.fixture
@@ -78,4 +188,4 @@ def cute_sim(request: pytest.FixtureRequest) -> Callable[..., None]:
         from .sim.in_pytest import run_scenario
     except ModuleNotFoundError as error:
         pytest.fail(f"missing {error.name}: install the package with its sim extra", pytrace=False)
-    return partial(run_scenario, request.path.parent)
+    return partial(run_scenario, request.path.parent, partial(_report_doubts, request.node))

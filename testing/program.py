@@ -6,6 +6,7 @@ import os
 import re
 import shlex
 import signal
+import tempfile
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
@@ -20,6 +21,7 @@ from .request_fault import (
     COMMIT,
     MOMENTS,
     RECORD,
+    FaultList,
     RequestFault,
     signal_group,
 )
@@ -33,11 +35,21 @@ _GUARD: Final = ("/bin/sh", "-c", "trap '' HUP INT TERM; read line; kill -s KILL
 _SITECUSTOMIZE: Final = """\
 import importlib.machinery, importlib.util, sys
 
-sys.path.remove({fault.folder!r})
+sys.path.remove({folder!r})
 shadowed = importlib.machinery.PathFinder.find_spec("sitecustomize")
 if shadowed:
     sys.modules["sitecustomize"] = importlib.util.module_from_spec(shadowed)
     shadowed.loader.exec_module(sys.modules["sitecustomize"])
+"""
+_WATCH_CLIENTS: Final = """
+try:
+    from cute_logger.testing.client_watch import watch_program
+except (ImportError, SyntaxError):  # another Python, or an older release
+    pass
+else:
+    watch_program({path!r})
+"""
+_INSTALL_HOOKS: Final = """
 if importlib.util.find_spec("cute_logger"):
     from cute_logger.testing.faulty_program import RequestFault, install_hooks
 
@@ -60,18 +72,21 @@ class Program:
         env: Mapping[str, str] = os.environ,
         fault: RequestFault | None = None,
         inject: Callable[[RequestFault], object] = bool,
+        fault_list: FaultList | None = None,
     ) -> None:
         """Start the command. Before that, `inject` gets `fault` with the program's identity."""
         self._name = shlex.join(command)
         self._log = log
         self._fault = fault
+        self._is_exit_expected = False
+        """True once the test has seen the exit code, or has frozen the program."""
         # The guard is reaped only by `close`, so no other group can get its number until then.
         self._guard = Popen(_GUARD, stdin=PIPE, process_group=0)  # noqa: S603
         try:
             if fault is not None:
                 fault = replace(fault, process_group=self._guard.pid)
-                env = _with_hooks(env, fault)
                 inject(fault)
+            env = _with_hooks(env, fault, fault_list)
             with log.open("ab") as output:
                 self._process = Popen(  # noqa: S603  # the test's own command
                     command,
@@ -88,7 +103,8 @@ class Program:
             raise
 
     def __str__(self) -> str:
-        state = "is running" if self.exit_code is None else f"exited with {self.exit_code}"
+        code = self._process.poll()
+        state = "is running" if code is None else f"exited with {code}"
         with self._log.open("rb") as log:
             log.seek(max(0, self._log.stat().st_size - SUMMARY_BYTES))
             output = log.read(SUMMARY_BYTES).decode(errors="replace")
@@ -97,7 +113,18 @@ class Program:
     @property
     def exit_code(self) -> int | None:
         """None while it runs or is frozen; -9 if it was killed."""
-        return self._process.poll()
+        code = self._process.poll()
+        self._is_exit_expected |= code is not None
+        return code
+
+    @property
+    def _was_killed(self) -> bool:
+        return self._process.poll() == -signal.SIGKILL
+
+    @property
+    def _has_failed_unexpectedly(self) -> bool:
+        code = self._process.poll()
+        return code is not None and code > 0 and not self._is_exit_expected
 
     @property
     def output(self) -> str:
@@ -164,6 +191,7 @@ class Program:
             signal_group(self._guard.pid, number)
 
     def _wait_until_stopped(self) -> None:
+        self._is_exit_expected = True  # it may wake to find its lease lost
         self._process.send_signal(signal.SIGSTOP)  # it may have left its group
         if self.exit_code is None:
             wait_until_stopped(self._process.pid)
@@ -195,9 +223,21 @@ def check_moment(moment: str, group: str | None, stream: str | None) -> None:
             raise ValueError(f"the moment {moment!r} takes no {name}=")
 
 
-def _with_hooks(env: Mapping[str, str], fault: RequestFault) -> dict[str, str]:
-    """Return an environment in which Python installs the hooks of `faulty_program` at its start."""
-    source = _SITECUSTOMIZE.format(fault=fault)
-    Path(fault.folder, "sitecustomize.py").write_text(source, encoding="utf-8")
-    paths = filter(None, [fault.folder, env.get("PYTHONPATH")])
+def _with_hooks(
+    env: Mapping[str, str], fault: RequestFault | None, fault_list: FaultList | None
+) -> Mapping[str, str]:
+    """Return an environment in which Python installs the fixture's hooks at its start."""
+    if fault is not None:
+        folder = fault.folder
+    elif fault_list is not None:
+        folder = tempfile.mkdtemp(prefix="hooks-", dir=os.path.dirname(fault_list.path))
+    else:
+        return env
+    source = _SITECUSTOMIZE.format(folder=folder)
+    if fault_list is not None:
+        source += _WATCH_CLIENTS.format(path=fault_list.path)
+    if fault is not None:
+        source += _INSTALL_HOOKS.format(fault=fault)
+    Path(folder, "sitecustomize.py").write_text(source, encoding="utf-8")
+    paths = filter(None, [folder, env.get("PYTHONPATH")])
     return {**env, "PYTHONPATH": os.pathsep.join(paths)}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from contextlib import closing
 from dataclasses import dataclass, field
 from typing import Final
@@ -25,6 +26,9 @@ class Tally:
     records: int = 0
     virtual_s: float = 0.0
     failed: list[int] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)
+    """The warnings of the first seed that had any."""
+    have_all_missed_faults: bool = True
     traces: xxhash.xxh3_64 = field(default_factory=xxhash.xxh3_64)
 
     def add(self, outcome: Outcome) -> None:
@@ -32,6 +36,8 @@ class Tally:
         self.faults += outcome.faults
         self.records += outcome.records
         self.virtual_s += outcome.virtual_s
+        self.warnings = self.warnings or outcome.warnings
+        self.have_all_missed_faults &= outcome.has_missed_faults
         self.traces.update(outcome.trace.encode())
         if outcome.verdict is not Verdict.PASS:
             self.failed.append(outcome.seed)
@@ -58,6 +64,11 @@ def run_seeds(
             if tally.failed and not keeps_going:
                 break
     assert shown is not None
+    if tally.have_all_missed_faults and len(seeds) > 1 and not tally.failed:
+        tally.warnings.append(
+            "in no seed did a program act after a fault: spread the work over the first"
+            f" {plan.seconds:g} s, for example with time.sleep"
+        )
     return tally, rerun_to_confirm(plan, shown) if tally.failed or len(seeds) > 1 else shown
 
 
@@ -69,6 +80,8 @@ def report(tally: Tally, shown: Outcome, again: str, *, history: bool, as_json: 
     has_passed = shown.verdict is Verdict.PASS
     again = f"{again} --seed {shown.seed} --history"
     lines = shown.history if history else [] if has_passed else shown.history[-LINES_SHOWN:]
+    for warning in tally.warnings:
+        print(f"warning: {warning}", file=sys.stderr)
     if as_json:
         print_json(
             {

@@ -56,7 +56,11 @@ class Checker:
         programs: list[Program],
         always: list[Check],
         eventually: list[Check],
+        warn: Callable[[str], None],
     ) -> None:
+        self._warn = warn
+        self._empty_results: dict[int, str] = {}
+        """A warning for each check whose latest result was empty or zero, by the check's id."""
         self._programs = programs
         self._always = always
         self._eventually = eventually
@@ -82,6 +86,8 @@ class Checker:
             if failure or (now < ended_at + LAG_S and self._has_work_left()):
                 passes_since = now + CHECK_S
             elif now >= passes_since + STABLE_S:
+                for warning in self._empty_results.values():
+                    self._warn(warning)
                 return self._first_failure(self._always, is_last=True)
             kernel.sleep(CHECK_S)
 
@@ -112,4 +118,12 @@ class Checker:
     def _run_check(self, check: Check) -> object:
         log = self._async_log if check.is_async else self._log
         result = check.function(log) if check.takes_log else check.function()
-        return self._runner.run(result) if asyncio.iscoroutine(result) else result
+        if asyncio.iscoroutine(result):
+            result = self._runner.run(result)
+        self._empty_results.pop(id(check), None)
+        if type(result) in (list, tuple, set, dict, str, bytes, int) and not result:
+            self._empty_results[id(check)] = (
+                f"{check.name} returned {result!r}, which passes: only False or an exception fails."
+                " Return a bool, or use assert"
+            )
+        return result

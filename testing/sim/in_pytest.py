@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shlex
+from collections.abc import Callable
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -16,6 +17,7 @@ from .progress import report_progress
 
 def run_scenario(
     folder: Path,
+    report_doubts: Callable[[list[str]], None],
     scenario: str | os.PathLike[str],
     *,
     seeds: int = 20,
@@ -41,12 +43,16 @@ def run_scenario(
 
     plan = Plan(path, parse_faults(faults), float(seconds))
     with report_progress(seeds) as progress:
-        _, outcome = run_seeds(plan, range(first, first + seeds), jobs, progress, keeps_going=False)
+        tally, outcome = run_seeds(
+            plan, range(first, first + seeds), jobs, progress, keeps_going=False
+        )
     if outcome.verdict is not Verdict.PASS:
         command = shlex.join(["cute", "sim", "--app", path, "--faults", faults])
         lines = [
             f"{outcome.verdict} in seed {outcome.seed}: {outcome.reason}",
+            *tally.warnings,
             *outcome.history[-LINES_SHOWN:],
             f"{command} --for {seconds}s --seed {outcome.seed} --history",
         ]
         pytest.fail("\n".join(lines), pytrace=False)
+    report_doubts(tally.warnings)

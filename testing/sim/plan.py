@@ -118,3 +118,11 @@ class Outcome:
     """Count of records that the programs appended."""
     imported: list[str] = field(default_factory=list)
     """Names of the modules that were imported during the run."""
+    applications: list[str] = field(default_factory=list)
+    """The packages that each process has imported for itself."""
+    files: dict[str, str] = field(default_factory=dict)
+    """The names of the modules that were loaded from source files, by path."""
+    warnings: list[str] = field(default_factory=list)
+    """Reasons why the verdict may be wrong."""
+    has_missed_faults: bool = False
+    """True if faults were chosen, but no program did anything after the first."""

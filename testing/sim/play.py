@@ -17,8 +17,9 @@ from typing import Final, NoReturn
 from .checker import Checker, describe_error, failure_reason
 from .faults import Faults
 from .nodes import Cluster
+from .ownership import watch_clients
 from .plan import FAULTS, Outcome, Plan, Verdict
-from .programs import is_user_code, user_code_line, user_modules
+from .programs import ProgramProcess, is_user_code, user_code_line, user_modules
 from .scenario import Check, Sim
 from .system import tcp
 from .system.kernel import CannotWait, NotSimulated, Process, kernel
@@ -26,6 +27,7 @@ from .system.kernel import CannotWait, NotSimulated, Process, kernel
 LINES_MAX: Final = 20_000
 """Maximum lines of history kept; older lines are dropped."""
 LINE_CHARS_MAX: Final = 1_000
+WARNINGS_MAX: Final = 10
 START_S: Final = 30.0
 """Virtual time within which the cluster must be ready; faults begin only afterwards."""
 OVERTIME_S: Final = 600.0
@@ -54,6 +56,10 @@ class SeedRun:
         self._faults = Faults(self._cluster, self._sim._programs, Random(seed))
         self._checks = Process(tcp.add_machine("checks", "127.0.3.3"))
         self._instant_checks: list[Check] = []
+        self._warnings: list[str] = []
+        self._module_count = 0
+        """The size of `sys.modules` after the last turn of a program."""
+        self._has_met_fault = False
         self._records = 0
         self._steps_seen = -1
 
@@ -62,6 +68,7 @@ class SeedRun:
         kernel.on_refusal = lambda refusal: self._on_unsimulated_call(str(refusal))
         os.environ.pop("CUTE_TOKEN", None)  # a real cluster's; its length alone would alter packets
         os.environ["CUTE_SERVER"] = ",".join(self._cluster.urls)
+        watch_clients(self._warn)
         self._load()
         scheduler = kernel.scheduler
         for node in self._cluster.nodes:
@@ -117,7 +124,7 @@ class SeedRun:
 
     def _run_checks(self) -> None:
         sim = self._sim
-        checker = Checker(self._cluster, sim._programs, sim._always, sim._eventually)
+        checker = Checker(self._cluster, sim._programs, sim._always, sim._eventually, self._warn)
         try:
             failure = checker.run(lambda: self._faults.have_ended)
         except NotSimulated as refusal:
@@ -132,7 +139,12 @@ class SeedRun:
 
     # ---- what programs and nodes report
 
+    def before_turn(self) -> None:
+        if len(sys.modules) != self._module_count:  # a check may have imported the application
+            self.scenario_modules = user_modules()
+
     def after_turn(self) -> None:
+        self._module_count = len(sys.modules)
         for check in self._instant_checks:
             try:
                 if check.function() is False:
@@ -145,6 +157,10 @@ class SeedRun:
     def on_error(self, who: str, error: BaseException) -> None:
         verdict = Verdict.ERROR if isinstance(error, NotSimulated) else Verdict.FAIL
         self._end(verdict, f"{who}{user_code_line(error)}: {describe_error(error)}")
+
+    def _warn(self, text: str) -> None:
+        if text not in self._warnings and len(self._warnings) < WARNINGS_MAX:
+            self._warnings.append(text)
 
     def _on_node_failure(self, what: str) -> NoReturn:
         self._end(Verdict.FAIL, f"a bug in Cute Logger, please report it: {what}")
@@ -166,6 +182,7 @@ class SeedRun:
 
     def _log(self, who: str, text: str) -> None:
         text = text.replace(self._scratch, "…")[:LINE_CHARS_MAX]
+        self._has_met_fault |= self._faults.count > 0 and isinstance(kernel.process, ProgramProcess)
         # An address in a `repr` differs from run to run, and decides nothing.
         kernel.trace.add(f"{who} {_ADDRESS.sub('', text)}")
         self._history.append(f"{kernel.scheduler.now:8.3f}  {who:<10}  {text}")
@@ -181,5 +198,7 @@ class SeedRun:
                 kernel.scheduler.now,
                 self._faults.count,
                 max(self._records, self._cluster.records()),
+                warnings=self._warnings,
+                has_missed_faults=bool(self._sim.faults) and not self._has_met_fault,
             )
         )

@@ -21,6 +21,7 @@ from importlib import import_module
 from shutil import rmtree
 from typing import Final, NoReturn
 
+from . import applications
 from .plan import Outcome, Plan, Verdict
 from .system import determinism
 from .system.install import block_real_io, install
@@ -41,7 +42,7 @@ def main() -> None:
     gc.disable()  # the timing of collections would depend on more than the seed
     try:
         _prepare(plan)
-        _warm_up(json.loads(_run_in_fork(plan, 0, scratch, WARM_UP_S))["imported"])
+        _warm_up(Outcome(**json.loads(_run_in_fork(plan, 0, scratch, WARM_UP_S))))
         for line in seeds:
             outcomes.write(_run_in_fork(plan, int(line), scratch) + b"\n")
     except Exception:
@@ -61,17 +62,21 @@ def _prepare(plan: Plan) -> None:
         from . import nodes, play  # noqa: F401
     gc.disable()
     nodes.install()
+    applications.install()
     sys.path.insert(0, os.path.dirname(plan.scenario))
     warnings.simplefilter("ignore", ResourceWarning)
 
 
-def _warm_up(imported: list[str]) -> None:
+def _warm_up(trial: Outcome) -> None:
     """Import the libraries that seed 0 needed; importing them takes longer than a seed."""
     from importlib.util import find_spec
 
     from .programs import is_user_code
 
-    for name in imported:
+    applications.prepare(trial.applications, trial.files)
+    for name in trial.imported:
+        if applications.is_application(name):
+            continue
         with suppress(Exception):  # then the seeds meet it, too
             package = find_spec(name.partition(".")[0])
             if package is not None and package.has_location and not is_user_code(package.origin):
@@ -100,8 +105,14 @@ def _run_seed(plan: Plan, seed: int, scratch: str, answer: int, until_s: float) 
     imported: list[str] = []
 
     def report(outcome: Outcome) -> NoReturn:
+        outcome = replace(
+            outcome,
+            imported=imported,
+            applications=sorted(applications.packages),
+            files=applications.loaded_files,
+        )
         with open(answer, "w", encoding="ascii") as pipe:
-            pipe.write(json.dumps(asdict(replace(outcome, imported=imported))))
+            pipe.write(json.dumps(asdict(outcome)))
         _exit(0)
 
     try:

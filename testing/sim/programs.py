@@ -16,6 +16,7 @@ from typing import Any, Final, Protocol
 
 from ...client import sync_client
 from ...client.producer import producer
+from .applications import is_application
 from .calls import in_flight
 from .system import tcp
 from .system.kernel import Fiber, NotSimulated, Process, kernel
@@ -50,11 +51,16 @@ def is_user_code(path: str | None) -> bool:
 
 
 def user_modules() -> dict[str, ModuleType]:
-    return {
-        name: module
-        for name, module in sys.modules.items()
-        if type(module) is ModuleType and is_user_code(vars(module).get("__file__"))
-    }
+    """Return the loaded modules that each process imports for itself."""
+    return {name: module for name, module in sys.modules.items() if _is_user_module(name, module)}
+
+
+def _is_user_module(name: str, module: object) -> bool:
+    if type(module) is not ModuleType:
+        return is_application(name)
+    path = vars(module).get("__file__")
+    is_extension = path is not None and path.endswith(".so")  # cannot be loaded twice
+    return is_user_code(path) or (is_application(name) and not is_extension)
 
 
 def user_code_line(error: BaseException) -> str:
@@ -71,6 +77,7 @@ class Observer(Protocol):
     scenario_modules: dict[str, ModuleType]
     """The user's modules that are loaded while no program runs."""
 
+    def before_turn(self) -> None: ...
     def after_turn(self) -> None: ...
     def on_error(self, who: str, error: BaseException) -> None: ...
 
@@ -214,6 +221,7 @@ class ProgramProcess(Process):
                 fiber.wake()  # if it was only paused
                 return
         observer, modules = self.program.observer, sys.modules
+        observer.before_turn()
         shared, main = observer.scenario_modules, modules["__main__"]
         for name in shared:
             del modules[name]

@@ -35,6 +35,8 @@ SLOW: Final = (
     "test_surface.py",
     "testing/test_cluster.py",
     "testing/test_drill.py",
+    "testing/test_doubts.py",
+    "testing/test_in_process.py",
     "testing/test_plugin.py",
     "testing/test_request_faults.py",
     "commands/backup/test_after_restore.py",

@@ -21,7 +21,9 @@ def run_pytest(folder: Path) -> None:
 
 def test_every_example_on_the_page_passes(tmp_path: Path) -> None:
     examples = [text for text in EXAMPLE.findall(PAGE.read_text()) if "def test_" in text]
-    assert len(examples) == 5
+    examples = [text for text in examples if "# test_web.py" not in text]  # see test_in_process.py
+    assert len(examples) == 4
+    (tmp_path / "pytest.ini").write_text("[pytest]\ncute_strict = true\n")
     (program,) = [text for text in EXAMPLE.findall(PAGE.read_text()) if "# mailer.py" in text]
     (tmp_path / "mailer.py").write_text(program)
     for number, example in enumerate(examples):

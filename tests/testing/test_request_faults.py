@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import select
 import signal
 import socket
 import subprocess
 import sys
 import time
 from collections.abc import Iterator
+from contextlib import closing
+from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
 
@@ -149,6 +152,36 @@ def test_later_loss_replaces_the_earlier(cluster: CuteCluster, log: Client, name
         body = {"records": [{"value": lose.__name__}]}
         assert http("POST", cluster.urls[0], name, json=body).status_code == 504
     assert values(log, name) == [b"lose_responses"]
+
+
+@pytest.mark.parametrize(
+    ("fault", "copies", "symptom"),
+    [
+        ("lose_responses", 1, "reset"),
+        ("lose_responses", 1, "silence"),
+        ("lose_appends", 0, "reset"),
+    ],
+)
+def test_http_gets_no_response_at_any_node(
+    cluster: CuteCluster, log: Client, name: str, fault: str, copies: int, symptom: str
+) -> None:
+    getattr(cluster, fault)(name, http=symptom)
+    body = '{"records": [{"value": "a"}]}'
+    connections = [
+        HTTPConnection(url[len("http://") :], timeout=DEADLINE_S) for url in cluster.urls
+    ]
+    for connection in connections:
+        connection.request(
+            "POST", f"/v1/streams/{name}/records", body, {"Content-Type": "application/json"}
+        )
+    until_blocking(lambda: values(log, name) == 3 * copies * [b"a"])
+    if symptom == "silence":
+        assert select.select([each.sock for each in connections], [], [], 0.5)[0] == []
+        cluster.heal()
+    for connection in connections:
+        with closing(connection), pytest.raises(ConnectionResetError, match="reset by peer"):
+            connection.getresponse()
+    assert values(log, name) == 3 * copies * [b"a"]
 
 
 # ---- stale reads
@@ -370,6 +403,7 @@ def test_invalid_arguments_name_their_cause(cluster: CuteCluster) -> None:
         "unknown node 'n4'": lambda: cluster.url("n4"),
         "expected a follower": lambda: cluster.hold_back(cluster.leader),
         "seconds": lambda: cluster.lose_appends("orders", seconds=-1),
+        "http: expected": lambda: cluster.lose_appends("orders", http="slow"),
         "got nothing": cluster.run,
         "unknown moment 'comit'": lambda: cluster.run("true", kill_at="comit"),
         "requires group=": lambda: cluster.run("true", kill_at="commit"),

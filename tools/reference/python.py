@@ -67,13 +67,17 @@ SECTIONS: Final[Mapping[str, tuple[type, ...]]] = {
     "Failover tests": (testing.CuteCluster, testing.Program),
     "Simulation": (sim.Sim,),
 }
-MADE_BY_CALLERS: Final = {client.Client, client.LogHandler, history.HistoryClient}
+MADE_BY_CALLERS: Final = {
+    client.Client,
+    client.LogHandler,
+    history.HistoryClient,
+    testing.CuteCluster,
+}
 """Classes whose constructor signature is documented, because its arguments are not fields."""
 INTERNAL: Final[Mapping[type, set[str]]] = {
     client.SyncProducer: {"begin", "offer", "take_over"},
     client.Consumer: {"fetch", "take"},
     client.Worker: {"fetch", "take"},
-    testing.CuteCluster: {"clear"},
     history.HistoryClient: {*dir(client.Client)},  # documented there
 }
 """Methods without an underscore that are meant for the package's own use, and are left out."""

@@ -6,6 +6,9 @@ import _thread
 import signal
 import sys
 from collections.abc import Callable
+from importlib.machinery import ModuleSpec
+from importlib.util import spec_from_file_location
+from pathlib import Path
 from typing import Any, Final
 
 from .kernel import NotSimulated, kernel
@@ -29,7 +32,6 @@ REFUSED_LIBRARIES: Final = {
     "psycopg": _DATABASE,
     "psycopg2": _DATABASE,
     "pycurl": "use httpx, requests or aiohttp",
-    "uvloop": "use asyncio's own event loop",
     "zmq": "put a stand-in in its place",
 }
 """Libraries whose C code opens sockets that cannot be intercepted, each with an alternative."""
@@ -41,9 +43,12 @@ class LibraryNotSimulated(NotSimulated, ImportError):
 
 class _ImportBlocker:
     @staticmethod
-    def find_spec(name: str, *_: object) -> None:
+    def find_spec(name: str, *_: object) -> ModuleSpec | None:
         if name in REFUSED_LIBRARIES:
             raise LibraryNotSimulated(f"{name} opens real sockets: {REFUSED_LIBRARIES[name]}")
+        if name == "uvloop":
+            return spec_from_file_location(name, Path(__file__).with_name("uvloop.py"))
+        return None
 
 
 def _blocked_call(what: str) -> Callable[..., None]:

@@ -130,6 +130,10 @@ class Socket:
         return Socket(proto=self.proto, fileno=_descriptor_for(endpoint)), endpoint.remote
 
     def connect(self, address: Address) -> None:
+        if (self.family, self.type) == (socket.AF_INET, socket.SOCK_DGRAM):
+            # This sends nothing. Flask, for one, does it to find the machine's own address.
+            self._endpoint.local = (kernel.process.machine.address, 0)
+            return
         self._check_is_tcp()
         endpoint = self._endpoint
         if endpoint.state == State.NEW:
@@ -189,6 +193,8 @@ class Socket:
     # ---- bytes
 
     def send(self, data: bytes, flags: int = 0) -> int:
+        if self.type == socket.SOCK_DGRAM:
+            self.sendto(data)
         self._raise_pending()
         endpoint = self._endpoint
         if not endpoint.is_shut and endpoint.state != State.NEW:

@@ -1,0 +1,102 @@
+"""The Python clients in the tests' own process, which may outlive a test and its cluster."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from typing import Any, Final
+from unittest import mock
+from weakref import WeakSet
+
+from ..client.api.base import Calls
+from ..client.internal import caller_of
+from ..client.transport.caller import ClusterCaller
+from .client_watch import with_notes
+from .request_fault import FaultList, RequestFault
+
+_callers: Final[WeakSet[ClusterCaller]] = WeakSet()
+"""The clients that were created or used while a test cluster ran."""
+_created: Final[WeakSet[ClusterCaller]] = WeakSet()
+"""The clients that were created while a test cluster ran."""
+_watches: Final[list[LocalClients]] = []
+_patches: Final = ExitStack()
+
+
+class LocalClients:
+    """One cluster's watch over this process's clients. The client is patched while any is open."""
+
+    def __init__(self, urls: Sequence[str], faults: FaultList) -> None:
+        self.other_addresses: set[str] = set()
+        """Addresses of other clusters that clients have used since `clear`."""
+        self.inherited_addresses: set[str] = set()
+        """The same, only of clients that were created before any test cluster, as by an import."""
+        self._addresses = {address_of(url) for url in urls}
+        self._faults = faults
+        if not _watches:
+            _patch_client()
+        _watches.append(self)
+
+    def close(self) -> None:
+        if self in _watches:
+            _watches.remove(self)
+        if not _watches:
+            _patches.close()
+
+    def clear(self) -> None:
+        self.other_addresses.clear()
+        self.inherited_addresses.clear()
+
+    def new_sessions(self, leader_url: str) -> None:
+        """Make the cluster's clients forget their session and nodes; they try followers first."""
+        leader = address_of(leader_url)
+        for caller in [*_callers]:
+            if self._is_own(caller) and not caller.lifetime.is_over:
+                endpoints = caller._endpoints
+                urls = [endpoints.with_password(url) for url in endpoints.configured_urls]
+                urls.sort(key=lambda url: address_of(url) == leader)
+                new = caller_of(Calls(urls, read_from=endpoints.read_from))
+                new.partitioned = caller.partitioned
+                caller.inherit_from(new)
+
+    def _is_own(self, caller: ClusterCaller) -> bool:
+        return not self._addresses.isdisjoint(map(address_of, caller.urls))
+
+    def _record_call(self, caller: ClusterCaller) -> list[RequestFault]:
+        """Record which cluster the client uses; return the faults that its call can meet."""
+        if self._is_own(caller):
+            return self._faults.load_active()
+        addresses = [address_of(url) for url in caller.urls]
+        self.other_addresses.update(addresses)
+        if caller not in _created:
+            self.inherited_addresses.update(addresses)
+        return []
+
+
+def address_of(url: str) -> str:
+    """Return HOST:PORT of a node's URL, with one spelling for this machine."""
+    address = url.strip().rpartition("://")[2].rpartition("@")[2].partition("/")[0]
+    return address.replace("localhost:", "127.0.0.1:")
+
+
+def register(caller: ClusterCaller) -> None:
+    """Record a new client."""
+    _callers.add(caller)
+    _created.add(caller)
+
+
+def _faults_of(caller: ClusterCaller) -> list[RequestFault]:
+    _callers.add(caller)
+    return [fault for watch in _watches for fault in watch._record_call(caller)]
+
+
+def _patch_client() -> None:
+    initialize: Callable[..., None] = ClusterCaller.__init__
+
+    def initialize_and_register(caller: ClusterCaller, *args: Any, **options: Any) -> None:
+        initialize(caller, *args, **options)
+        register(caller)
+
+    call = with_notes(ClusterCaller.call, _faults_of)
+    _patches.enter_context(
+        mock.patch.multiple(ClusterCaller, __init__=initialize_and_register, call=call)
+    )

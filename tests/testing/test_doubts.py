@@ -1,0 +1,226 @@
+"""The fixture says why a program could not notice a fault, and is silent if it could."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+
+import httpx
+import pytest
+from confluent_kafka import Producer
+
+from cute_logger import AsyncClient, Client, OutcomeUnknown, TxAppend
+from cute_logger.testing import CuteCluster
+from support.waiting import DEADLINE_S
+
+pytestmark = pytest.mark.cute_unchecked
+
+
+@pytest.fixture
+def cluster(cute_cluster: CuteCluster) -> CuteCluster:
+    return cute_cluster
+
+
+@pytest.fixture(autouse=True)
+def log(cluster: CuteCluster) -> Iterator[Client]:
+    with Client() as client:
+        client.produce("orders", "first", create=True)
+        yield client
+
+
+def assert_doubt(cluster: CuteCluster, words: str | None) -> None:
+    doubts = cluster._doubts()
+    assert len(doubts) == (words is not None), doubts
+    assert words is None or words in doubts[0]
+
+
+@pytest.mark.parametrize("sender", ["key", "transaction", "program", "kafka"])
+def test_own_retries_hide_a_loss(cluster: CuteCluster, log: Client, sender: str) -> None:
+    cluster.lose_responses("orders", seconds=0.3)
+    if sender == "key":
+        log.produce("orders", "a", idempotency_key="a")
+    elif sender == "transaction":
+        log.transact([TxAppend("orders", "a")])
+    elif sender == "program":
+        source = "import cute_logger as c; c.Client().produce('orders', 'a', idempotency_key='a')"
+        assert cluster.run(sys.executable, "-c", source).wait() == 0
+    else:
+        servers = ",".join(cluster.urls).replace("http://", "")
+        producer = Producer({"bootstrap.servers": servers, "enable.idempotence": True})
+        producer.produce("orders", b"a")
+        assert producer.flush(DEADLINE_S) == 0
+    assert_doubt(cluster, "below seconds=0.3")
+
+
+def test_early_heal_hides_a_loss(cluster: CuteCluster, log: Client) -> None:
+    cluster.lose_responses("orders")
+    with ThreadPoolExecutor() as threads:
+        threads.submit(cluster.client().produce, "orders", "a")
+        cluster.wait_until(lambda: len(log.read("orders")) == 2)
+        cluster.heal()
+    assert_doubt(cluster, "before heal()")
+
+
+@pytest.mark.parametrize("protocol", ["python", "http"])
+def test_one_unknown_outcome_is_enough(cluster: CuteCluster, log: Client, protocol: str) -> None:
+    cluster.lose_appends("orders", seconds=2)
+    if protocol == "python":
+        with pytest.raises(OutcomeUnknown):
+            log.produce("orders", "a", timeout=1)
+    else:
+        url = f"{cluster.url(cluster.followers[0])}/v1/streams/orders/records"
+        httpx.post(url, json={"records": [{"value": "a"}]}, timeout=DEADLINE_S, trust_env=False)
+    log.produce("orders", "a")
+    assert_doubt(cluster, None)
+
+
+@pytest.mark.parametrize("method", ["read", "read_log"])
+def test_hold_back_needs_a_read_of_what_it_withholds(
+    cluster: CuteCluster, log: Client, method: str
+) -> None:
+    log.create_stream("settings")
+    cluster.hold_back()
+    read = getattr(cluster.client(read_from="followers"), method)
+    read("orders")
+    assert_doubt(cluster, "Nothing was written")
+    log.produce("orders", "a")
+    read("settings")
+    assert_doubt(cluster, "No read at a follower")
+    assert len(read("orders")) == 1
+    assert_doubt(cluster, None)
+
+
+def test_own_session_hides_hold_back(cluster: CuteCluster) -> None:
+    shared = cluster.client(read_from="followers")
+    cluster.hold_back()
+    receipt = shared.produce("orders", "a")
+    assert len(shared.read("orders")) == 2
+    assert_doubt(cluster, "new_sessions()")
+    cluster.new_sessions()
+    assert len(shared.read("orders", after=receipt.index)) == 2
+    assert_doubt(cluster, None)
+
+
+@pytest.mark.parametrize("read_from", [None, "followers"])
+def test_new_session_reads_at_a_follower(cluster: CuteCluster, read_from: str | None) -> None:
+    shared = cluster.client(read_from=read_from)
+    cluster.hold_back()
+    for _ in range(5):
+        shared.produce("orders", "a")
+        cluster.new_sessions()
+        assert len(shared.read("orders")) == 1
+
+
+def test_strict_hold_back_does_not_use_up_a_short_timeout(
+    cluster: CuteCluster, log: Client
+) -> None:
+    cluster._begin_test(is_strict=True)
+    cluster.hold_back()
+    receipt = log.produce("orders", "a")
+    cluster.new_sessions()
+    assert len(log.read("orders", after=receipt.index, timeout=4.5)) == 2
+    cluster.new_sessions()
+    assert len(log.read("orders", consistency="linearizable", timeout=4.5)) == 2
+    assert_doubt(cluster, None)
+
+
+WORKER = """
+import asyncio, threading
+from concurrent.futures import ThreadPoolExecutor
+from cute_logger import AsyncClient
+async def mail(): pass
+async def main():
+    async with AsyncClient() as log, log.work("orders", group="mails") as jobs:
+        async for job in jobs:
+            async with job:
+                {}
+asyncio.run(main())
+"""
+
+
+@pytest.mark.parametrize(
+    ("flags", "handler", "words"),
+    [
+        ("-Ic", "pass", "has not loaded the fixture's hooks"),
+        (
+            "-c",
+            "asyncio.create_task(mail()); ThreadPoolExecutor().submit(print);"
+            " threading.Thread(name='mailer').start()",
+            "mailer, print in a thread pool, the task mail",
+        ),
+        ("-c", "await asyncio.gather(mail(), asyncio.to_thread(print), log.streams())", None),
+    ],
+    ids=["isolated", "background", "awaited"],
+)
+def test_side_effect_that_can_overtake_the_commit(
+    cluster: CuteCluster, flags: str, handler: str, words: str | None
+) -> None:
+    command = [sys.executable, flags, WORKER.format(handler)]
+    cluster.run(*command, kill_at="commit", group="mails").wait_for_fault()
+    assert_doubt(cluster, words)
+
+
+KAFKA_CONSUMER = """
+import os
+from confluent_kafka import Consumer, TopicPartition
+servers = os.environ["CUTE_SERVER"].replace("http://", "")
+consumer = Consumer({"bootstrap.servers": servers, "group.id": "g", "enable.auto.commit": False})
+consumer.assign([TopicPartition("orders", 0, 0)])
+while message := consumer.poll():
+    consumer.commit(message)
+    print("late effect")
+"""
+
+
+@pytest.mark.parametrize("is_strict", [False, True])
+def test_asynchronous_kafka_commit(cluster: CuteCluster, is_strict: bool) -> None:
+    cluster._begin_test(is_strict=is_strict)
+    program = cluster.run(sys.executable, "-c", KAFKA_CONSUMER, kill_at="commit", group="g")
+    program.wait_for_fault()
+    assert_doubt(cluster, None if is_strict else "asynchronous=False")
+    assert not (is_strict and "late effect" in program.output)
+
+
+def test_moment_of_another_sender(cluster: CuteCluster, log: Client) -> None:
+    program = cluster.run("sleep", "600", kill_at="append", stream="orders")
+    log.produce("orders", "a")
+    program.wait_for_fault()
+    assert_doubt(cluster, "Another client's write")
+
+
+def test_failed_program_ends_a_strict_wait_unless_it_is_expected(cluster: CuteCluster) -> None:
+    program = cluster.run("sh", "-c", "echo $((6 * 7)); exit 3")
+    cluster.wait_until(cluster._doubts)
+    with pytest.raises(TimeoutError, match="exited with 3\n42"):
+        cluster.wait_until(bool, 0)
+    cluster._begin_test(is_strict=True)
+    with pytest.raises(AssertionError, match="exited with 3\n42"):
+        cluster.wait_until(bool)
+    assert cluster.wait_until(lambda: program.exit_code) == 3
+    assert_doubt(cluster, None)
+
+
+def test_conditions_that_are_always_true(cluster: CuteCluster, log: Client) -> None:
+    async def wait() -> None:
+        async with AsyncClient() as client:
+            cluster.wait_until(lambda: client.read("orders"))
+
+    with pytest.raises(TypeError, match="got the coroutine"):
+        asyncio.run(wait())
+    cluster.wait_until(lambda: log.read_iter("orders", key="missing"))
+    assert_doubt(cluster, "is always true")
+
+
+def test_clear_does_not_hide_an_unmet_fault(cluster: CuteCluster) -> None:
+    cluster.lose_appends("invoices")
+    cluster.clear()
+    assert_doubt(cluster, "Nothing was appended to 'invoices'")
+
+
+def test_fault_of_a_node_needs_a_later_request(cluster: CuteCluster) -> None:
+    cluster.kill(cluster.followers[0])
+    assert_doubt(cluster, "No client used the test's cluster")
+    httpx.get(f"{cluster.url(cluster.leader)}/v1/streams", timeout=DEADLINE_S, trust_env=False)
+    cluster.wait_until(lambda: not cluster._doubts())

@@ -1,0 +1,149 @@
+"""Applications in pytest's own process reach the test cluster, and not the developer's."""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from cute_logger.testing import CuteCluster
+from support.scenarios import DOCS, blocks
+
+PAGE = (DOCS / "failover-tests.md").read_text()
+FLASK = """
+from flask import Flask, request
+from cute_logger import Client
+app = Flask(__name__)
+log = Client(read_from="followers")
+log.create_stream("orders")
+clicks = log.producer("orders")
+@app.post("/orders")
+def place():
+    clicks.send("click").result()
+    return "", {"Location": f"/orders?index={log.produce('orders', 'a').index}"}
+@app.get("/orders")
+def show():
+    return "", 200 if log.read("orders", after=int(request.args["index"])) else 404
+"""
+DJANGO = """
+import django
+from django.conf import settings
+from django.http import HttpResponse
+from django.urls import path
+from cute_logger import Client
+settings.configure(ROOT_URLCONF=__name__, ALLOWED_HOSTS=["*"], SECRET_KEY="test")
+django.setup()
+log = Client(read_from="followers")
+def app(request):
+    if request.method == "POST":
+        index = log.produce("orders", "a").index
+        return HttpResponse(headers={"Location": f"/orders?index={index}"})
+    return HttpResponse(status=200 if log.read("orders", after=int(request.GET["index"])) else 404)
+urlpatterns = [path("orders", app)]
+"""
+FASTAPI = """
+from fastapi import FastAPI, Response
+from cute_logger import AsyncClient
+app = FastAPI()
+log = AsyncClient(read_from="followers")
+@app.post("/orders")
+async def place():
+    receipt = await log.produce("orders", "a")
+    return Response(headers={"Location": f"/orders?index={receipt.index}"})
+@app.get("/orders")
+async def show(index: int):
+    return Response(status_code=200 if await log.read("orders", after=index) else 404)
+"""
+APPLICATIONS = {
+    "flask": (FLASK, "yield app.test_client()"),
+    "django": (DJANGO, "import django.test; yield django.test.Client()"),
+    "fastapi": (
+        FASTAPI,
+        "from fastapi.testclient import TestClient\n    with TestClient(app) as web: yield web",
+    ),
+}
+STALE_READ = """
+def test_read_without_the_index_is_stale(cute_cluster, web):
+    assert cute_cluster.client().read("orders") == []
+    cute_cluster.hold_back()
+    assert web.post("/orders").status_code == 200
+    cute_cluster.new_sessions()
+    assert web.get("/orders?index=0").status_code == 404
+"""
+BEFORE_AND_AFTER = """
+def pytest_collection_modifyitems(items):
+    items.sort(key=lambda item: item.name)
+"""
+
+
+def run_pytest(folder: Path, developers: CuteCluster, *options: str) -> str:
+    command = [sys.executable, "-m", "pytest", "-p", "no:asyncio", "--basetemp=base", *options]
+    env = os.environ | {"CUTE_SERVER": ",".join(developers.urls), "CUTE_TOKEN": "developer"}
+    run = subprocess.run(command, cwd=folder, env=env, capture_output=True, text=True)
+    return run.stdout + run.stderr
+
+
+def test_clients_from_imports_outlive_a_failover(
+    cute_cluster: CuteCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("CUTE_CA", str(tmp_path / "missing.pem"))
+    (settings,) = blocks(PAGE, "ini")
+    (example,) = [text for text in blocks(PAGE, "python") if text.startswith("# test_web.py")]
+    (tmp_path / "pytest.ini").write_text(settings)
+    (tmp_path / "conftest.py").write_text("import shop_flask" + BEFORE_AND_AFTER)
+    for name, (source, fixture) in APPLICATIONS.items():
+        (tmp_path / f"shop_{name}.py").write_text(source)
+        tests = example.replace("from shop", f"from shop_{name}")
+        tests = tests.replace("yield app.test_client()", fixture)
+        (tmp_path / f"test_{name}.py").write_text(tests + STALE_READ)
+    (tmp_path / "test_idle.py").write_text(
+        "def test_idle_failover(cute_cluster): cute_cluster.kill_leader()"
+    )
+    output = run_pytest(tmp_path, cute_cluster)
+    assert "1 failed, 6 passed" in output, output
+    assert re.search(r"test_idle_failover _+\nThe fault of n\d proved nothing", output), output
+    assert cute_cluster.client().streams() == []
+
+
+WITHOUT_THE_OPTION = """
+import os, pytest
+from cute_logger import Client
+DEVELOPERS = os.environ["CUTE_SERVER"]
+early = Client()
+def create(name, *urls):
+    with Client(*urls) as log:
+        log.create_stream(name)
+@pytest.fixture
+def chosen(monkeypatch):
+    monkeypatch.setenv("CUTE_SERVER", DEVELOPERS.split(",")[0])
+def test_default(cute_cluster):
+    create("default")
+    assert cute_cluster.client().read("default") == []
+def test_explicit(cute_cluster):
+    create("explicit", DEVELOPERS)
+def test_chosen(chosen, cute_cluster):
+    create("chosen")
+def test_patched(monkeypatch, cute_cluster):
+    monkeypatch.setenv("CUTE_SERVER", DEVELOPERS)
+    create("patched")
+def test_early(cute_cluster):
+    with early:
+        early.create_stream("early")
+def test_without_the_fixture():
+    assert os.environ["CUTE_SERVER"] == DEVELOPERS
+"""
+
+
+def test_without_the_option_a_stray_client_only_warns(
+    cute_cluster: CuteCluster, tmp_path: Path
+) -> None:
+    (tmp_path / "test_it.py").write_text(WITHOUT_THE_OPTION)
+    output = run_pytest(tmp_path, cute_cluster, "-W", "error")
+    assert "6 passed, 1 warning" in output, output
+    assert re.search(r"test_early\n.*created before the test used", output), output
+    names = {stream.name for stream in cute_cluster.client().streams()}
+    assert names == {"explicit", "chosen", "patched", "early"}
