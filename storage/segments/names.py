@@ -18,6 +18,8 @@ STORE_SUFFIX: Final = ".log"
 INDEX_SUFFIX: Final = ".index"
 TIME_INDEX_SUFFIX: Final = ".times"
 _STEM: Final = re.compile(r"([0-9]{20})(?:-([1-9][0-9]{0,17}))?", re.ASCII)
+_STORE_NAME: Final = re.compile(_STEM.pattern + r"\.log")
+_NEW_NAME: Final = re.compile(_STEM.pattern + r"\.(?:log|index|times)\.new")
 
 
 class SegmentName(NamedTuple):
@@ -66,6 +68,11 @@ def segment_names(names: Sequence[str], suffix: str = STORE_SUFFIX) -> list[Segm
     return sorted(name for name in map(parse_stem, stems) if name is not None)
 
 
+def store_names(names: Sequence[str]) -> list[str]:
+    """Return those of `names` that are names of stores, in offset order."""
+    return sorted(filter(_STORE_NAME.fullmatch, names))
+
+
 def remove_files(
     files: FileSystem, folder: str, names: Sequence[str], keep: Collection[SegmentName]
 ) -> bool:
@@ -83,7 +90,6 @@ def remove_files(
 
 
 def remove_new(files: FileSystem, folder: str, names: Sequence[str]) -> None:
-    """Remove the unfinished segments that an earlier process left."""
-    for name in names:
-        if name.endswith(NEW_SUFFIX):
-            files.remove(f"{folder}/{name}")
+    """Remove the unfinished segments that an earlier process left, and no other file."""
+    for name in filter(_NEW_NAME.fullmatch, names):
+        files.remove(f"{folder}/{name}")
