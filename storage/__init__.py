@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from .batches.batch import BATCH_BYTES_MAX, BATCH_HEADER_SIZE, Batch, build_batch, parse_batch
 from .batches.record import Record, StoredRecord, decode_records, encode_records, record_size
-from .compaction.compact import compact
 from .errors import (
     BadCopy,
     CorruptBatch,
@@ -16,14 +15,18 @@ from .errors import (
     DamagedBatch,
     FolderLocked,
     IncompleteBatch,
+    LogMisuse,
+    LogOutdated,
     OffsetOutOfRange,
     Poisoned,
     StorageError,
+    UndecodableBatch,
     WrongFormat,
 )
 from .filesystem import OS_FILES, File, FileSystem
 from .folder.data_folder import DataFolder
-from .log.log import Log, LogConfig, LogState
+from .library.log import Log, compact
+from .log.state import LogConfig, LogState
 from .wal.wal import Entry, Wal
 
 __all__ = [
@@ -43,12 +46,15 @@ __all__ = [
     "IncompleteBatch",
     "Log",
     "LogConfig",
+    "LogMisuse",
+    "LogOutdated",
     "LogState",
     "OffsetOutOfRange",
     "Poisoned",
     "Record",
     "StorageError",
     "StoredRecord",
+    "UndecodableBatch",
     "Wal",
     "WrongFormat",
     "build_batch",

@@ -3,6 +3,7 @@
     StorageError
     ├── CorruptBatch         the bytes are not a valid batch
     │   ├── IncompleteBatch  they are truncated: torn, or not fully read yet
+    │   ├── UndecodableBatch their checksum is right, but their body holds invalid records
     │   └── UnpacksTooLarge  their body decompresses to more than is allowed
     ├── Damaged              bytes that were known durable are missing or corrupt
     │   └── DamagedBatch     … a batch of a segment: names the offset to repair from
@@ -10,6 +11,9 @@
     ├── FolderLocked         another process has the folder
     ├── WrongFormat          the folder belongs to another version or another node
     ├── OffsetOutOfRange     outside of what the log holds
+    ├── LogOutdated          another object has changed the log; only reopening helps
+    ├── LogMisuse            the log is closed, read-only, or in the middle of a write
+    ├── IndexWriteDeclined   internal: an index file may not be written now
     └── Poisoned             an earlier write failed; only reopening helps
 
 `CorruptBatch` describes bytes, and `Damaged` describes a file. Only code that knows how much of a
@@ -35,6 +39,21 @@ class CorruptBatch(StorageError):
 
 class IncompleteBatch(CorruptBatch):
     """The bytes end before the batch at `position` does, but are valid as far as they go."""
+
+
+class UndecodableBatch(CorruptBatch):
+    """The records from `base_offset` cannot be decoded; a reader can continue at `next_offset`."""
+
+    def __init__(self, reason: str, base_offset: int, next_offset: int) -> None:
+        super().__init__(None, 0, reason)
+        self.base_offset = base_offset
+        self.next_offset = next_offset
+
+    def __str__(self) -> str:
+        return (
+            f"cannot decode the batch at offsets {self.base_offset} to {self.next_offset - 1}:"
+            f" {self.reason}; to skip it, read from offset {self.next_offset}"
+        )
 
 
 class UnpacksTooLarge(CorruptBatch):
@@ -72,10 +91,10 @@ class BadCopy(StorageError):
 
 
 class FolderLocked(StorageError):
-    """Another process holds the lock file `path`."""
+    """Another process holds the lock of `path`: a lock file, or the folder of a log."""
 
-    def __init__(self, path: str) -> None:
-        super().__init__(f"{path} is locked by another process")
+    def __init__(self, path: str, reason: str = "is locked by another process") -> None:
+        super().__init__(f"{path} {reason}")
         self.path = path
 
 
@@ -96,6 +115,18 @@ class OffsetOutOfRange(StorageError):
         self.offset = offset
         self.log_start_offset = log_start_offset
         self.log_end_offset = log_end_offset
+
+
+class LogOutdated(StorageError):
+    """Another object or process has changed the log. The call changed nothing: open it again."""
+
+
+class LogMisuse(StorageError, ValueError):
+    """The log is closed, read-only, or in the middle of a write. The call changed nothing."""
+
+
+class IndexWriteDeclined(StorageError):
+    """An index file may not be written now. The index catches this, and works from memory."""
 
 
 class Poisoned(StorageError):

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import errno
 import os
+import struct
 import sys
 from typing import BinaryIO, Final
 
@@ -15,6 +16,13 @@ if sys.platform != "win32":
 
 BUFFERS_MAX: Final = 1024
 """Most buffers that one system call takes: IOV_MAX of both systems."""
+HAS_BYTE_LOCKS: Final = sys.platform == "linux"
+"""True if `share_byte`, `release_byte` and `is_byte_shared` may be called."""
+# A Python that was built with old headers lacks these names, and must still take the same locks.
+_F_OFD_GETLK: Final = 36
+_F_OFD_SETLK: Final = 37
+_BYTE_LOCK: Final = struct.Struct("hhqqi4x")
+"""Linux's `struct flock`: type, whence, start, length, pid."""
 
 
 def sync_data(fd: int) -> None:
@@ -48,6 +56,32 @@ if sys.platform == "darwin":
 def lock_file(fd: int, *, is_shared: bool) -> None:
     """Lock a file until it is closed. Raises BlockingIOError if another lock conflicts."""
     fcntl.flock(fd, (fcntl.LOCK_SH if is_shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
+
+
+def unlock_file(fd: int) -> None:
+    """Release the lock of `lock_file`, even if a child process has a copy of the descriptor."""
+    fcntl.flock(fd, fcntl.LOCK_UN)
+
+
+def share_byte(fd: int, position: int) -> None:
+    """Take a shared lock on one byte. It belongs to the open file, not to the process."""
+    _byte_lock(fd, _F_OFD_SETLK, fcntl.F_RDLCK, position)
+
+
+def release_byte(fd: int, position: int) -> None:
+    """Release the lock of `share_byte`, even if a child process has a copy of the descriptor."""
+    _byte_lock(fd, _F_OFD_SETLK, fcntl.F_UNLCK, position)
+
+
+def is_byte_shared(fd: int, position: int) -> bool:
+    """Return whether another open file has a lock on the byte."""
+    conflict = _byte_lock(fd, _F_OFD_GETLK, fcntl.F_WRLCK, position)
+    kind: int = _BYTE_LOCK.unpack(conflict)[0]
+    return kind != fcntl.F_UNLCK
+
+
+def _byte_lock(fd: int, command: int, kind: int, position: int) -> bytes:
+    return fcntl.fcntl(fd, command, _BYTE_LOCK.pack(kind, os.SEEK_SET, position, 1, 0))
 
 
 def allocate(file: BinaryIO, size: int, added: int) -> None:

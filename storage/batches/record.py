@@ -17,7 +17,7 @@ claims.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Annotated, TypeAlias
+from typing import TYPE_CHECKING, Annotated, TypeAlias
 
 import msgspec
 
@@ -40,6 +40,7 @@ _LENGTH_IN_4_BYTES = (0xDD, 0xDF)
 _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(list[Row])
 _sparse_decoder = msgspec.msgpack.Decoder(list[SparseRow])
+_text_decoder = msgspec.msgpack.Decoder(str)
 _raw_decoder = msgspec.msgpack.Decoder(
     list[tuple[msgspec.Raw, msgspec.Raw, msgspec.Raw, msgspec.Raw]]
 )
@@ -49,7 +50,7 @@ class Record(msgspec.Struct, frozen=True, gc=False):
     """A record as a client appends it.
 
     It is a msgspec struct because millions are made, and a frozen dataclass takes ten times as long
-    to make.
+    to make. For `Log.append_records`, `value` and `key` may also be a str.
     """
 
     value: bytes | None
@@ -58,6 +59,16 @@ class Record(msgspec.Struct, frozen=True, gc=False):
     headers: Mapping[str, str] = {}
     timestamp: int | None = None
     """The client's own timestamp, in ms since the epoch."""
+
+    if TYPE_CHECKING:
+
+        def __init__(
+            self,
+            value: bytes | str | None,
+            key: bytes | str | None = None,
+            headers: Mapping[str, str] = {},
+            timestamp: int | None = None,
+        ) -> None: ...
 
 
 class StoredRecord(msgspec.Struct, frozen=True, gc=False):
@@ -104,6 +115,28 @@ def decode_rows(body: Buffer) -> list[Row]:
         return _decoder.decode(body)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
         raise CorruptBatch(None, 0, f"invalid records: {error}") from error
+
+
+def decode_text_rows(body: Buffer) -> list[Row]:
+    """Do what `decode_rows` does, but also accept keys and values that are msgpack strings.
+
+    The library stored a `str` that way up to 0.9.0. Requests are never decoded by this function.
+    """
+    try:
+        rows = [
+            (_text_as_bytes(key), _text_as_bytes(value), headers, timestamp)
+            for key, value, headers, timestamp in _raw_decoder.decode(body)
+        ]
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+        raise CorruptBatch(None, 0, f"invalid records: {error}") from error
+    return decode_rows(_encoder.encode(rows))
+
+
+def _text_as_bytes(item: msgspec.Raw) -> msgspec.Raw | bytes:
+    try:
+        return _text_decoder.decode(item).encode()
+    except msgspec.ValidationError:
+        return item
 
 
 def decode_sparse_rows(body: Buffer, span: int) -> list[SparseRow]:

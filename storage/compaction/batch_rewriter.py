@@ -78,7 +78,7 @@ class BatchRewriter:
             yield from self._finish_batch(batch.base_offset)
             self.count += batch.count
             if self.first_offset is None:
-                self.first_offset = next(batch.records_from(batch.base_offset, few=True)).offset
+                self.first_offset = _first_offset(batch)
             yield self._emit(with_chain(batch, self.chain))
             self._base_offset = self._end_offset = batch.next_offset
             return
@@ -100,7 +100,7 @@ class BatchRewriter:
         out = filter_kafka_batch(batch, bitmap, self._base_offset, self.chain)
         self.count += out.count
         if self.first_offset is None:
-            self.first_offset = next(out.records_from(out.base_offset, few=True)).offset
+            self.first_offset = _first_offset(out)
         yield self._emit(out)
         self._base_offset = self._end_offset = batch.next_offset
         self._last = None
@@ -180,6 +180,12 @@ class BatchRewriter:
     def _emit(self, batch: Batch) -> Batch:
         self.chain = batch.digest()
         return batch
+
+
+def _first_offset(batch: Batch) -> int:
+    if batch.is_dense:
+        return batch.base_offset
+    return next(batch.records_from(batch.base_offset, few=True)).offset
 
 
 def _codec_of(batch: Batch) -> int:

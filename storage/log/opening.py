@@ -1,19 +1,26 @@
 """Opening a log: its list of segments comes from a checkpoint, or from the files alone.
 
-`recovery.py` decides what the files hold.
+`recovery.py` decides what the files hold. The `load_` functions also repair the files; the
+`view_` functions give the same list, and change no store.
 """
 
 from __future__ import annotations
 
 import posixpath
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import TypeAlias
 
 from ..errors import DamagedBatch
-from ..segments.names import remove_new, segment_names
+from ..segments.names import SegmentName, remove_new, segment_names
 from ..segments.offset_index import POSITION_MAX
 from ..segments.segment import Segment
-from .recovery import cut_to_known_durable, recover_last, stored_sizes, without_replaced
+from .recovery import (
+    check_known_durable,
+    cut_to_known_durable,
+    recover_last,
+    stored_sizes,
+    without_replaced,
+)
 from .segment_list import SegmentList
 from .state import LogState
 
@@ -30,8 +37,12 @@ def prepare_folder(segments: SegmentList, *, is_durable: bool) -> None:
         files.make_folder(folder)
     remove_new(files, folder, files.listdir(folder))
     if not is_durable:
-        # An earlier process may have made it, and ended before its name was durable.
-        segments.unsynced_folders.append(posixpath.dirname(folder) or ".")
+        _mark_parent_dirty(segments)
+
+
+def _mark_parent_dirty(segments: SegmentList) -> None:
+    # An earlier process may have made the folder, and ended before its name was durable.
+    segments.unsynced_folders.append(posixpath.dirname(segments.folder.rstrip("/")) or ".")
 
 
 def load_segments(segments: SegmentList) -> tuple[int, int]:
@@ -43,12 +54,27 @@ def load_segments(segments: SegmentList) -> tuple[int, int]:
     there = segment_names(files.listdir(folder))
     names = without_replaced(files, folder, there, interval)
     segments.remove_others(names)
+    return _list_segments(segments, names, repairs=True)
+
+
+def view_segments(segments: SegmentList, stores: Sequence[str]) -> tuple[int, int]:
+    """Do what `load_segments` does for the files named `stores`, without repairing them."""
+    files, folder, interval = segments.files, segments.folder, segments.interval_bytes
+    _mark_parent_dirty(segments)
+    names = without_replaced(files, folder, segment_names(stores), interval)
+    return _list_segments(segments, names, repairs=False)
+
+
+def _list_segments(
+    segments: SegmentList, names: Sequence[SegmentName], *, repairs: bool
+) -> tuple[int, int]:
+    files, folder, interval = segments.files, segments.folder, segments.interval_bytes
     # What an earlier process wrote may exist only in the page cache.
     segments.mark_folder_dirty()
     if not names:
         return 0, 0
-    segments.active = recover_last(files, folder, names[-1], interval)
     sizes = stored_sizes(files, folder, names[:-1])
+    segments.active = recover_last(files, folder, names[-1], interval, repairs=repairs)
     segments.register_sealed(names[:-1], sizes, names[-1].base_offset, {})
     return names[0].base_offset, segments.active.next_offset
 
@@ -63,30 +89,49 @@ def load_known_durable(
     """
     segments.unsynced_max = _CHECKPOINTED_UNSYNCED_MAX
     files, folder, names = segments.files, segments.folder, known_durable.names()
-    named = [(name, size) for name, (_, size) in zip(names, known_durable.segments, strict=True)]
+    named = _named_sizes(known_durable)
     filled = cut_to_known_durable(files, folder, named, fills=on_damage is not None)
     if any(size == 0 for _, size in named):
         # A snapshot brings no file for an empty segment. An earlier process may have made it, and
         # ended before its name was durable.
         segments.mark_folder_dirty()
     segments.remove_others(names)
-    if names:
-        segments.active = Segment.open(
-            files,
-            folder,
-            names[-1],
-            segments.interval_bytes,
-            next_offset=known_durable.log_end_offset,
-            tolerates_damage=True,
-        )
-        seams = {each.base_offset: each for each in known_durable.compacted}
-        sealed = known_durable.segments[:-1]
-        segments.register_sealed(names[:-1], sealed, names[-1].base_offset, seams)
+    _list_known_durable(segments, known_durable, names)
     if on_damage is not None:
         for base_offset in filled:
             if base_offset < known_durable.log_end_offset:
                 _report_damage(segments.holding(base_offset), on_damage)
     return known_durable.log_start_offset, known_durable.log_end_offset
+
+
+def view_known_durable(segments: SegmentList, known_durable: LogState) -> tuple[int, int]:
+    """Do what `load_known_durable` does, but ignore later writes instead of removing them."""
+    check_known_durable(segments.files, segments.folder, _named_sizes(known_durable))
+    _list_known_durable(segments, known_durable, known_durable.names())
+    return known_durable.log_start_offset, known_durable.log_end_offset
+
+
+def _named_sizes(state: LogState) -> list[tuple[SegmentName, int]]:
+    return [(name, size) for name, (_, size) in zip(state.names(), state.segments, strict=True)]
+
+
+def _list_known_durable(
+    segments: SegmentList, known_durable: LogState, names: Sequence[SegmentName]
+) -> None:
+    if not names:
+        return
+    *sealed, (active_offset, active_size) = known_durable.segments
+    segments.active = Segment.open(
+        segments.files,
+        segments.folder,
+        names[-1],
+        segments.interval_bytes,
+        next_offset=known_durable.log_end_offset,
+        tolerates_damage=True,
+        size=active_size,
+    )
+    seams = {each.base_offset: each for each in known_durable.compacted}
+    segments.register_sealed(names[:-1], sealed, active_offset, seams)
 
 
 def _report_damage(segment: Segment, on_damage: OnDamage) -> None:

@@ -101,8 +101,7 @@ def cut_to_known_durable(
         path = store_path(folder, *name)
         found = file_size(files, path) if files.exists(path) else None
         if found is None or found < size:
-            where = "missing" if found is None else "truncated"
-            damage = Damaged(path, found or 0, f"file is {where}: expected {size} durable bytes")
+            damage = _incomplete(path, found, size)
             if not fills:
                 raise damage
             _logger.warning("segment is incomplete: %s", str(damage), extra={"reason": str(damage)})
@@ -119,9 +118,28 @@ def cut_to_known_durable(
     return filled
 
 
-def recover_last(files: FileSystem, folder: str, name: SegmentName, interval: int) -> Segment:
+def check_known_durable(
+    files: FileSystem, folder: str, segments: Sequence[tuple[SegmentName, int]]
+) -> None:
+    """Raise Damaged if a store is missing, or shorter than its known-durable length."""
+    for name, size in segments:
+        path = store_path(folder, *name)
+        found = file_size(files, path) if files.exists(path) else None
+        if found is None or found < size:
+            raise _incomplete(path, found, size)
+
+
+def _incomplete(path: str, found: int | None, size: int) -> Damaged:
+    where = "missing" if found is None else "truncated"
+    return Damaged(path, found or 0, f"file is {where}: expected {size} durable bytes")
+
+
+def recover_last(
+    files: FileSystem, folder: str, name: SegmentName, interval: int, *, repairs: bool = True
+) -> Segment:
     """Open the last segment of a stand-alone log, without its torn tail if it has one.
 
+    The tail is truncated if `repairs`, and otherwise ignored: it may be a write in flight.
     Raises Damaged if a good batch follows a bad one; nothing is truncated then.
     """
     store = Store.open(files, store_path(folder, *name), is_durable=False)
@@ -130,18 +148,25 @@ def recover_last(files: FileSystem, folder: str, name: SegmentName, interval: in
         try:
             walk.run(store)
         except CorruptBatch as error:
-            _truncate_tail(store, walk, error)
+            _check_is_tail(store, walk, error)
+            if repairs:
+                _truncate_tail(store, walk)
+            else:
+                store.ignore_from(walk.position)
     except BaseException:
         store.close()
         raise
     return Segment.from_scan(files, folder, name, interval, store=store, walk=walk)
 
 
-def _truncate_tail(store: Store, walk: Walk, error: CorruptBatch) -> None:
+def _check_is_tail(store: Store, walk: Walk, error: CorruptBatch) -> None:
     good = _find_valid_batch(store, walk.position, walk.next_offset)
     if good is not None:
         reason = f"{error.reason}; a valid batch follows at byte {good}"
         raise Damaged(store.path, walk.position, reason) from error
+
+
+def _truncate_tail(store: Store, walk: Walk) -> None:
     facts = {"path": store.path, "position": walk.position, "cut": store.size - walk.position}
     _logger.warning("truncated the torn tail of %s", store.path, extra=facts)
     store.cut(walk.position)

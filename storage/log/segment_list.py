@@ -103,8 +103,8 @@ class SegmentList:
     def begin(self, base_offset: int) -> Segment:
         """Seal the active segment and return the next one."""
         self.seal_active()
-        self.mark_folder_dirty()
         self.active = Segment.create(self.files, self.folder, base_offset, self.interval_bytes)
+        self.mark_folder_dirty()
         return self.active
 
     def _count_fitting(self, segment: Segment, batches: Sequence[Batch]) -> int:

@@ -60,7 +60,8 @@ class BatchFinder:
             return None
         chunk = self._store.read_at(start, length)
         position, due_offset = 0, self._base_offset + relative_offset
-        while position + BATCH_HEADER_SIZE <= len(chunk):
+        position_max = len(chunk) - BATCH_HEADER_SIZE
+        while position <= position_max:
             size, span, base_offset = EXTENT.unpack_from(chunk, position)
             if base_offset != due_offset or not span:
                 return None
@@ -181,6 +182,8 @@ class BatchFinder:
             self._index.replace([entry for entry in self._index.entries() if entry != wrong])
 
     def _replace_index(self, walk: Walk, reason: str) -> None:
+        self._index.replace(walk.entries)
+        if self._index.was_declined:
+            return  # the file of a live writer normally lags
         facts = {"path": self._index.path, "reason": reason}
         _logger.warning("offset index rebuilt: %s: %s", self._index.path, reason, extra=facts)
-        self._index.replace(walk.entries)

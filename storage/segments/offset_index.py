@@ -27,6 +27,7 @@ from itertools import islice
 from operator import lt
 from typing import NamedTuple
 
+from ..errors import IndexWriteDeclined
 from ..filesystem import FileSystem, read_around_bad_blocks
 
 assert sys.byteorder == "little", "the index is read as native little-endian integers"
@@ -63,6 +64,8 @@ class OffsetIndex:
         self.path = path
         self.invalid_reason: str | None = None
         """The reason why the entries found at open were dropped, if they were."""
+        self.was_declined = False
+        """True once a save was declined, because the file belongs to another writer."""
         self._files = files
         self._interval_bytes = interval_bytes
         self._entries = array("Q")
@@ -159,9 +162,17 @@ class OffsetIndex:
                 self._has_stale_tail = False
                 if syncs:
                     file.sync()
+        except IndexWriteDeclined:
+            self.was_declined = True
         except OSError as error:
             if error.errno != errno.ENOSPC:
                 raise
+
+    def save_if_behind(self, lag_max: int) -> None:
+        """Save, unless the file has entries and merely lacks `lag_max` or fewer of the newest."""
+        lag = len(self._entries) - self._saved_count
+        if self._has_stale_tail or lag > min(lag_max, self._saved_count):
+            self.save()
 
     def seal(self) -> None:
         """Make the file durable; nothing will be added."""

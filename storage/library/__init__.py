@@ -1,0 +1,1 @@
+"""The log as a library: checked arguments, and safety among threads, objects and processes."""
