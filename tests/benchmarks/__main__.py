@@ -48,6 +48,7 @@ LOADS = {
         "benchmarks.loads.volume", "--records 60000 --keys 100 --segment 1MiB --quiet-s 1"
     ),
     "order": Load("benchmarks.loads.order", "--records 20000 --rounds 1 --places 10 --readers 20"),
+    "library": Load("benchmarks.loads.library", "--records 2000 --calls 20 --rounds 1 --write 0"),
     "millions": Load("benchmarks.loads.millions", "--records 20000 --restarts 1 --reads 100"),
     "keys": Load("benchmarks.loads.keys", "--streams 6"),
     "streams": Load("benchmarks.loads.streams", "--count 3000 --idle-s 5"),
