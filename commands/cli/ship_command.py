@@ -23,13 +23,14 @@ from ...client.arguments import checked_stream
 from ...client.errors import Unavailable
 from ...client.sync_client import Client
 from ...common.plain_text import NotPlainText
-from ..ship.entries import Source, checked_encoding
+from ..ship.entries import Source
 from ..ship.file_sender import FileSender, error_text
 from ..ship.files import hidden_by_errors, list_files
 from ..ship.journal import Journal, JournalError, preview_journal
 from ..ship.journal_sender import UNITS_MAX, JournalSender
 from ..ship.pipes import PipeSender, preview
 from ..ship.positions import positions_stream
+from ..ship.reader import checked_encoding
 from ..ship.sender import Sender
 from ..ship.text_fields import Pattern, compile_pattern, parse_field
 from .connect import FIRST_CONTACT_S, json_option, server_option, server_urls, stream_argument

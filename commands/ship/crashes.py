@@ -8,7 +8,7 @@ from itertools import pairwise
 from typing import Final
 
 from cute_logger.node.log_lines.formats import CRASH, EXCEPTION, Header
-from cute_logger.node.log_lines.recognition import Entry
+from cute_logger.node.log_lines.parsing import Entry
 
 _CHAINED: Final = (b"During handling of the above", b"The above exception was")
 _PYTHON: Final = (b"Traceback ", b"  + Exception Group ")

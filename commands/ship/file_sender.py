@@ -21,9 +21,8 @@ from cute_logger.common.units import KiB, MiB
 from cute_logger.node.log_lines.times import Clock
 
 from ..platforms.log_files import Writers
-from .compose import reader_class
 from .copies import Copies
-from .entries import Batch, EntryReader, Flush, Source, check_text
+from .entries import Batch, Flush, Source
 from .files import (
     CHECKED_BYTES,
     FileChanged,
@@ -39,6 +38,7 @@ from .files import (
 from .identity import assign, is_being_rewritten, is_on_disk
 from .neighbours import Neighbours, by_folder
 from .positions import CHANGES_MAX, Position, Positions
+from .reader import EntryReader, check_text
 from .sender import CHECK_S, POLL_S, TRACEBACK_S, ResumingSender
 from .watcher import Watcher
 
@@ -390,9 +390,7 @@ class FileSender(ResumingSender):
             check_text(head)
         file.sync()
         clock = self._clock_at(file, position, head)
-        reader = reader_class(self._source)(
-            self._batch, self._source, file.listed.name, head, clock
-        )
+        reader = EntryReader(self._batch, self._source, file.listed.name, head, clock)
         size, end = window // 8, sys.maxsize if file.is_gzip else file.length()
         while (offset := position.offset) < end:
             # One read has both old and new bytes, so a truncation cannot come between them.
@@ -438,7 +436,7 @@ class FileSender(ResumingSender):
         zone = self._source.zone
         trial = Clock(zone, file.written_at, position.minute_s)
         if trial.was_just_set_back():
-            reader = reader_class(self._source)(Batch(), self._source, None, head, trial)
+            reader = EntryReader(Batch(), self._source, None, head, trial)
             step = max(1, (file.length() - position.offset) // _CLOCK_SAMPLES // KiB // 4) * 4 * KiB
             for offset in range(position.offset, file.length(), step):
                 reader.read(file.read(offset, 4 * KiB), Flush.LINES)

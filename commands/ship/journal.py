@@ -18,17 +18,19 @@ from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import closing
 from dataclasses import replace
 from itertools import islice
-from typing import IO, Any, Final, NamedTuple
+from typing import IO, Final, NamedTuple
 
 import msgspec
 
 from cute_logger.client.record import Record
 from cute_logger.common.units import KiB, MiB
-from cute_logger.node.log_lines.fields import IGNORED, as_utf_8
-from cute_logger.node.log_lines.recognition import Entry
+from cute_logger.node.log_lines.fields import IGNORED, StandardFields, as_utf_8
+from cute_logger.node.log_lines.parsing import Entry, LineParser
 from cute_logger.node.log_lines.times import Clock
 
-from .entries import Batch, EntryReader, Flush, Source
+from .entries import Batch, Flush, Source
+from .joining import Joiner, entries_of
+from .records import RecordBuilder
 from .sender import TRACEBACK_S
 
 ENTRY_BYTES_MAX: Final = 4 * MiB
@@ -245,15 +247,16 @@ def is_later(cursor: str, other: str) -> bool:
     return time_of(cursor) >= time_of(other)
 
 
-class JournalReader(EntryReader):
+class JournalReader:
     """A converter of entries. Lines that a process prints in a row join as they do in a file."""
 
     def __init__(self, batch: Batch, source: Source) -> None:
-        super().__init__(batch, source, None, b"", Clock(source.zone))
+        clock = Clock(source.zone)
+        self._batch = batch
+        self._joiner = Joiner(LineParser(StandardFields(), clock))
+        self._builder = RecordBuilder(batch, source, None, clock)
         self._writer: object = None
         self._written_us = self._burst = 0
-        self._own_fields: dict[str, Any] = {}
-        """The fields of the current message, if it is JSON or logfmt."""
 
     def convert(self, entries: Iterable[JournalEntry], *, may_wait: bool) -> Iterator[str]:
         """Add entries to the batch, and yield the cursor after each portion.
@@ -277,7 +280,14 @@ class JournalReader(EntryReader):
             if count := self._join([each.json for each in pending], flush):
                 yield pending[count - 1].cursor
 
-    def unwrap(self, raw: bytes) -> Entry:
+    def _join(self, lines: list[bytes], flush: Flush) -> int:
+        """Add the complete records, and return the number of their lines."""
+        groups, count = self._joiner.group([*map(self._unwrap, lines)], flush)
+        for message in entries_of(groups):
+            self._builder.add(_with_journal_fields(message), message.fields or {})
+        return count
+
+    def _unwrap(self, raw: bytes) -> Entry:
         """Return an entry's message. Its wrapper only tells which messages may be joined."""
         fields = msgspec.json.decode(raw)
         us = int(fields["__REALTIME_TIMESTAMP"])
@@ -290,28 +300,16 @@ class JournalReader(EntryReader):
             self._burst += 1
         self._writer, self._written_us = writer, us
         text, is_valid = as_utf_8(message)
-        return Entry(text, not is_valid, {"burst": self._burst}, journal=fields)
+        return Entry(text, not is_valid, {"burst": self._burst}, origin=fields)
 
-    def add_entry(self, entry: Entry, *, is_cut: bool = False) -> None:
-        fields = dict(entry.journal or {})
-        if has_text := bool(entry.raw.strip(IGNORED)):
-            fields["MESSAGE"] = entry.raw.decode()
-        raw = entry.raw if has_text else msgspec.json.encode(fields)
-        self._own_fields = entry.fields or {}
-        whole = msgspec.structs.replace(entry, raw=raw, fields=fields, wrapper=None, header=None)
-        super().add_entry(whole, is_cut=is_cut)
 
-    def _complete(
-        self,
-        entry: Entry,
-        line: dict[str, Any],
-        headers: dict[str, str],
-        ms: int | None,
-        marks: list[str],
-    ) -> int | None:
-        for name, value in self._own_fields.items():
-            line.setdefault(name, value)
-        return super()._complete(entry, line, headers, ms, marks)
+def _with_journal_fields(message: Entry) -> Entry:
+    """Return the journal's entry for a message, which may have been joined from several."""
+    fields = dict(message.origin or {})
+    if has_text := bool(message.raw.strip(IGNORED)):
+        fields["MESSAGE"] = message.raw.decode()
+    raw = message.raw if has_text else msgspec.json.encode(fields)
+    return Entry(raw, message.is_recoded, fields=fields, is_crash=message.is_crash)
 
 
 def _message(value: object) -> bytes:

@@ -16,9 +16,9 @@ from cute_logger.common.plain_text import GZIP, NotPlainText, decompress_gzip
 from cute_logger.common.units import KiB
 from cute_logger.node.log_lines.times import Clock
 
-from .compose import reader_class
-from .entries import Batch, Flush, Source, check_text
+from .entries import Batch, Flush, Source
 from .growth import Growth
+from .reader import EntryReader, check_text
 from .sender import POLL_S, TRACEBACK_S, Sender
 
 
@@ -102,7 +102,7 @@ def convert_chunks(
             received += len(chunk)
         flush = Flush.LINES if time.monotonic() >= read_at + TRACEBACK_S else Flush.ENTRIES
         if reader is None or not source.dates_by_file or chunk is head:  # a new arrival time
-            reader = reader_class(source)(batch, source, file, head, clock)
+            reader = EntryReader(batch, source, file, head, clock)
         while size := reader.read(rest[: batch.window], Flush.ALL if chunk is None else flush):
             rest = rest[size:]
             yield size

@@ -20,7 +20,7 @@ from msgspec import UNSET, UnsetType
 from cute_logger.common.plain_text import GZIP, PIECE_BYTES, NotPlainText, to_plain_text
 from cute_logger.common.units import KiB, MiB
 
-from ...log_lines.fields import IGNORED, LineConverter, parse_fields
+from ...log_lines.fields import IGNORED, LineConverter, close_truncated, parse_fields
 from ...log_lines.recognition import RecognizingConverter
 from ...log_lines.times import Clock, parse_zone
 from ...log_lines.unicode import BEGINNINGS
@@ -137,15 +137,22 @@ def convert(
 
     With a `clock`, their formats are recognized.
     """
-    kind = LineConverter if clock is None else partial(RecognizingConverter, clock=clock)
-    converter = kind(packer, time_field, is_repeatable=is_repeatable)
+    converter: LineConverter | RecognizingConverter
+    add_common_line = None
+    if clock is None:
+        converter = LineConverter(packer, time_field, is_repeatable=is_repeatable)
+        add_common_line = converter.add_common_line
+    else:
+        converter = RecognizingConverter(
+            packer, time_field, is_repeatable=is_repeatable, clock=clock
+        )
     bytes_max = max(_PARSED_BYTES_MAX, packer.record_bytes_max)
     for count, line in enumerate(_split(body, bytes_max, is_json=is_json)):
         if count == LINES_MAX:
             raise limit_problem("lines", LINES_MAX)
         if len(line) > bytes_max:
-            converter.add_truncated(line[:bytes_max])
-        elif clock or line[:1] != b"{" or not converter.add_common_line(line):
+            converter.add(close_truncated(line[:bytes_max]), is_cut=True)
+        elif not (add_common_line and line[:1] == b"{" and add_common_line(line)):
             converter.add(line)
 
 

@@ -15,8 +15,10 @@ from cute_logger.common.log_lines import add_fields
 from cute_logger.common.units import MiB
 from cute_logger.storage.batches.record import Row
 
-from ...log_lines.fields import NAME_CHARS_MAX
-from ...log_lines.recognition import RecognizingConverter
+from ...log_lines.fields import StandardFields
+from ...log_lines.parsing import LineParser
+from ...log_lines.recognition import EntryConverter
+from ...log_lines.rows import NAME_CHARS_MAX
 from ...log_lines.times import Clock
 from ...requests.problems import invalid
 from .batches import Packer
@@ -39,7 +41,7 @@ def convert(raw: Bytes, packer: Packer, *, is_json: bool, clock: Clock | None = 
     With a `clock`, the formats of their texts are recognized.
     """
     bytes_max, counts = max(packer.record_bytes_max, MiB), packer.counts
-    reader = None if clock is None else _TextReader(packer, clock)
+    reader = None if clock is None else _TextReader(clock)
     if is_json:
         resources = from_json(raw, packer.body_bytes_max, bytes_max)
     else:
@@ -66,24 +68,26 @@ def convert(raw: Bytes, packer: Packer, *, is_json: bool, clock: Clock | None = 
         raise invalid("body", "a value is nested too deeply") from None
 
 
-class _TextReader(RecognizingConverter):
-    """A converter that returns the fields of a line instead of storing them."""
+class _TextReader:
+    """A reader of the fields in the text of log records."""
 
-    def __init__(self, packer: Packer, clock: Clock) -> None:
-        super().__init__(packer, None, is_repeatable=True, clock=clock)
-        self._line: dict[str, Any] = {}
+    def __init__(self, clock: Clock) -> None:
+        standard = StandardFields()
+        self._parser = LineParser(standard, clock)
+        self._converter = EntryConverter(standard, clock)
 
     def read(self, record: Any) -> dict[str, Any]:
         """Return the fields in a record's text; none if its sender has given it a severity."""
-        self._line = {}
-        if record.body and not (record.severity_number or record.severity_text):
-            self.add(_decode_text(record.body.string_value).encode())
+        if not record.body or record.severity_number or record.severity_text:
+            return {}
+        entry = self._parser.parse(_decode_text(record.body.string_value).encode())
+        if not (line := self._converter.convert(entry)):
+            return {}
+        if line.ms is None:
+            del line.fields["time"]
         if _valid_time_ns(record.time_unix_nano):
-            self._line.pop("redated", None)
-        return self._line
-
-    def _store(self, line: dict[str, Any], *_: object) -> None:
-        self._line = {k: v for k, v in line.items() if k != "time" or v is not None}
+            line.fields.pop("redated", None)
+        return line.fields
 
 
 def _convert_record(

@@ -11,11 +11,11 @@ from typing import Any
 
 import pytest
 
-from cute_logger.commands.ship.compose import ComposeReader
-from cute_logger.commands.ship.compose_prefix import is_compose_line
 from cute_logger.commands.ship.entries import Batch, Flush, Source
 from cute_logger.commands.ship.file_sender import FileSender
 from cute_logger.commands.ship.pipes import convert_chunks
+from cute_logger.commands.ship.prefixes import is_compose_line
+from cute_logger.commands.ship.reader import EntryReader
 from cute_logger.node.log_lines.times import Clock
 from support.command import cute_here
 from support.log_files import messages, write
@@ -87,7 +87,7 @@ def read_with_restarts(lines: list[str]) -> dict[str, list[str]]:
     batch = Batch()
     batch.window //= 8
     while data:
-        reader = ComposeReader(batch, SOURCE, None, data, Clock())
+        reader = EntryReader(batch, SOURCE, None, data, Clock())
         size = reader.read(data[: batch.window], Flush.LINES)
         assert size
         data = data[size:]

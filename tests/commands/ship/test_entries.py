@@ -19,7 +19,8 @@ from cute_logger.commands.ship.entries import Batch, Source
 from cute_logger.commands.ship.pipes import convert_chunks
 from cute_logger.commands.ship.text_fields import compile_pattern, parse_field
 from cute_logger.common.plain_text import NotPlainText
-from cute_logger.node.log_lines.recognition import Entry, RecognizingConverter
+from cute_logger.node.log_lines.parsing import Entry
+from cute_logger.node.log_lines.recognition import RecognizingConverter
 from cute_logger.node.log_lines.times import Clock
 from support.seeds import seeds
 
