@@ -47,6 +47,7 @@ _MARKS = ("undated", "redated", "recoded", "cut")
     epilog="Examples: cute ship logs '/var/log/shop/*.log' --create --follow"
     "  some-program | cute ship logs -"
     "  docker compose logs --timestamps | cute ship logs - --compose"
+    "  kubectl logs --timestamps --prefix web-0 | cute ship logs - --container-logs"
     "  cute ship logs --journal --unit nginx --follow"
 )
 @stream_argument
@@ -96,6 +97,12 @@ _MARKS = ("undated", "redated", "recoded", "cut")
     is_flag=True,
     help="Read the output of `docker compose logs`: each line gets its time, level and service.",
 )
+@click.option(
+    "--container-logs",
+    is_flag=True,
+    help="Read the output of `kubectl logs` or `docker logs`: remove the time and the pod's name"
+    " before each line.",
+)
 @click.option("--journal", is_flag=True, help="Send systemd's journal instead of files.")
 @click.option(
     "units",
@@ -125,6 +132,7 @@ def ship(
     fields: tuple[tuple[str, Any], ...],
     patterns: tuple[Pattern, ...],
     compose: bool,
+    container_logs: bool,
     journal: bool,
     units: tuple[str, ...],
     directory: str | None,
@@ -138,8 +146,9 @@ def ship(
     STREAM.positions, so the next run continues where this one ended, also after a rotation.
     """
     _check_input(files, journal, units, directory)
-    if compose and journal:
-        raise click.UsageError("--compose applies to files or a pipe, not to the journal")
+    if (compose or container_logs) and journal:
+        option = "--compose" if compose else "--container-logs"
+        raise click.UsageError(f"{option} applies to files or a pipe, not to the journal")
     if undated == "file" and (journal or "-" in files):
         raise click.UsageError("--undated file applies to files, not to a pipe or the journal")
     for name in sorted(dict(fields).keys() & {"time", "host"}):
@@ -157,6 +166,8 @@ def ship(
         fields=dict(fields),
         is_compose=compose,
         on_compose_lines=None if compose else cache(_suggest_compose),  # once per run
+        is_container_logs=container_logs,
+        on_container_lines=None if container_logs else cache(_suggest_container_logs),
     )
     try:
         checked_stream(stream)
@@ -189,6 +200,7 @@ def ship(
             )
             code = _send_files(sender, follow)
     _print_summary(sender, stream, as_json)
+    _suggest_file_times(sender)
     return code
 
 
@@ -228,6 +240,21 @@ def _suggest_compose() -> None:
         "some lines look like the output of `docker compose logs`;"
         " use --compose to get their time, level and service"
     )
+
+
+def _suggest_container_logs() -> None:
+    _warn(
+        "some lines seem to have the prefix of `kubectl logs` or `docker logs`;"
+        " use --container-logs to get their level, fields and tracebacks"
+    )
+
+
+def _suggest_file_times(sender: Sender) -> None:
+    """Name `--undated` if it applies to the input, and the user has not chosen."""
+    chosen_by = click.get_current_context().get_parameter_source("undated")
+    is_default = chosen_by is click.core.ParameterSource.DEFAULT
+    if is_default and isinstance(sender, FileSender) and sender.counts["undated"]:
+        _warn("note: undated lines got the current time; --undated file dates them by their file")
 
 
 def _run(send: Callable[[], None], follow: bool) -> int | None:

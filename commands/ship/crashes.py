@@ -10,9 +10,9 @@ from typing import Final
 from cute_logger.node.log_lines.formats import CRASH, EXCEPTION, Header
 from cute_logger.node.log_lines.parsing import Entry
 
-_CHAINED: Final = (b"During handling of the above", b"The above exception was")
+CHAINED: Final = (b"During handling of the above", b"The above exception was")
 _PYTHON: Final = (b"Traceback ", b"  + Exception Group ")
-_SYNTAX_ERROR: Final = re.compile(rb'  File "[^"]*+", line \d++$')
+_SYNTAX_ERROR: Final = re.compile(rb'  File "[^"]*+", line \d++\s*+$')
 _FRAME: Final = re.compile(rb"\s++at \S")
 _PYTHON_FRAME: Final = re.compile(rb'[ |]++File "[^"]*+", line \d++, in (\S++)')
 _OUTERMOST: Final = (b"<module>", b"_run_module_as_main", b"_bootstrap_inner", b"Greenlet.run")
@@ -28,7 +28,7 @@ def split_crashes(group: list[Entry]) -> Iterator[list[Entry]]:
     first, header = group[0], group[0].header
     level = header.level if header else None
     if level is None:
-        first.is_crash = bool(_crash_starts(group)) or _has_stack_trace(group)
+        first.is_crash = bool(_crash_starts(group)) or has_stack_trace(group)
     elif header and level not in ("ERROR", "CRITICAL"):
         starts = [each for each in _crash_starts(group) if each]
         if starts and level == "WARNING" and group[starts[0]].raw.startswith(_PYTHON):
@@ -48,9 +48,9 @@ def _crash_starts(group: list[Entry]) -> list[int]:
     starts, previous = [], b""
     for number, entry in enumerate(group):
         is_start = CRASH.match(entry.raw) or (number <= 1 and _SYNTAX_ERROR.match(entry.raw))
-        if is_start and not previous.startswith(_CHAINED):
+        if is_start and not previous.startswith(CHAINED):
             starts.append(number)
-        previous = entry.raw or previous
+        previous = entry.raw.rstrip() or previous
     return starts
 
 
@@ -66,7 +66,7 @@ def _was_caught(lines: list[Entry]) -> bool:
     return frame is not None and not frame[1].endswith(_OUTERMOST)
 
 
-def _has_stack_trace(group: list[Entry]) -> bool:
+def has_stack_trace(group: list[Entry]) -> bool:
     """Return whether the lines show an exception of Java or JavaScript, not a dump of threads."""
     has_exception = any(EXCEPTION.match(each.raw) for each in group)
     return has_exception and any(_FRAME.match(each.raw) for each in group)

@@ -35,6 +35,10 @@ class Source:
     """Whether the lines are the output of `docker compose logs`."""
     on_compose_lines: Callable[[], None] | None = None
     """A function to call when lines look like that output."""
+    is_container_logs: bool = False
+    """Whether the lines are the output of `kubectl logs`, `docker logs` or `podman logs`."""
+    on_container_lines: Callable[[], None] | None = None
+    """A function to call when lines seem to have the prefix of those commands."""
 
 
 class Flush(IntEnum):

@@ -54,6 +54,8 @@ def exception_type(text: str) -> str | None:
     """
     if "\x1b" in text:
         text = COLOR.sub("", text)
+    if " \n" in text or "\t\n" in text or text[-1:] == " ":
+        text = "\n".join(line.rstrip(" \t") for line in text.split("\n"))
     found = _CRASH.match(text) or _find_in_python(text) or _find_before_frames(text)
     return found[found.lastindex or 0] if found else None
 

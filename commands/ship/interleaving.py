@@ -6,6 +6,7 @@ settled: enough further input has arrived, or enough time has passed.
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Iterator
 from typing import NamedTuple
@@ -31,7 +32,7 @@ def group_interleaved(
 
     A boundary lies within no container's record. `must_advance` also accepts a later one.
     """
-    spans = _spans(joiner, lines)
+    spans = _spans(joiner, lines, 0 if must_advance else settled)
     count = 0
     for boundary in _boundaries(spans):
         if boundary > settled and (count or not must_advance):
@@ -40,7 +41,7 @@ def group_interleaved(
     return [span.entries for span in spans if span.first < count], count
 
 
-def _spans(joiner: Joiner, entries: list[Entry]) -> list[_Span]:
+def _spans(joiner: Joiner, entries: list[Entry], settled: int) -> list[_Span]:
     """Return the records of all containers, in the order of their first lines."""
     by_container: defaultdict[tuple[str, ...], list[int]] = defaultdict(list)
     for index, entry in enumerate(entries):
@@ -49,7 +50,8 @@ def _spans(joiner: Joiner, entries: list[Entry]) -> list[_Span]:
         by_container[container].append(index)
     spans = []
     for indexes in by_container.values():
-        groups, _ = joiner.group([entries[index] for index in indexes], Flush.ALL)
+        own = [entries[index] for index in indexes]
+        groups, _ = joiner.group(own, Flush.ALL, bisect_left(indexes, settled))
         start = 0
         for group in groups:
             end = start + len(group)

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
-from itertools import chain
-from typing import Any, Final
+from bisect import bisect
+from collections.abc import Iterator, Sequence
+from itertools import accumulate, chain
+from typing import Final
 
 import msgspec
 
@@ -13,9 +14,11 @@ from cute_logger.node.log_lines.parsing import Entry, LineParser
 
 from .crashes import split_crashes
 from .entries import Flush
+from .messages import Group, MessageSearch, is_same_output
+from .text_fields import Pattern
 
 _PYTHON: Final = b"Traceback (most recent call last):"
-_PYTHON_GROUP: Final = b"  + Exception Group " + _PYTHON
+_HEADINGS: Final = (_PYTHON, b"  + Exception Group " + _PYTHON)
 _FRAME: Final = re.compile(rb'\s++(?:at \S|File "|\.\.\. \d++ )|Caused by: ')
 """A line that continues any text."""
 _TRACE: Final = re.compile(
@@ -34,15 +37,37 @@ _MESSAGE_LINES_MAX: Final = 10
 class Joiner:
     """A joiner of one writer's lines. It keeps none: the caller offers the rest again."""
 
-    def __init__(self, parser: LineParser) -> None:
+    def __init__(self, parser: LineParser, patterns: Sequence[Pattern]) -> None:
         self._parser = parser
+        self._patterns = patterns
 
-    def group(self, lines: list[Entry], flush: Flush) -> tuple[list[list[Entry]], int]:
-        """Recognize the lines; return those of each complete entry, and their number."""
-        groups: list[list[Entry]] = []
+    def group(self, lines: list[Entry], flush: Flush, settled: int = 0) -> tuple[list[Group], int]:
+        """Recognize the lines; return those of each complete entry, and their number.
+
+        The first `settled` lines have waited long enough for a continuation.
+        """
+        groups, boundaries = self._group_tracebacks(lines, flush)
+        settled_groups = bisect([*accumulate(map(len, groups))], settled) if settled else 0
+        search = MessageSearch(groups, self._patterns, settled_groups)
+        search.run()
+        limit = search.unfinished if flush is Flush.ENTRIES else len(groups)
+        end, count = boundaries.popitem()
+        while end > limit or end in search.continuations:
+            end, count = boundaries.popitem()
+        return _merged(groups[:end], search.continuations), count
+
+    def _group_tracebacks(
+        self, lines: list[Entry], flush: Flush
+    ) -> tuple[list[Group], dict[int, int]]:
+        """Group each line with those whose form shows that they continue it.
+
+        Also return the boundaries at which reading may stop: numbers of lines by number of groups.
+        """
+        groups: list[Group] = []
+        boundaries = {0: 0}
         partial: dict[str, list[Entry]] = {}
         """The parts of a container's split line, for stdout and stderr."""
-        start = complete = count = 0
+        start = complete = 0
         is_first = True
         for number, line in enumerate(lines):
             if not partial:
@@ -63,20 +88,33 @@ class Joiner:
                 groups[-1].append(entry)
             else:
                 if is_first and not may_resume:  # no position may lie within a split line
-                    complete, count = len(groups), start
+                    complete = len(groups)
+                    boundaries[complete] = start
                 groups.append([entry])
             is_first = False
         if flush is Flush.ALL or (flush is Flush.LINES and not partial):
             for parts in partial.values():
                 groups.append([_joined(parts, b"")])
                 self._parser.recognize(groups[-1][0])
-            complete, count = len(groups), len(lines)
+            boundaries[len(groups)] = len(lines)
         elif flush is Flush.LINES and is_first:
-            complete, count = len(groups), start
-        return groups[:complete], count
+            boundaries[len(groups)] = start
+        return groups, boundaries
 
 
-def entries_of(groups: list[list[Entry]]) -> Iterator[Entry]:
+def _merged(groups: list[Group], continuations: set[int]) -> list[Group]:
+    if not continuations:
+        return groups
+    merged: list[Group] = []
+    for index, group in enumerate(groups):
+        if index in continuations:
+            merged[-1] += group
+        else:
+            merged.append(group)
+    return merged
+
+
+def entries_of(groups: list[Group]) -> Iterator[Entry]:
     """Yield each group of lines as one entry, or as two if it ends in a crash."""
     for lines in groups:
         if len(lines) == 1:
@@ -98,12 +136,12 @@ def _joined(entries: list[Entry], separator: bytes) -> Entry:
     return msgspec.structs.replace(entries[0], raw=raw, is_recoded=is_recoded)
 
 
-def _may_resume(groups: list[list[Entry]], at: int, entry: Entry) -> bool:
+def _may_resume(groups: list[Group], at: int, entry: Entry) -> bool:
     """Return whether the groups after `at`, and `entry`, may be the message of its exception."""
     if not 0 < len(groups) - at <= _MESSAGE_LINES_MAX or not (header := groups[at][0].header):
         return False
     return header.level in ("WARNING", "ERROR", "CRITICAL") and all(
-        _without_time(each[0]) == _without_time(entry) for each in groups[at:]
+        is_same_output(each[0], entry) for each in groups[at:]
     )
 
 
@@ -121,17 +159,13 @@ def _continues(group: list[Entry], entry: Entry) -> bool:
     first, last, text = group[0], group[-1].raw, entry.raw
     if first.fields is not None or not first.raw:
         return False
-    if (first.wrapper or entry.wrapper) and _without_time(first) != _without_time(entry):
+    if (first.wrapper or entry.wrapper) and not is_same_output(first, entry):
         return False
-    if first.header is None and len(group) == 1 and first.raw not in (_PYTHON, _PYTHON_GROUP):
+    if first.header is None and len(group) == 1 and first.raw.rstrip() not in _HEADINGS:
         return bool(_FRAME.match(text))
-    if text == _PYTHON and first.header is None:
-        return not last  # a chained exception follows a blank line
+    if first.header is None and text.rstrip() == _PYTHON:
+        return not last.strip()  # a chained exception follows a blank line
     if not text or _TRACE.match(text):
         return True
     # Python's exception, of any name, follows the last frame and its source.
     return last[:2] == b"  " and any(each.raw.startswith(b'  File "') for each in group[-9:])
-
-
-def _without_time(entry: Entry) -> dict[str, Any]:
-    return {**(entry.wrapper or {}), "time": None}

@@ -253,7 +253,7 @@ class JournalReader:
     def __init__(self, batch: Batch, source: Source) -> None:
         clock = Clock(source.zone)
         self._batch = batch
-        self._joiner = Joiner(LineParser(StandardFields(), clock))
+        self._joiner = Joiner(LineParser(StandardFields(), clock), source.patterns)
         self._builder = RecordBuilder(batch, source, None, clock)
         self._writer: object = None
         self._written_us = self._burst = 0
@@ -300,7 +300,7 @@ class JournalReader:
             self._burst += 1
         self._writer, self._written_us = writer, us
         text, is_valid = as_utf_8(message)
-        return Entry(text, not is_valid, {"burst": self._burst}, origin=fields)
+        return Entry(text, not is_valid, {"burst": self._burst, "time": str(us)}, origin=fields)
 
 
 def _with_journal_fields(message: Entry) -> Entry:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import codecs
 import re
 from contextlib import suppress
-from itertools import islice
 from typing import Final
 
 from cute_logger.common.plain_text import NotPlainText, to_plain_text
@@ -18,12 +17,10 @@ from cute_logger.node.log_lines.unicode import BEGINNINGS
 from .entries import Batch, Flush, Source
 from .interleaving import group_interleaved
 from .joining import Joiner, entries_of
-from .prefixes import PREFIX, is_compose_line, unwrap_compose
+from .prefixes import PrefixRemover
 from .records import RecordBuilder
 
 _CONTROL: Final = re.compile(rb"\0++|[\x01-\x06\x0e-\x19\x1c\x1d]")
-_BAR: Final = ord("|")
-_COMPOSE_SAMPLE_LINES: Final = 50
 
 
 def checked_encoding(name: str) -> str:
@@ -60,14 +57,14 @@ class EntryReader:
     ) -> None:
         """`head` is the beginning of the file."""
         self._batch = batch
-        self._source = source
         self._wide = wide_encoding(head)
         self._has_newlines = b"\n" in head
         self._encoding = self._wide or (
             None if head.startswith(codecs.BOM_UTF8) else source.encoding
         )
         self._parser = LineParser(StandardFields(), clock)
-        self._joiner = Joiner(self._parser)
+        self._prefixes = PrefixRemover(source, self._parser)
+        self._joiner = Joiner(self._parser, source.patterns)
         self._builder = RecordBuilder(batch, source, file, clock)
 
     def read(self, data: bytes, flush: Flush, settled: int = 0) -> int:
@@ -85,8 +82,7 @@ class EntryReader:
         texts = self._recode(lines)
         if b"\r" in data:
             texts = [text.removesuffix(b"\r") for text in texts]
-        if _BAR in data:
-            self._report_compose_lines(texts)
+        self._prefixes.report_other_prefixes(data, texts)
         groups, count = self._group(texts, Flush.ENTRIES if is_capped else flush, settled)
         if not count and (is_full or is_capped):
             if not lines:
@@ -103,12 +99,6 @@ class EntryReader:
         Return their size in bytes.
         """
         return self.read(data, Flush.ENTRIES, settled=len(self._split(data[:size], -1)) - 1)
-
-    def _report_compose_lines(self, lines: list[bytes]) -> None:
-        if report := self._source.on_compose_lines:
-            candidates = (line for line in lines if _BAR in line)
-            if any(map(is_compose_line, islice(candidates, _COMPOSE_SAMPLE_LINES))):
-                report()
 
     def _split(self, data: bytes, count: int) -> list[bytes]:
         if not self._wide:
@@ -127,34 +117,28 @@ class EntryReader:
         decoder = codecs.getincrementaldecoder(self._encoding or "utf-8")("replace")
         decoder.decode(data)
         size = len(data) - len(decoder.getstate()[0])
-        (entry,) = self._unwrap(self._recode([data[:size]]))
+        (entry,) = self._prefixes.unwrap(self._recode([data[:size]]))
         self._parser.recognize(entry)
         self._builder.add(entry, is_cut=True)
         return size
-
-    def _unwrap(self, lines: list[bytes]) -> list[Entry]:
-        if self._source.is_compose:
-            return [unwrap_compose(line, self._parser) for line in lines]
-        return [*map(self._parser.unwrap, lines)]
-
-    def _is_interleaved(self, lines: list[bytes]) -> bool:
-        return self._source.is_compose and any(map(PREFIX.match, lines))
 
     def _group(
         self, lines: list[bytes], flush: Flush, settled: int
     ) -> tuple[list[list[Entry]], int]:
         """Return the lines of each complete entry, and the number of lines that they take."""
-        if not self._is_interleaved(lines):
-            return self._joiner.group(self._unwrap(lines), flush)
+        if not self._prefixes.names_containers(lines):
+            return self._joiner.group(self._prefixes.unwrap(lines), flush, settled)
         if flush is not Flush.ENTRIES:
             settled = len(lines)
         if not settled:
             return [], 0
-        return group_interleaved(self._joiner, self._unwrap(lines), settled, must_advance=False)
+        return group_interleaved(
+            self._joiner, self._prefixes.unwrap(lines), settled, must_advance=False
+        )
 
     def _group_full_window(self, lines: list[bytes]) -> tuple[list[list[Entry]], int]:
         """Like `_group`, but return entries although none is known to be complete."""
-        entries = self._unwrap(lines)
-        if not self._is_interleaved(lines):
+        entries = self._prefixes.unwrap(lines)
+        if not self._prefixes.names_containers(lines):
             return self._joiner.group(entries, Flush.ALL)
         return group_interleaved(self._joiner, entries, len(lines) * 3 // 4, must_advance=True)

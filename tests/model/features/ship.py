@@ -1,4 +1,4 @@
-"""`cute ship`: a file that grows and rotates, the output of Compose, and the journal."""
+"""`cute ship`: a file that grows and rotates, the output of containers, and the journal."""
 
 from __future__ import annotations
 
@@ -84,6 +84,31 @@ async def ship_compose_output(run: Run) -> None:
         contents.append(content("web", "INFO", request, fields))
     await run.cute(
         "ship", partition.name, "-", "--compose", "--host=h", stdin="\n".join(lines).encode()
+    )
+    run.model.write(each_to(partition, contents))
+
+
+@operation()
+async def ship_container_logs(run: Run) -> None:
+    """Send exceptions with messages of several lines, from one container or interleaved pods."""
+    partition = await run.partition(lambda each: not each.compacts)
+    seconds = (EPOCH_MS + run.random.randrange(SPAN_MS)) // 1000
+    at = f"{datetime.fromtimestamp(seconds, UTC):%FT%T}"
+    trace = ["ERROR ü", "Traceback (most recent call last):", '  File "a.py"', "ValueError: 😀"]
+    trace += [f"row {number}" for number in range(run.random.choice([1, 3, 15]))]
+    prefixes = []
+    contents = []
+    for pod in run.random.choice([[None], ["web-0", "web-1"]]):
+        prefixes.append(f"[pod/{pod}/shop] " if pod else "")
+        line = {"time": f"{at}Z", "level": "ERROR", "message": "\n".join(trace), "host": "h"}
+        line["exception.type"] = "ValueError"
+        if pod:
+            line |= {"service": "shop", "container.name": "shop", "k8s.pod.name": pod}
+        value = json.dumps(line, ensure_ascii=False, separators=(",", ":")).encode()
+        contents.append(Content(None, value, (("level", "ERROR"),), seconds * 1000))
+    output = "".join(f"{prefix}{at}.000000000Z {text}\n" for text in trace for prefix in prefixes)
+    await run.cute(
+        "ship", partition.name, "-", "--container-logs", "--host=h", stdin=output.encode()
     )
     run.model.write(each_to(partition, contents))
 
