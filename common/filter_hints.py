@@ -79,6 +79,7 @@ def filter_hints(
     fields = [field for value, _ in sample for field in _document(value).items()]
     members = {name for name, _ in fields} | {*indexes}
     arrays = {name for name, raw in fields if bytes(raw).startswith(b"[")} - {*indexes}
+    nested = {name for name, raw in fields if bytes(raw).startswith((b"{", b"["))}
     headers = {name for _, each in sample for name in each} - members
     names = [*sorted(members), *(f"header:{name}" for _, each in sample for name in each)]
     known = dict.fromkeys([*names, *dict(_paths(fields))])
@@ -93,14 +94,17 @@ def filter_hints(
         if term.name not in members:
             candidates = _names_of_type(term, known, types)
             advised = partial(_advised, term, is_shell, types)
-            text = _name_hint(term, advised, members & {*candidates}, headers, candidates)
+            text = _name_hint(term, advised, members & {*candidates}, headers, candidates, nested)
         if text:
             hints.append(Hint(text))
         if term.name in arrays:
             path = source_named(term.name, {}).removeprefix("value:")
             hints.append(Hint(f"{term.name} is an array: write {renamed(f'{path}/*')}"))
         if isinstance(term, FieldTerm):
-            hints += map(Hint, _value_hints(term, is_shell, of_types and not text, of_levels))
+            number_hints = [*_number_hints(term, fields, is_shell)]
+            hints += map(Hint, number_hints)
+            may_advise_text = of_types and not text and not number_hints
+            hints += map(Hint, _value_hints(term, is_shell, may_advise_text, of_levels))
             hints += map(Hint, _file_hints(term, fields))
         elif text := _comparison_hint(term, fields, is_shell):
             hints.append(Hint(text))
@@ -217,6 +221,28 @@ def _comparison_hint(
     return None
 
 
+def _number_hints(
+    term: FieldTerm, fields: Sequence[tuple[str, Any]], is_shell: bool
+) -> Iterator[str]:
+    """Yield a hint if the sample has numbers as text, in another notation than the term's."""
+    if term.is_negated:
+        return
+    values = _values_at(source_named(term.name, {}).removeprefix("value:"), fields)
+    quoted = (bytes(raw).decode(errors="replace") for raw in values)
+    texts = [each[1:-1] for each in quoted if each.startswith('"')]
+    numeric = [each for each in texts if number_in_text(each) is not None]
+    for number in (value.text for value in term.values if is_number(value.text)):
+        if not numeric or number in numeric:
+            continue
+        equal = [each for each in numeric if number_in_text(each) == number_in_text(number)]
+        decimals = {len(each.partition(".")[2]) for each in numeric}
+        if equal or len(number.partition(".")[2]) not in decimals:
+            ends = (Comparison("", sign, number).converting() for sign in (">=", "<="))
+            meant = " ".join(_renamed(end, is_shell, term.name) for end in ends)
+            example = (equal or numeric)[0]
+            yield f'{term.name} is text, such as "{example:.40}": for its number, write {meant}'
+
+
 def _file_hints(term: FieldTerm, fields: Sequence[tuple[str, Any]]) -> Iterator[str]:
     """Yield a hint if the term has a relative path where `cute ship` has stored absolute ones."""
     is_absolute = all(value.text.startswith("/") for value in term.values)
@@ -238,8 +264,14 @@ def _values_at(pointer: str, fields: Sequence[tuple[str, Any]]) -> list[Any]:
 
 
 def _name_hint(
-    term: WhereTerm, renamed: Renamed, members: set[str], headers: set[str], known: Collection[str]
+    term: WhereTerm,
+    renamed: Renamed,
+    members: set[str],
+    headers: set[str],
+    known: Collection[str],
+    nested: set[str],
 ) -> str | None:
+    """Return a hint for an unknown name. `nested` names the sample's objects and arrays."""
     name = term.name
     if name in headers:
         return f"{name} is a header of these records: write {renamed(f'header:{name}')}"
@@ -251,13 +283,12 @@ def _name_hint(
     path = re.sub(r"\[([0-9*]*)\]", lambda found: f".{found[1] or '*'}", plain).split(".")
     if path != [name]:
         meant = "/" * (len(path) > 1) + "/".join(path)
-        if (
-            meant not in known
-            and "[" not in name
-            and (text := _spelling_hint(term, renamed, known))
-        ):
-            return text
-        return f"dots and brackets are part of a name; for a path write {renamed(meant)}"
+        hint = f"dots and brackets are part of a name; for a path write {renamed(meant)}"
+        if meant in known or "[" in name:
+            return hint
+        # Names such as `exception.type` are ordinary, and a sample often lacks them.
+        is_path = plain != name or path[0] in nested
+        return _spelling_hint(term, renamed, known) or (hint if is_path else None)
     return _spelling_hint(term, renamed, known)
 
 

@@ -30,6 +30,8 @@ LINE = b'{"level": "ERROR", "service": "shop", "host.name": "a", "req": {"method
         ("tags=vip", "write /tags/*=vip", False),
         ("message=pool full, retry", "--text", False),
         ("req.method=POST", "/req/method=POST", False),
+        *[(each, None, None) for each in ("exception.type=KeyError", "http.status>5")],
+        ("$.user.id=a", "/user/id=a", False),
         ("$.tags[]=a", "/tags/*=a", False),
         (".service=shop", "write service=shop", False),
         ("Service=shop", "write service=shop", False),
