@@ -33,6 +33,7 @@ from .connect import async_command
 from .option_types import LocalPath
 from .output import print_json
 
+NODES_MAX = 15
 PORT_MAX = 65_535
 HTTP_PORT, RAFT_PORT = 8100, 9100
 BLOCK = 20
@@ -42,13 +43,15 @@ STUCK_S = 5.0
 """Time after which stuck nodes are reported while the others are serving, or after which `cute up`
 gives up on a cluster that cannot start.
 """
+LEADERLESS_S = 20.0
+"""Time without a leader after which `cute up` reports what the nodes wait for."""
 
 
 @click.command(epilog="Example: cute up --nodes 3 --data ./cute-data")
 @click.option(
     "--nodes",
     "node_count",
-    type=click.IntRange(1, 15),
+    type=click.IntRange(1, NODES_MAX),
     default=3,
     show_default=True,
     help="Number of nodes.",
@@ -62,12 +65,12 @@ gives up on a cluster that cannot start.
 )
 @click.option(
     "--http-port",
-    type=click.IntRange(1, PORT_MAX - 15),
+    type=click.IntRange(1, PORT_MAX - NODES_MAX),
     help=f"Node i, from 1, serves HTTP on this port + i.  [default: {HTTP_PORT}, or a free one]",
 )
 @click.option(
     "--raft-port",
-    type=click.IntRange(1, PORT_MAX - 15),
+    type=click.IntRange(1, PORT_MAX - NODES_MAX),
     help=f"Node i, from 1, serves Raft on this port + i.  [default: {RAFT_PORT}, or a free one]",
 )
 @click.option("as_json", "--json", is_flag=True, help="Print the JSON line only.")
@@ -80,7 +83,8 @@ async def up(
     Prints the URLs and, once all nodes are ready, one JSON line with "ready": true, then the
     bootstrap servers for Kafka clients. If some nodes cannot become ready while the others are
     serving, prints the reasons in a line with "ready": false. If nodes exit so that the cluster
-    cannot start, prints such a line too, and exits with 1.
+    cannot start, prints such a line too, and exits with 1. If no leader is elected, names the
+    reasons on stderr, and keeps waiting.
     """
     if os.environ.get("CUTE_TLS_CERT"):
         raise click.UsageError("CUTE_TLS_CERT is set, but `cute up` does not support TLS")
@@ -220,6 +224,8 @@ async def _print_ready(
     """
     served_since: float | None = None
     hopeful_at = monotonic()
+    advice = _advice_on_absent_nodes(nodes)
+    explain_at = monotonic() + (STUCK_S if advice else LEADERLESS_S)
     while True:
         found = await readiness_of(nodes)
         if found.leader is not None and not found.waiting:
@@ -229,6 +235,9 @@ async def _print_ready(
                 print(f"Kafka's clients: bootstrap.servers={addresses}", flush=True)
             return
         now = monotonic()
+        if found.leader is None and now >= explain_at:
+            _explain_wait(found, advice)
+            explain_at = inf
         alive = sum(node.is_alive for node in nodes)
         is_blocked = alive < len(nodes) and (found.is_stuck or 2 * alive <= len(nodes))
         if found.leader is not None or not is_blocked:
@@ -246,6 +255,28 @@ async def _print_ready(
             _print_state(nodes, found)
             served_since = inf
         await asyncio.sleep(POLL_S)
+
+
+def _advice_on_absent_nodes(nodes: Sequence[NodeProcess]) -> str | None:
+    """Return advice if the data folder has more nodes than were started."""
+    data = os.path.dirname(nodes[0].place.folder)
+    numbers = range(len(nodes) + 1, NODES_MAX + 1)
+    absent = [number for number in numbers if os.path.isdir(os.path.join(data, f"n{number}"))]
+    if not absent:
+        return None
+    return (
+        f"{data} has nodes up to n{absent[-1]}, and a majority must run:"
+        f" use --nodes {absent[-1]}, or another --data for a new cluster"
+    )
+
+
+def _explain_wait(found: Readiness, advice: str | None) -> None:
+    """Report why there is no leader. Scripts take a JSON line on stdout for the outcome."""
+    click.echo("cute: the cluster has no leader yet; still waiting", err=True)
+    for node_id, reason in found.waiting.items():
+        click.echo(f"  {node_id}: {reason}", err=True)
+    if advice:
+        click.echo(f"  {advice}", err=True)
 
 
 def _print_state(nodes: Sequence[NodeProcess], found: Readiness) -> None:

@@ -15,7 +15,7 @@ from cute_logger.client import AsyncClient
 from cute_logger.commands import local_cluster
 from support import command
 from support.command import cute, start_cute
-from support.up import running_up
+from support.up import free_port_range, running_up
 
 
 async def test_up_prints_urls_and_one_ready_line_once_every_node_is_ready(tmp_path: Path) -> None:
@@ -98,6 +98,22 @@ async def test_non_member_node_is_reported(tmp_path: Path) -> None:
         assert up.process.stdout is not None
         async with asyncio.timeout(60):
             assert json.loads(await up.process.stdout.readline())["ready"] is True
+
+
+async def test_too_few_nodes_for_the_data_are_reported(tmp_path: Path) -> None:
+    async with running_up(tmp_path, nodes=2):
+        pass
+    base = free_port_range(1)
+    ports = (f"--http-port={base}", f"--raft-port={base + 1}")
+    process = await start_cute("up", "--nodes=1", f"--data={tmp_path}", "--json", *ports)
+    assert process.stderr is not None
+    try:
+        async with asyncio.timeout(60):
+            report = await process.stderr.readuntil(b"use --nodes 2, or another --data")
+    finally:
+        process.terminate()
+        stdout, _ = await process.communicate()
+    assert (b"no leader yet" in report, b"n1: " in report, stdout) == (True, True, b"")
 
 
 async def test_node_refused_by_its_peers_is_detected_as_stuck(
