@@ -127,6 +127,20 @@ GROUPS_OF_VERBS = {
     "trim": "stream",
 }
 """The command group to suggest when a subcommand is typed without its group."""
+_CLIENT_OPTIONS = {
+    "--bootstrap-server": "Name the nodes with --server.",
+    "--broker-list": "Name the nodes with --server.",
+    "--topic": "Name the stream as the first argument.",
+}
+_CONSUMER_OPTIONS = _CLIENT_OPTIONS | {
+    "--from-beginning": "To start at the oldest record, use --from 0 --skip-gaps.",
+    "--group": "This command commits no offsets. To read in a consumer group, use the Python or a"
+    " Kafka client; `cute group` shows and sets a group's offsets.",
+    "--max-messages": "For the newest N records, use -n N; for the first, pipe to `head`.",
+    "--offset": "To start at an offset, use --from OFFSET.",
+}
+OTHER_OPTIONS = {"produce": _CLIENT_OPTIONS, "read": _CONSUMER_OPTIONS, "tail": _CONSUMER_OPTIONS}
+"""Advice on the options of Kafka's console tools, by command."""
 
 
 class StdoutClosed(Exception):
@@ -181,6 +195,12 @@ class LazyGroup(click.Group):
             return super().invoke(ctx)
         except BrokenPipeError as error:
             raise StdoutClosed from error
+        except click.NoSuchOption as error:
+            command = error.ctx.command_path.partition(" ")[2] if error.ctx else ""
+            if advice := OTHER_OPTIONS.get(command, {}).get(error.option_name):
+                message = f"{error.message.removesuffix('.')}. {advice}"
+                raise click.UsageError(message, error.ctx) from error
+            raise
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         others = [name for name in COMMANDS if not any(name in each for each in TASKS.values())]

@@ -10,7 +10,7 @@ import shlex
 import sys
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Sequence
-from contextlib import aclosing, contextmanager, nullcontext
+from contextlib import aclosing, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -22,6 +22,7 @@ from ...client import (
     CuteError,
     MixedOutcome,
     OutcomeUnknown,
+    StreamExists,
     UnknownStream,
 )
 from ..platforms.console import END_OF_INPUT_KEYS
@@ -340,6 +341,17 @@ async def _append(
             create=plan.create,
         )
         await _append_each(producer, tally, lines, records, count_more)
+        if plan.create and not tally.count and tally.failure is None:
+            await _create_empty(client, tally.stream)
+
+
+async def _create_empty(client: AsyncClient, stream: str) -> None:
+    """Create the stream for an empty input, unless it exists with any settings."""
+    try:
+        await client.stream(stream)
+    except UnknownStream:
+        with suppress(StreamExists):
+            await client.create_stream(stream)
 
 
 async def _append_each(

@@ -4,17 +4,21 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
 from typing import Final
 
 import click
 from msgspec.structs import replace
 
 from cute_logger.client import Record
+from cute_logger.node.json_fields import raw_fields
 
 from ...formats.rows import columns_in
 from ..lines import suggested_command
+from ..output import escape_controls
 from .fields import FieldExtractor
 
+_KEY_SAMPLE_LINES: Final = 20
 _ESCAPE: Final = re.compile(r"\\(?:[tnr0]|x[0-9a-fA-F]{2})")
 
 
@@ -38,6 +42,7 @@ class LineRecords:
         self._separator = separator
         self._fields = fields
         self._key = key
+        self._has_checked_key = False
         self._file = file
         self._is_raw = is_raw
         self._is_windows: bool | None = None
@@ -59,6 +64,8 @@ class LineRecords:
             lines = self._as_text(lines)
         if self._separator is not None:
             return self._split_keys(lines, self._separator)
+        if self._key is not None and not self._has_checked_key:
+            self._warn_of_field_as_key(lines, os.fsdecode(self._key))
         numbered = enumerate(lines, self._count + 1)
         self._count += len(lines)
         if self._fields is None:
@@ -114,6 +121,19 @@ class LineRecords:
                 "this looks like CSV. Each line becomes a record; to parse rows instead:\n "
                 f" {command}"
             )
+
+    def _warn_of_field_as_key(self, lines: list[bytes], key: str) -> None:
+        """Name `--key-field` if the first rows or JSON lines have a field called `key`."""
+        sample = [line for line in lines[:_KEY_SAMPLE_LINES] if line.strip()]
+        self._has_checked_key = bool(sample)
+        for name in (name for line in sample for name in raw_fields(line) or ()):
+            if name.strip().casefold() == key.strip().casefold():
+                note = (
+                    f"--key gives every record the key {key!r}; to take each key from that field,"
+                    f" use --key-field {shlex.quote(name)}"
+                )
+                _print_note(escape_controls(note))
+                return
 
     def _split_keys(self, lines: list[bytes], separator: bytes) -> list[Record | bytes | str]:
         records: list[Record | bytes | str] = []

@@ -1,0 +1,78 @@
+"""Commands that were probably meant otherwise name the spelling that works."""
+
+from __future__ import annotations
+
+import shlex
+from pathlib import Path
+
+import pytest
+
+from cute_logger.client import AsyncClient, Record
+from support.command import cute_here
+
+
+@pytest.mark.parametrize(
+    ("data", "options", "field"),
+    [
+        (b"customer,item\nc7,pear\nc8,fig\n", ["--rows"], "customer"),
+        (b"Customer;item\r\nc7;pear\r\nc8;fig\r\n", ["--rows", "--if-offset=0"], "Customer"),
+        (b'{"item": "pear"}\n{"customer": "c8"}\n', [], "customer"),
+        (b'customer\n{"role": "customer"}\n', [], None),
+    ],
+)
+async def test_key_that_names_a_field_gets_a_note(
+    url: str, data: bytes, options: list[str], field: str | None
+) -> None:
+    done = await cute_here(
+        "produce", "s", "--create", "--key=customer", *options, "--server", url, stdin=data
+    )
+    assert (done.code, done.stderr.count(f"--key-field {field or ''}")) == (0, bool(field))
+    async with AsyncClient(url) as log:
+        assert [record.key for record in await log.read("s")] == [b"customer"] * 2
+
+
+async def test_create_with_empty_input_creates_the_stream(url: str) -> None:
+    async with AsyncClient(url) as log:
+        await log.create_stream("old", {"cleanup.policy": "compact"})
+        for words in (["old", "--create"], ["new", "--create"], ["absent"]):
+            assert (await cute_here("produce", *words, "--server", url, stdin=b"")).code == 0
+        assert {stream.name for stream in await log.streams()} == {"old", "new"}
+
+
+@pytest.mark.parametrize("term", ["ms=0.5", "/a/ms=0.5", 'ms="0.5"'])
+async def test_advice_finds_a_number_in_another_notation(url: str, term: str) -> None:
+    async with AsyncClient(url) as log:
+        values = [
+            Record.with_json({"ms": ms, "a": {"ms": ms}}) for ms in ["0.500"] + ["0.250"] * 30
+        ]
+        await log.produce("s", values, create=True)
+    advice = (await cute_here("count", "s", term, "--server", url)).stderr
+    assert "--text" not in advice
+    terms = shlex.split(advice.partition("write ")[2])
+    assert (await cute_here("count", "s", *terms, "--server", url)).stdout == b"1\n"
+
+
+async def test_undated_lines_get_a_note_unless_the_user_has_chosen(
+    url: str, tmp_path: Path
+) -> None:
+    (path := tmp_path / "a.log").write_text("ready\n")
+    for number, options in enumerate([[], ["--undated=now"], ["--undated=file"]]):
+        done = await cute_here(
+            "ship", f"s{number}", str(path), "--create", *options, "--server", url
+        )
+        assert (done.code, "--undated file" in done.stderr) == (0, not options)
+
+
+@pytest.mark.parametrize(
+    ("command", "advice"),
+    [
+        ("consume s --from-beginning", "--from 0"),
+        ("consume s --group=billing", "consumer group"),
+        ("read s --group billing", "consumer group"),
+        ("produce s --bootstrap-server a", "with --server"),
+        ("tail s --levl error", "--level"),
+    ],
+)
+async def test_unknown_option_gets_advice(command: str, advice: str) -> None:
+    done = await cute_here(*command.split())
+    assert (done.code, advice in done.stderr, "'--from'" in done.stderr) == (2, True, False)
