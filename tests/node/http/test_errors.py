@@ -39,6 +39,17 @@ async def test_unsupported_method_lists_the_allowed_ones(node, method, path, all
     await node.refused(method, path, "method_not_allowed")
 
 
+async def test_near_miss_names_the_route(node) -> None:
+    for method, path, code, route in [
+        ("POST", "/v1/streams/orders", "method_not_allowed", "/v1/streams/orders/records"),
+        ("POST", "/topics/orders", "not_found", "/v1/streams/orders/records"),
+        ("POST", "/v1/streams", "method_not_allowed", "PUT /v1/streams/NAME"),
+        ("GET", "/health", "not_found", "/readyz"),
+        ("GET", "/healthz", "not_found", "/readyz"),
+    ]:
+        assert route in (await node.refused(method, path, code))["detail"]
+
+
 async def test_any_other_accept_gets_json(node) -> None:
     for accept in ("text/html,*/*;q=0.8", "application/json", "application/msgpack;q=0"):
         answer = await node.call("GET", "/v1/streams", status=200, headers={"Accept": accept})
