@@ -10,6 +10,7 @@ from typing import Final
 
 import msgspec
 
+from cute_logger.node.log_lines.formats import Header
 from cute_logger.node.log_lines.parsing import Entry, LineParser
 
 from .crashes import split_crashes
@@ -79,12 +80,17 @@ class Joiner:
                     continue
                 entry = _joined(partial.pop(_stream(entry)), b"")
             self._parser.recognize(entry)
-            is_plain = entry.header is None and entry.fields is None
-            may_resume = is_plain and _may_resume(groups, complete, entry)
+            header = entry.header
+            may_resume = is_continuation = False
+            if header is None and entry.fields is None and groups:
+                may_resume = _may_resume(groups, complete, entry)
+                is_continuation = _continues(groups[-1], entry)
+            elif header and header.us is None and groups:
+                is_continuation = _completes_caption(groups[-1], header)
             if may_resume and _RESUMED.match(entry.raw):
                 groups[complete].extend(chain(*groups[complete + 1 :], [entry]))
                 del groups[complete + 1 :]
-            elif groups and (_continues if is_plain else _completes_caption)(groups[-1], entry):
+            elif is_continuation:
                 groups[-1].append(entry)
             else:
                 if is_first and not may_resume:  # no position may lie within a split line
@@ -93,13 +99,16 @@ class Joiner:
                 groups.append([entry])
             is_first = False
         if flush is Flush.ALL or (flush is Flush.LINES and not partial):
-            for parts in partial.values():
-                groups.append([_joined(parts, b"")])
-                self._parser.recognize(groups[-1][0])
+            groups += map(self._unfinished_line, partial.values())
             boundaries[len(groups)] = len(lines)
         elif flush is Flush.LINES and is_first:
             boundaries[len(groups)] = start
         return groups, boundaries
+
+    def _unfinished_line(self, parts: list[Entry]) -> Group:
+        entry = _joined(parts, b"")
+        self._parser.recognize(entry)
+        return [entry]
 
 
 def _merged(groups: list[Group], continuations: set[int]) -> list[Group]:
@@ -145,10 +154,10 @@ def _may_resume(groups: list[Group], at: int, entry: Entry) -> bool:
     )
 
 
-def _completes_caption(group: list[Entry], entry: Entry) -> bool:
-    """Give a caption the level of the line after it; return False for any other two lines."""
-    caption, header = group[-1].header, entry.header
-    if not (caption and caption.is_caption and header and header.us is None):
+def _completes_caption(group: list[Entry], header: Header) -> bool:
+    """Give a caption the level of the undated line after it; return False for other lines."""
+    caption = group[-1].header
+    if not (caption and caption.is_caption):
         return False
     caption.level = header.level
     return True

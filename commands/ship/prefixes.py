@@ -43,7 +43,10 @@ _PART_BYTES: Final = 16 * KiB
 """Size of the parts in which Docker stores a long line."""
 _PART_TIME: Final = re.compile(rb"(?s:.{0,8}?)(" + _TIME + rb" )")
 """The time of a further part. It is a few bytes late if the split has broken a character."""
-_LEVEL_NEXT: Final = re.compile(rb" *+\[?(?:TRACE|DEBUG|INFO|WARN|WARNING|ERROR)[ :\]]")
+_WITHOUT_LEVEL: Final = re.compile(
+    rb"\n([^ \n]++ ++(?!\[?(?:TRACE|DEBUG|INFO|WARN|WARNING|ERROR)[ :\]]).*+)"
+)
+"""A line whose second word is not one of the usual levels."""
 _BAR: Final = ord("|")
 _SAMPLE_LINES: Final = 50
 
@@ -83,10 +86,12 @@ class PrefixRemover:
         prefixes = [*filter(None, map(_RUNTIME.match, ends))]
         if any(found["pod"] for found in prefixes):
             return True
-        if any(map(_has_nanoseconds, prefixes)):
-            prefixes = [*filter(None, map(_RUNTIME.match, lines))]
-        candidates = (each for each in prefixes if not _LEVEL_NEXT.match(each.string, each.end()))
-        return any(map(self._hides_form, islice(candidates, _SAMPLE_LINES // 2)))
+        if not prefixes:
+            return False
+        searched = lines if any(map(_has_nanoseconds, prefixes)) else ends
+        candidates = _WITHOUT_LEVEL.finditer(b"\n".join([b"", *searched]))
+        matches = (_RUNTIME.match(each[1]) for each in candidates)
+        return any(map(self._hides_form, islice(filter(None, matches), _SAMPLE_LINES // 2)))
 
     def _hides_form(self, prefix: re.Match[bytes]) -> bool:
         rest = prefix.string[prefix.end() :]

@@ -64,9 +64,8 @@ class RecordBuilder:
                 self._add_match(entry, pattern(text), line)
             if entry.fields is None or message_fields is not None:
                 self._add_text_fields(entry, text, fields)
-        for name in TRACEBACK_FIELDS:
-            if name in fields and type(fields[name]) is str:
-                self._add_exception_type(fields, fields[name])
+        if entry.fields is not None or entry.wrapper or source.patterns:
+            self._read_traceback_fields(fields)
         if source.fields or source.patterns:
             self._add_given_fields(line)
         if entry.origin:
@@ -95,6 +94,11 @@ class RecordBuilder:
             self._add_exception_type(fields, text)
         if header and header.host:
             fields.setdefault("syslog.host", header.host)
+
+    def _read_traceback_fields(self, fields: dict[str, Any]) -> None:
+        for name in TRACEBACK_FIELDS:
+            if name in fields and type(fields[name]) is str:
+                self._add_exception_type(fields, fields[name])
 
     def _add_exception_type(self, fields: dict[str, Any], text: str) -> None:
         if "exception.type" not in self._source.fields and (name := exception_type(text)):

@@ -191,7 +191,7 @@ def read_header(text: str, clock: Clock) -> Header | None:
 
 def _read_time(head: str, clock: Clock, header: Header, tag: re.Pattern[str] = _SYSLOG_TAG) -> bool:
     """Fill `header` from a time and the text after it; return False if no format matches."""
-    if ":" not in head:
+    if head.count(":") < 2:  # every time has two
         return False
     for pattern, form in _PATTERNS:  # noqa: B007  # used after the loop
         if found := pattern.match(head):

@@ -69,9 +69,7 @@ class EntryConverter:
         return line
 
     def _convert_text(self, entry: Entry, message: str, line: LogLine) -> None:
-        claims_time = bool(self._standard.time_field)
         if header := entry.header:
-            claims_time = claims_time or header.us is not None
             self._set_time(entry, header, line)
             if header.level:
                 line.fields["level"] = line.headers["level"] = header.level
@@ -84,7 +82,9 @@ class EntryConverter:
             text = header.text if header else None
             if level := self._inner_level(entry, line, text):
                 _raise_level(line, level)
-        finish_line(line, others, claims_time)
+        if line.ms is None or line.marks or others:
+            has_time = header is not None and header.us is not None
+            finish_line(line, others, has_time or bool(self._standard.time_field))
 
     def _convert_object(self, entry: Entry, fields: dict[str, Any], line: LogLine) -> None:
         is_from_journal = "PRIORITY" in fields or "__CURSOR" in fields
