@@ -22,7 +22,7 @@ from cute_logger.testing.cluster import ProcessCluster
 
 from . import porcupine
 from .counts import Counts
-from .faults import NODE_FAULTS, REQUEST_FAULTS, Faults
+from .faults import NODE_FAULTS, REQUEST_FAULTS, SETTINGS, Faults
 from .rounds import Round, connected_programs
 
 
@@ -47,13 +47,18 @@ def positive(text: str) -> float:
 
 
 async def run(options: argparse.Namespace, folder: Path, counts: Counts) -> None:
-    async with ProcessCluster.running(folder, count=options.nodes) as cluster:
+    async with ProcessCluster.running(folder, *SETTINGS, count=options.nodes) as cluster:
         faults = Faults(cluster, options.faults, options.seed)
         async with connected_programs(faults, options.seed) as programs:
             deadline = time.monotonic() + 60 * options.minutes
             for number in count(1):
                 played = Round(number, programs, faults)
-                await played.play(options.rate)
+                try:
+                    await played.play(options.rate)
+                except Exception:
+                    for stream, history in played.histories.items():
+                        history.save(folder / f"{stream}-unfinished.json")
+                    raise
                 names = "; ".join(fault.name for fault in played.node_faults) or "no node failed"
                 print(f"round {number}: {played.count_definite_calls()} results; {names}")
                 counts.add_faults(played.node_faults)

@@ -27,6 +27,8 @@ NODE_FAULTS: Final = {
     "kill-all": 1,
 }
 """The number of times that each fault occurs in one shuffled cycle."""
+SETTINGS: Final = ("--election-timeout-min=1s", "--election-timeout-max=2s", "--check-quorum=2s")
+"""Timeouts with which starved nodes keep a leader, while most freezes still cause an election."""
 
 
 class Faults:
@@ -64,7 +66,7 @@ class Faults:
         name = self._cycle.pop()
         action, target = name.split("-")
         nodes = await self._choose_victims(target)
-        duration_s = self._for_nodes.uniform(0.5, 2.5)
+        duration_s = self._for_nodes.uniform(1, 4)
         start = now()
         if action == "freeze":
             self.cluster.signal(signal.SIGSTOP, *nodes)

@@ -42,7 +42,7 @@ def build() -> None:
 
 def check(history: History, path: Path, timeout_s: float) -> Verdict:
     """Check a history. Unless it is accepted, it stays at `path`, beside its visualization."""
-    path.write_bytes(msgspec.json.format(msgspec.json.encode(history)))
+    history.save(path)
     command = [str(_BINARY), f"-timeout={timeout_s:f}s", str(path)]
     process = subprocess.run(command, stdout=subprocess.PIPE, check=False)
     if process.returncode not in (0, 1):

@@ -23,6 +23,8 @@ from .history import OK, REFUSED, UNKNOWN, Attempt, now
 Route: TypeAlias = Literal["direct", "follower", "balancer"]
 """The client reaches each node; or one address that leads to a follower; or to any node."""
 NODE_HOST: Final = "127.0.0.1"
+PROBE_DELAY_S: Final = 0.4
+"""Paces the probes of waiting clients, which would otherwise crowd out calls on a busy machine."""
 _WRITE: Final = re.compile(rb"(PUT|POST|PATCH|DELETE) /v1/(streams|groups)/")
 _CONTENT_LENGTH: Final = re.compile(rb"\r\ncontent-length: *(\d+)", re.IGNORECASE)
 _BAD_REQUEST: Final = b"HTTP/1.1 400 Bad Request\r\nContent-Length: 0\r\n\r\n"
@@ -89,6 +91,8 @@ class Proxy:
             request = begun + await _read_http(reader)
             begun = b""
             deliver = partial(self._deliver_http, node, request)
+            if request.startswith(b"GET /v1/cluster "):
+                await asyncio.sleep(PROBE_DELAY_S)
             if _WRITE.match(request):
                 await self._relay_write(deliver, client, b"" if node else _GATEWAY_TIMEOUT)
             else:

@@ -66,6 +66,11 @@ func TestAccepted(t *testing.T) {
 		"resent deletion finds nothing":    {remove, remove.resent(unknown)},
 		"resent change runs twice":         {alter(1).resent(ok).slow(), hasLimit(1), alter(2), hasLimit(1)},
 		"late append reaches a new stream": {produce("a").resent(unknown), remove, create, read("a")},
+		"late append meets a raised limit": {
+			call("produce", Arguments{Keys: []string{"a"}, RecordBytes: 200}, Result{}).
+				resent(unknown).ends("record_too_large"),
+			alter(200), read("a"),
+		},
 		"resent trim loses its stream": {
 			produce("a"), trim.resent(ok).ends("unknown_stream").slow(), read(), remove,
 		},
@@ -91,9 +96,9 @@ func TestRejected(t *testing.T) {
 		"refused attempt takes effect":    {alter(1).resent(refused).slow(), hasLimit(1), alter(2), hasLimit(1)},
 		"late change":                     {alter(1).resent(unknown), alter(2), hasLimit(1)},
 		"refused append lands in the same stream": {
-			call("produce", Arguments{Keys: []string{"a"}, RecordBytes: 200}, Result{}).
-				resent(unknown).ends("record_too_large"),
-			alter(200), read("a"),
+			call("produce", Arguments{Keys: []string{"b"}, IfOffset: pointer(1)}, Result{}).
+				resent(unknown).ends("condition_failed"),
+			produce("a"), read("a", "b"),
 		},
 		"late append ignores its stream id": {
 			hasID("1"), call("produce", Arguments{Keys: []string{"a"}, StreamID: "1"}, Result{}).resent(unknown),

@@ -81,7 +81,7 @@ func operationsOf(calls []*Call) []porcupine.Operation {
 func effectsOfResent(call *Call) []porcupine.Operation {
 	var effects []porcupine.Operation
 	for _, attempt := range call.abandonedAttempts() {
-		if call.mayReachOtherStreams() {
+		if call.mayLandLate() {
 			effects = append(effects, possibleEffect(call, attempt.Start, attempt.openUntil()))
 		} else if call.mayRepeat() && attempt.Start < call.End {
 			effects = append(effects, porcupine.Operation{
@@ -102,7 +102,7 @@ func effectsOfUnknown(call *Call) []porcupine.Operation {
 		until = max(until, attempt.openUntil())
 	}
 	// A trim repeats only on the same stream, where it changes nothing more.
-	hasSeveralEffects := call.mayReachOtherStreams() || (call.mayRepeat() && call.Operation != "trim")
+	hasSeveralEffects := call.mayLandLate() || (call.mayRepeat() && call.Operation != "trim")
 	if len(effects) > 1 && !hasSeveralEffects {
 		return []porcupine.Operation{possibleEffect(call, call.Start, until)}
 	}

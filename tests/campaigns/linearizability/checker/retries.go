@@ -45,10 +45,11 @@ func (c *Call) mayRepeat() bool {
 	return c.Operation != "produce" && c.Operation != "delete_stream"
 }
 
-// mayReachOtherStreams reports whether an abandoned attempt may append to another stream of the same
-// name, at any time: sequences and idempotency keys are deleted with their stream.
-func (c *Call) mayReachOtherStreams() bool {
-	return c.Operation == "produce" && c.Arguments.StreamID == "" && len(c.abandonedAttempts()) > 0
+// mayLandLate reports whether an abandoned attempt of an append may be stored at any time: in another
+// stream of the same name, which lacks its sequence or key, or once the size limit was raised.
+func (c *Call) mayLandLate() bool {
+	isUnprotected := c.Arguments.StreamID == "" || c.Outcome == "record_too_large"
+	return c.Operation == "produce" && isUnprotected && len(c.abandonedAttempts()) > 0
 }
 
 // Progress is the model's state with the progress of each program's call. It enforces that the
@@ -73,7 +74,7 @@ func (p Progress) with(state State) Progress {
 
 // admit records an execution, unless it would be an append's second one on this stream.
 func (p *Progress) admit(c *Call) bool {
-	if !c.mayReachOtherStreams() {
+	if !c.mayLandLate() {
 		return true
 	}
 	entry := "<" + c.Arguments.Keys[0] + ">"
@@ -98,8 +99,12 @@ func (p Progress) executeLast(c *Call) (Progress, bool) {
 	if p.hasLostStream[c.Program] && c.Outcome != "unknown_stream" {
 		return p, false
 	}
+	appendsBefore := p.appends
 	if !p.admit(c) {
 		return p, false
+	}
+	if c.Outcome == "record_too_large" {
+		p.appends = appendsBefore
 	}
 	p.executedUntil[c.Program] = c.End
 	p.hasTrimmed[c.Program] = false
