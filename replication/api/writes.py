@@ -260,8 +260,6 @@ class Writes:
         """Delete a stream. Raises UnknownStream, also if its id is not `stream_id`."""
         guard = None
         if stream_id is not None:
-            # The guard may refuse without an entry, so the state must be current.
-            await self._reads.barrier(timeout_s=timeout_s)
             guard = SameStream(name, stream_id, self._engine.machine, knows_all=self.knows_all)
         await self.call(DeleteStream(name, self.wall_ms()), timeout_s, guard=guard)
 

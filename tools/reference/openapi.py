@@ -263,8 +263,6 @@ def codes_of(route: Route) -> list[str]:
         codes |= {"no_leader", "outcome_unknown", "disk_full"}
     if route.takes_attempts:
         codes.add("stale_ticket")
-    if route.handler is delete_stream:
-        codes.add("not_caught_up")
     if route.body is not None or route.takes_attempts:
         codes.add("batch_too_large")
     if "{stream}" in route.path and 201 not in route.statuses:

@@ -105,15 +105,11 @@ async def test_condition_on_the_stream_id(node) -> None:
     await node.call("GET", ORDERS, status=200)
 
 
-async def test_deletion_spares_a_stream_whose_creation_is_in_flight(node, monkeypatch) -> None:
+async def test_deletion_spares_a_stream_whose_creation_is_in_flight(node) -> None:
     old = await node.call("PUT", ORDERS, status=201)
     writes = node.replica.writes
-
-    async def queue_recreation(timeout_s: float) -> None:
-        for command in (DeleteStream("orders", 0), CreateStream("orders", {}, 0)):
-            writes.submit(command, 0, lambda outcome: None)
-
-    monkeypatch.setattr(node.replica.reads, "barrier", queue_recreation)
+    for command in (DeleteStream("orders", 0), CreateStream("orders", {}, 0)):
+        writes.submit(command, 0, lambda outcome: None)
     with pytest.raises(UnknownStream):
         await writes.delete_stream("orders", old["id"], timeout_s=60)
     assert node.replica.reads.stream("orders").id != old["id"]
