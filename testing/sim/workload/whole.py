@@ -25,6 +25,7 @@ from cute_logger.testing.sim.workload.consumer_protocol import ConsumerProtocolG
 from cute_logger.testing.sim.workload.epoch_reader import EpochReader, RackReader
 from cute_logger.testing.sim.workload.ledger import EVENTS, Ledger, Reader
 from cute_logger.testing.sim.workload.progress import TICKS, Progress
+from cute_logger.testing.sim.workload.rebuilder import rebuild
 
 WRITERS: Final = {
     "appender": python_clients.append,
@@ -33,6 +34,7 @@ WRITERS: Final = {
     "http": http_clients.post,
     "kafka": kafka_clients.produce,
     "kafka-tx": kafka_clients.transact,
+    "rebuilder": rebuild,
 }
 READERS: Final[dict[str, type[Reader]]] = {
     "tail": python_clients.Subscriber,

@@ -48,6 +48,17 @@ BUGS = {
         "int(given)",
         "appender browser",
     ),
+    "a late attempt is executed": Bug(
+        "node.http.routes:Route.handle", "ATTEMPT_HEADER in request.headers", "False", "rebuilder"
+    ),
+    "an attempt from an earlier term is executed": Bug(
+        "node.http.attempts:serve_attempt",
+        "_Execution(attempt,",
+        "_Execution(attempt._replace(ticket=type(attempt.ticket)("
+        "request.context.live_replica().status.term)),",
+        "rebuilder",
+        "kill-leader",
+    ),
     "a linearizable read does not ask the leader": Bug(
         "node.http.request:wait_for_consistency", '== "linearizable"', '== ""', "http producer"
     ),
