@@ -126,8 +126,6 @@ class RaftCore:
         self._applier = Applier(self._context, machine, self._on_applied)
         self._follower = Follower(self._context, self._elections, self._applier)
         self._leadership: Leadership | None = None
-        self._ticks_eagerly = False
-        """True once entries were loaded or left unsent outside a leadership, until the next one."""
 
         self._handlers: dict[type, Callable[[Peer, Any], bool | None]] = {
             PreVoteRequest: self._elections.on_pre_vote_request,
@@ -228,9 +226,7 @@ class RaftCore:
         """Return whether a tick would do something now, timers aside."""
         if self._applier.has_work():
             return True
-        if self._leadership is not None:
-            return self._leadership.has_work()
-        return self._ticks_eagerly
+        return self._leadership is not None and self._leadership.has_work()
 
     def next_wake(self) -> float:
         """Return the time, by `clock.now`, at which the next tick is due at the latest."""
@@ -250,7 +246,6 @@ class RaftCore:
     def _end_leadership(self) -> None:
         leadership = self._leading()
         self._leadership = None  # first: `end` calls back into code that may use the core
-        self._ticks_eagerly = leadership.replicator.has_unsent
         # Not the current time: a frozen leader finds out long after another has taken over.
         self._led_at = max(self._led_at, leadership.tracker.majority_heard_at())
         leadership.end()
@@ -343,8 +338,6 @@ class RaftCore:
         """Make the next tick use the entries that were just loaded from disk."""
         if self._leadership is not None:
             self._leadership.replicator.has_unsent = True
-        else:
-            self._ticks_eagerly = True
 
     # ---- settings and measurements from the rest of the node
 
