@@ -256,7 +256,7 @@ class Replica:
     async def _checkpoint(self) -> None:
         ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.failed.add_done_callback(lambda _: resolve(ended))
-        self._engine.background.persistence.checkpoint(lambda: resolve(ended))
+        self._engine.background.save_before_exit(lambda: resolve(ended))
         await ended
 
     def _fail(self, error: BaseException) -> None:

@@ -1,6 +1,7 @@
 """Background work that no request waits for, with one component for each kind.
 
     persistence   applied batches go to the streams' files; checkpoints
+    folder watch  files that another program deletes are replaced
     snapshots     for nodes that are too far behind for the log
     holds         removed segments stay while a snapshot or a backup copies them
     repairs       damaged bytes are replaced from other nodes
@@ -42,6 +43,7 @@ from ..streams.repair.repairs import Repairs
 from ..streams.snapshots.exchange import SnapshotExchange
 from ..streams.snapshots.source_choice import SourceChooser
 from .clocks import Clocks
+from .folder_watch import FolderWatch
 from .follower_lag import FollowerLag
 from .handover import Handover
 from .idle_deletions import IdleDeletions
@@ -123,6 +125,7 @@ class Background:
             self.inodes,
         )
         self.persistence = Persistence(context)
+        self.folder_watch = FolderWatch(context, self.persistence)
         self.holds = context.stream_files.held
         self.leftovers = Leftovers(context)
         self.repairs = Repairs(context, self.persistence.start_checkpoint)
@@ -166,6 +169,10 @@ class Background:
         self.snapshots.pace(limits.catchup_bytes_per_s)
         self.reports.settings = shared_settings(self._core.timing, limits)
 
+    def save_before_exit(self, then: Callable[[], None]) -> None:
+        """Replace any deleted files and take a checkpoint; call `then` when that has ended."""
+        self.folder_watch.check(partial(self.persistence.checkpoint, then))
+
     def poll_soon(self) -> None:
         """Make the next iteration poll all components."""
         self.poll_at = float("-inf")
@@ -205,6 +212,7 @@ class Background:
         self.repairs.poll()
         self.compactor.poll(now, is_serving=pinned is not None, is_fetching=is_fetching)
         self.indexer.poll(now, is_synced=core.synced)
+        self.folder_watch.poll(now)
         self.persistence.poll(pinned, is_synced=core.synced)
 
     def receive(self, peer: str, message: Message) -> None:

@@ -141,6 +141,24 @@ class DataFolder:
         """Record durably which cluster this node belongs to. Blocks; raises OSError."""
         self._update_mark(cluster_id=cluster_id)
 
+    def restore_own_files(self) -> list[str]:
+        """Write `lock`, `node` and `format` again where they were deleted; return their paths.
+
+        Blocks; raises FolderLocked, OSError.
+        """
+        files = self._files
+        present = files.listdir(self.path)
+        missing = [name for name in (LOCK_NAME, NODE_NAME, FORMAT_NAME) if name not in present]
+        if LOCK_NAME in missing:
+            lock = files.lock(f"{self.path}/{LOCK_NAME}")
+            self._lock.close()
+            self._lock = lock
+        if NODE_NAME in missing:
+            _write_mark(files, self.path, self._mark)
+        if FORMAT_NAME in missing:
+            _write(files, f"{self.path}/{FORMAT_NAME}", FORMAT_TEXT)
+        return [f"{self.path}/{name}" for name in missing]
+
     def end_repair(self) -> None:
         """Remove the data that was set aside, once repair is complete. Blocks; raises OSError."""
         for name in _DATA_NAMES:

@@ -14,6 +14,7 @@ can cover them with one commit of its journal.
 
 from __future__ import annotations
 
+import posixpath
 import sys
 import threading
 from collections import OrderedDict, deque
@@ -22,6 +23,7 @@ from contextlib import contextmanager, nullcontext
 from functools import partial
 from itertools import islice
 
+from ..deleted_files import copy_to_name
 from ..filesystem import Buffer, File, FileSystem, FileSystemWrapper
 from .names import STORE_SUFFIX
 
@@ -119,6 +121,24 @@ class StorePool(FileSystemWrapper):
     def mark_synced(self, store: _PooledFile) -> None:
         if (file := self._unsynced.pop(store, None)) is not None:
             self._synced[store] = file
+
+    def open_stores(self) -> list[_PooledFile]:
+        """Return the stores that have a descriptor."""
+        return [*self._unsynced, *self._synced]
+
+    def restore_if_deleted(self, store: _PooledFile) -> bool:
+        """Write a deleted store again from its descriptor, if it has one; return whether it did.
+
+        Raises OSError.
+        """
+        descriptors = self._unsynced if store in self._unsynced else self._synced
+        file = descriptors.get(store)
+        if file is None or self._files.exists(store.path):
+            return False
+        descriptors[store] = copy_to_name(self._files, file, store.disk_size, store.path)
+        file.close()
+        self._files.sync_folder(posixpath.dirname(store.path))
+        return True
 
     def release(self, store: _PooledFile) -> None:
         self.mark_synced(store)

@@ -95,6 +95,11 @@ class Extents:
         nth = bisect_right(self._extents, index, key=_first_of) - 1
         return self._extents[max(nth, 0)].sequence
 
+    def first_after(self, sequence: int) -> int:
+        """Return the Raft index of the oldest entry in a file after `sequence`; `end` if none."""
+        later = (extent.first for extent in self._extents if extent.sequence > sequence)
+        return next(later, self.end)
+
     def forget_before(self, sequence: int) -> None:
         """Forget the extents in files older than `sequence`."""
         count = 0

@@ -29,7 +29,8 @@ class Flush:
     _header: SegmentHeader | None
     write_s: float = 0.0
     """The duration of the write and its fdatasync in seconds, excluding any segment roll."""
-    _header_end: int = 0
+    position: int = 0
+    """The position of the first frame in its segment, once the flush has run."""
     _written: list[_WrittenChange] = field(default_factory=list)
     _done: bool = False
 
@@ -43,7 +44,7 @@ class Flush:
         try:
             if self._header is not None:
                 writer.roll(self._header)
-                self._header_end = writer.position
+            self.position = writer.position
             encoder = writer.encoder()
             for change in self._changes:
                 self._written.append(_encode(encoder, change))
@@ -59,7 +60,7 @@ class Flush:
         """Apply this completed flush to `image`, the in-memory description of the WAL files."""
         assert self._done, "end_flush was called before run returned"
         if self._header is not None:
-            image.begin_segment(self._header.sequence, self._header_end)
+            image.begin_segment(self._header.sequence, self.position)
         for change, end_position, locations in self._written:
             if isinstance(change, Entries):
                 _, last_index, term = change.entries[-1]

@@ -13,10 +13,12 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Sequence
+from contextlib import suppress
 from itertools import pairwise
 
 import msgspec
 
+from ..deleted_files import copy_to_name, restore_folder
 from ..errors import Damaged
 from ..filesystem import File, FileSystem
 from ..numbers import Number
@@ -114,21 +116,23 @@ def drop_segments(
 ) -> None:
     """Drop segments, oldest first: after a crash, recovery treats the files above a gap as the log.
 
-    Up to `spares_max` dropped files stay, to be overwritten.
+    Up to `spares_max` dropped files stay, to be overwritten. Files that are gone are skipped.
     """
-    if not sequences:
+    if not sequences or not files.exists(folder):
         return
     spares = len(_spares(files, folder))
     for name in _spares(files, folder)[spares_max:]:
-        files.remove(f"{folder}/{name}")
+        with suppress(FileNotFoundError):
+            files.remove(f"{folder}/{name}")
         spares -= 1
     for sequence in sequences:
         path = segment_path(folder, sequence)
-        if spares < spares_max:
-            files.rename(path, path.removesuffix(_SUFFIX) + _SPARE_SUFFIX)
-            spares += 1
-        else:
-            files.remove(path)
+        with suppress(FileNotFoundError):
+            if spares < spares_max:
+                files.rename(path, path.removesuffix(_SUFFIX) + _SPARE_SUFFIX)
+                spares += 1
+            else:
+                files.remove(path)
     files.sync_folder(folder)
 
 
@@ -137,7 +141,10 @@ def _take_spare(files: FileSystem, folder: str, path: str) -> bool:
     spares = _spares(files, folder)
     if not spares:
         return False
-    files.rename(f"{folder}/{spares[0]}", path)
+    try:
+        files.rename(f"{folder}/{spares[0]}", path)
+    except FileNotFoundError:
+        return False
     # A power loss must not bring its old name back over new contents.
     files.sync_folder(folder)
     return True
@@ -174,6 +181,12 @@ def read_header(file: File, path: str) -> tuple[SegmentHeader, int, int]:
     if not header.is_valid():
         raise Damaged(path, 0, "segment header is inconsistent")
     return header, seed, reader.position
+
+
+def has_frame(file: File, position: int) -> bool:
+    """Return whether a valid frame of the file's segment begins at `position`."""
+    reader = WalFrameReader(file, read_seed(file), position=position, window_bytes=4096)
+    return reader.next() is not None
 
 
 class WalWriter:
@@ -217,11 +230,33 @@ class WalWriter:
 
     def roll(self, header: SegmentHeader) -> None:
         """Switch to a new segment file that starts with `header`, and close the current one."""
+        restore_folder(self._files, self._folder)
         new = self.create(self._files, self._folder, header)
         self._file.truncate(self.position)
         self._file.close()
         self._file, self._seed, self._size = new._file, new._seed, new._size
         self.sequence, self.position = new.sequence, new.position
+
+    def rewrite(self, sequence: int, written_at: int) -> bool:
+        """Copy the open file to its name, durably, and continue in the copy.
+
+        Returns False if the open file is not segment `sequence`, has lost the frame at the position
+        `written_at`, or cannot be copied, as on a full disk. Raises OSError after the copy.
+        """
+        if sequence != self.sequence or self.failure is not None:
+            return False
+        path = segment_path(self._folder, sequence)
+        try:
+            if not has_frame(self._file, written_at):
+                return False
+            copy = copy_to_name(self._files, self._file, self.position, path)
+        except OSError:
+            return False
+        self._file.close()
+        self._file = copy
+        self._size = self.position
+        self._files.sync_folder(self._folder)
+        return True
 
     def encoder(self) -> WalFrameEncoder:
         return WalFrameEncoder(self._seed, position=self.position, known_durable=self.position)

@@ -29,6 +29,7 @@ from .flush import Flush
 from .frame import PAYLOAD_BYTES_MAX, Entry, encode_vote, frame_size
 from .image import Change, Entries, HardState, Image, Reset, Truncate
 from .locations import Locations
+from .lost_files import find_lost_segments
 from .recovery import Recovery
 from .segment import SPARES_MAX, WalWriter, drop_segments, first_header, segment_path
 from .term_runs import TermRuns
@@ -89,6 +90,8 @@ class Wal:
         """The entries of the newest change, which more entries of `_appending_term` may join."""
         self._appending_term = _NO_TERM
         self._in_flight: Flush | None = None
+        self._written_at = 0
+        """The position in the newest segment at which the last flush began."""
         self._untouched_index = self.last_index
         """The Raft index up to which nothing was truncated since the flush in flight began."""
 
@@ -289,6 +292,7 @@ class Wal:
         self._check_writer()
         assert flush is self._in_flight
         flush.apply_to(self._image)
+        self._written_at = flush.position
         self._in_flight = None
         self.durable_lsn = flush.lsn
         flushed_index = min(flush.last_index, self._untouched_index)
@@ -378,6 +382,27 @@ class Wal:
         spares_max = SPARES_MAX if reuses else 0
         dropped = range(oldest, first_kept)
         return partial(drop_segments, self._files, self._folder, dropped, spares_max)
+
+    def find_lost(self) -> Callable[[], list[int]]:
+        """Return a blocking callable that lists the segments that another program has removed.
+
+        It must run before the callable of any later `drop_before`.
+        """
+        sequences = range(self._image.oldest, self._image.sequence + 1)
+        return partial(find_lost_segments, self._files, self._folder, sequences, self._written_at)
+
+    def rewrite_segment(self, sequence: int) -> Callable[[], bool]:
+        """Return a blocking callable that restores a lost segment, and returns whether it could.
+
+        Only the newest segment can be restored. The callable must not overlap a `Flush.run`.
+        """
+        return partial(self._writer.rewrite, sequence, self._written_at)
+
+    def last_index_through(self, sequence: int) -> int | None:
+        """Return the last Raft index in the segments up to `sequence`; None until it is sealed."""
+        if sequence >= self._image.sequence:
+            return None
+        return self._image.extents.first_after(sequence) - 1
 
     def close(self) -> None:
         """Close the files; changes that wait for a flush are lost."""

@@ -31,6 +31,7 @@ SETTINGS = (
 )
 ALARMING = re.compile(r"Traceback| ERROR | CRITICAL |damage")
 """Log lines that no run may cause, because runs do not damage the nodes' files."""
+DELETED_LOG = re.compile(r"write-ahead log (were deleted|is damaged.*the segment is missing)")
 
 
 @dataclass(frozen=True)
@@ -177,6 +178,8 @@ class Run:
         await self.read_metrics(*self.cluster.http)
         self.kill(*self.cluster.http)
         alarms = self.log_lines(ALARMING)
+        if self.counts["delete_write_ahead_logs"]:
+            alarms = [line for line in alarms if not DELETED_LOG.search(line)]
         if self.counts["harm_location"]:  # `backup verify` reports that damage to the nodes
             alarms = [line for line in alarms if "backup_damaged" not in line]
         require(not alarms, "nodes logged:\n" + "\n".join(alarms[:10]))

@@ -353,6 +353,10 @@ class Persistence:
         else:
             self.start_checkpoint()
 
+    def checkpoint_soon(self) -> None:
+        """Make the periodic checkpoint due now."""
+        self._checkpoint_at = clock.now()
+
     def start_checkpoint(self) -> None:
         """Take a checkpoint now, unless one is in progress."""
         if not self._checkpointing:

@@ -5,12 +5,14 @@ Only `read` resolves references: its callers get the staged batches, and never a
 
 from __future__ import annotations
 
+import logging
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 
 from cute_logger.storage.batches.batch import Batch
 from cute_logger.storage.batches.segment_reference import is_reference, rebase_batch, source_of
+from cute_logger.storage.deleted_files import restore_folder
 from cute_logger.storage.errors import DamagedBatch
 from cute_logger.storage.filesystem import FileSystem, OsFileSystem
 from cute_logger.storage.folder.ballast import BallastFiles
@@ -26,6 +28,8 @@ from ...runtime.descriptors import descriptor_shares
 from ...state.disk_backlog import UnwrittenChanges
 from .holds import Holds
 from .local_extent import LocalExtent, fetch_boundaries
+
+logger = logging.getLogger(__name__)
 
 _CONFIG = LogConfig(segment_bytes_max=POSITION_MAX)
 """No size limit: apply decides when a segment is sealed."""
@@ -298,6 +302,7 @@ class StreamFiles:
 
     def checkpoint_sync_steps(self, states: dict[int, LogState]) -> Iterator[None]:
         """Capture all logs, yielding between steps; then add their states to `states`."""
+        yield from self._restore_deleted_steps()
         waiting = deque(sorted(self._uncaptured))
         while waiting:
             cost_max = self._files.sync_cost + STEP_SYNC_COST
@@ -311,6 +316,25 @@ class StreamFiles:
         self._files.check_syncs()
         states.update(self._captured)
         self._captured = {}
+
+    def _restore_deleted_steps(self) -> Iterator[None]:
+        """Write the open segments again that another program has deleted, yielding between steps.
+
+        Writes and fsyncs of such a file succeed, but do not make its records durable.
+        """
+        restore_folder(self._files, self._folder.streams_folder)
+        for count, store in enumerate(self._files.open_stores(), 1):
+            try:
+                if self._files.restore_if_deleted(store):
+                    logger.error(
+                        "a segment was deleted: wrote it again", extra={"path": store.path}
+                    )
+                    yield
+            except OSError as error:
+                facts = {"path": store.path, "error": str(error)}
+                logger.error("a segment was deleted, and cannot be written again", extra=facts)
+            if count % STEP_LOGS == 0:
+                yield
 
     def _sync_all_for_checkpoint(self, stream_ids: Iterable[int]) -> None:
         with self._files.batched_syncs():

@@ -8,7 +8,9 @@ import signal
 from contextlib import suppress
 
 from cute_logger.client import OutcomeUnknown
+from cute_logger.storage.folder.node_mark import decode_mark
 
+from ..model import expect
 from ..run import OPERATIONS, Run, operation
 from .appends import fill_segments
 from .streams import trim
@@ -42,6 +44,29 @@ async def restart_all(run: Run) -> None:
     run.kill(*run.cluster.http)
     run.cluster.start()
     await run.leader()
+
+
+@operation(weight=0.2)
+async def delete_write_ahead_logs(run: Run) -> None:
+    """Delete the log of every running node, go on, and restart all: none may lose its data."""
+    cluster = run.cluster
+    identities = {node: cluster.data_of(node) / "node" for node in cluster.http}
+
+    def disk_ids() -> dict[str, str]:
+        return {node: decode_mark(path.read_bytes()).disk_id for node, path in identities.items()}
+
+    await run.leader()
+    before = disk_ids()
+    for node in cluster.http:
+        for path in cluster.data_of(node).glob("wal/*.wal"):
+            path.unlink(missing_ok=True)
+    await fill_segments(run)
+    await run.read_metrics(*cluster.http)
+    cluster.stop()
+    run.kill(*cluster.http)
+    cluster.start()
+    await run.leader()
+    expect("disk ids after the deletion of the logs", disk_ids(), before)
 
 
 @operation()

@@ -1,0 +1,41 @@
+"""Rescue of a file that another program has deleted while this process has it open."""
+
+from __future__ import annotations
+
+import posixpath
+from contextlib import suppress
+
+from .filesystem import File, FileSystem
+
+_NEW_SUFFIX = ".new"
+"""The suffix of an unfinished copy. Recovery removes such files."""
+_COPY_BYTES = 1024 * 1024
+
+
+def restore_folder(files: FileSystem, folder: str) -> None:
+    """Create `folder` again if it was deleted, unless its parent is gone too."""
+    parent = posixpath.dirname(folder) or "."
+    if not files.exists(folder) and files.exists(parent):
+        files.make_folder(folder)
+        files.sync_folder(parent)
+
+
+def copy_to_name(files: FileSystem, source: File, size: int, path: str) -> File:
+    """Give `path` the first `size` bytes of `source`, atomically, and return the open copy.
+
+    The caller must sync the folder. Raises OSError, and then leaves no file behind.
+    """
+    restore_folder(files, posixpath.dirname(path))
+    new_path = path + _NEW_SUFFIX
+    copy = files.open(new_path, create=True)
+    try:
+        for start in range(0, size, _COPY_BYTES):
+            copy.write_at(start, [source.read_at(start, min(_COPY_BYTES, size - start))])
+        copy.sync()
+        files.rename(new_path, path)
+    except OSError:
+        copy.close()
+        with suppress(FileNotFoundError):
+            files.remove(new_path)
+        raise
+    return copy
