@@ -10,7 +10,7 @@ from ..runtime import clock
 from .applying import Applier
 from .context import RaftContext
 from .elections import Elections
-from .fatal import Fatal
+from .fatal import CommitConflict, Fatal
 from .members import decode_config
 from .messages import Alive, AppendEntries, AppendReply, CommitNotice, SnapshotOffer
 from .upstream import FOLLOWER, MEMBERS, Peer
@@ -63,9 +63,13 @@ class Follower:
             self._reply(node, message, self._wal.last_index + 1, success=False)
             return
         if message.prev_index < journal.base_index:
-            # Entries up to the base index are committed, so they are known to match.
-            entries = entries[journal.base_index - message.prev_index :]
+            # Entries up to the base index are committed, so they must match.
+            skipped = entries[: journal.base_index - message.prev_index]
+            last_term = skipped[-1].term if skipped else message.prev_term
+            self._check_committed(node, message.prev_index + len(skipped), last_term)
+            entries = entries[len(skipped) :]
         elif journal.term_at(message.prev_index) != message.prev_term:
+            self._check_committed(node, message.prev_index, message.prev_term)
             self._reply(node, message, self._matching_index() + 1, success=False)
             return
         # 3 and 4. Delete conflicting entries, and append the new ones.
@@ -117,13 +121,29 @@ class Follower:
             return
         first = new[0].index
         if first <= self._wal.last_index:
-            if first <= self._raft.commit_index:
-                raise Fatal(f"{node.id} tried to overwrite committed entry {first}")
+            self._check_committed(node, first, new[0].term)
             if first <= self._members.bootstrap_index:
                 raise Fatal(f"{node.id} tried to overwrite this cluster's bootstrap entry")
+            facts = {"leader": node.id, "first": first, "last": self._wal.last_index}
+            logger.info("discarding entries that the leader does not have", extra=facts)
             journal.truncate(first)
         journal.extend(new)
         self._update_members(first, new)
+
+    def _check_committed(self, node: Peer, index: int, term: int) -> None:
+        """Raise CommitConflict if the leader's entry `index` of `term` contradicts a committed one.
+
+        Raft rules that out, unless a voter has lost what it acknowledged but kept its disk id.
+        """
+        if index > self._raft.commit_index:
+            return
+        journal = self._journal
+        if index < journal.base_index:
+            is_conflict = term > journal.term_at(journal.base_index)  # terms never decrease
+        else:
+            is_conflict = term != journal.term_at(index)
+        if is_conflict:
+            raise CommitConflict(node.id, index)
 
     def _update_members(self, first: int, new: list[Entry]) -> None:
         """Update the members after the log has changed from Raft index `first` on."""
@@ -197,6 +217,7 @@ class Follower:
             return
         if offer.index <= self._raft.commit_index:
             # Entries that are committed here are in the leader's log too.
+            self._check_committed(node, offer.index, offer.index_term)
             self._reply(node, offer, self._raft.commit_index + 1, success=True)
             return
         self._context.snapshots.receive(node.id, offer)

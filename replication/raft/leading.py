@@ -253,7 +253,7 @@ class Replicator:
         progress.rewound_at = self._context.sequence
         reported = reply.next_index - 1
         if reported < progress.acked and reply.sequence == progress.sequence:
-            # The end of its log was corrupted, and its recovery took that for a torn write.
+            # Its disk was rolled back, or its recovery took a corrupted end for a torn write.
             logger.error(
                 "a follower lost acknowledged entries",
                 extra={"peer": node.id, "acked": progress.acked, "has": reported},
