@@ -24,7 +24,15 @@ from ..errors import (
 )
 from ..model.cluster_status import NodeStatus
 from ..raft.core import NO_MAJORITY, RaftCore
-from ..raft.members import VOTER, Config, cancel_hint, with_drained, with_member, without_member
+from ..raft.members import (
+    VOTER,
+    Config,
+    cancel_hint,
+    with_address_vacated,
+    with_drained,
+    with_member,
+    without_member,
+)
 from ..state.level_checks import describe_absent_member
 from .status import Status
 from .writes import Writes
@@ -85,6 +93,12 @@ class Members:
                 detail = f"{node} is still running at another address, {address_text(announced)}"
                 raise MembershipConflict(detail, node=node)
 
+        def plan(config: Config) -> Config:
+            running = self._running_addresses()
+            if running.get(node) == address:
+                config = with_address_vacated(config, node, running)
+            return with_member(config, node, address, as_voter=as_voter)
+
         def is_done(config: Config) -> bool:
             member = config.get(node)
             return (
@@ -96,7 +110,7 @@ class Members:
         try:
             await self._run(
                 ("add", node, address, as_voter),
-                lambda old: with_member(old, node, address, as_voter=as_voter),
+                plan,
                 is_done,
                 timeout_s,
             )
@@ -252,6 +266,15 @@ class Members:
                     node=node,
                 )
             await asyncio.sleep(POLL_S)
+
+    def _running_addresses(self) -> dict[str, Address]:
+        """Return the Raft address in the settings of each member that is running."""
+        addresses = {}
+        for member in self._core.members.newest.members:
+            is_running = member.id == self._core.node_id or self._is_alive(member.id)
+            if is_running and (address := self._status.announced_address(member.id)):
+                addresses[member.id] = address
+        return addresses
 
     def _is_alive(self, node: str) -> bool:
         seen_s = self._core.last_seen_s(node)

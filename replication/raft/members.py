@@ -134,6 +134,26 @@ def with_member(config: Config, node: str, address: tuple[str, int], *, as_voter
     return config.put(changed)
 
 
+def with_address_vacated(
+    config: Config, node: str, announced: Mapping[str, tuple[str, int]]
+) -> Config:
+    """Return `config` with `node` at its `announced` address, and those in its way at theirs.
+
+    Members that have swapped addresses can only move together. `announced` has the addresses at
+    which members run. Returns `config` itself if a member in the way is not known to have moved.
+    """
+    holders = {member.address: member for member in config.members}
+    moved = config
+    member = config.get(node)
+    while member is not None and member.id in announced:
+        del holders[member.address]
+        host, port = announced[member.id]
+        moved = moved.put(msgspec.structs.replace(member, host=host, port=port))
+        member = holders.get((host, port))
+    addresses = {member.address for member in moved.members}
+    return moved if len(addresses) == len(moved.members) else config
+
+
 def cancel_hint(node: str, address: tuple[str, int]) -> str:
     """Return instructions for cancelling a promotion that does not finish."""
     return f"`cute cluster add {node} {address_text(address)} --role learner` cancels its promotion"
