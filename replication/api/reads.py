@@ -27,6 +27,7 @@ from ..model.partitions import partition_name, partitions_of
 from ..model.types import ReadResult, Receipt, StreamConfig, StreamInfo
 from ..raft.core import RaftCore
 from ..raft.fence import why_fenced
+from ..runtime.shared_poll import SharedPoll
 from ..state.batch_cache import from_offset
 from ..state.duplicates import receipt
 from ..state.stream import Stream, describe
@@ -64,6 +65,7 @@ class Reads(BatchReads):
         self.decoder = Decoder(lambda: self._machine.cache)
         self._core: RaftCore
         self._is_closed = False
+        self._leader_poll = SharedPoll(self._is_leader_wait_over, _RETRY_S)
         self.scans = ScanSlots(lambda: self._core.journal.last_index, self)
         self.short_scans = ScanSlots(lambda: self._core.journal.last_index, self)
         """The queues of tails and index hits, which must not wait behind long scans."""
@@ -399,9 +401,14 @@ class Reads(BatchReads):
                 raise NoLeader(why_fenced(self._core.members.fenced_by))
             left_s = deadline - loop.time()
             await asyncio.sleep(min(_RETRY_S, left_s))
-            if left_s <= _RETRY_S:
+            if left_s <= _RETRY_S or not await self._leader_poll.wait(deadline - loop.time()):
                 raise NoLeader("timed out waiting for a leader to confirm the read")
         return index
+
+    def _is_leader_wait_over(self) -> bool:
+        """Return whether there is a leader to ask, or a reason to refuse a waiting read."""
+        is_fenced = self._core.members.fenced_by is not None
+        return self._core.leader_id() is not None or is_fenced
 
     async def _request_read_index(self, deadline: float) -> int | None:
         """Return the leader's commit index; None without a leader, or at `deadline`."""

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
 from collections.abc import Mapping
 from itertools import islice
 
@@ -20,12 +18,14 @@ from ..raft.core import RaftCore
 from ..raft.fence import why_fenced
 from ..raft.members import Member
 from ..runtime import clock
+from ..runtime.shared_poll import SharedPoll
 from ..transport.peers import Peers
 from .backups import ARCHIVE, ARCHIVE_GAPS, BACKUPS, UNCONFIRMED, VERIFIED, VERIFY_FAILURES
 from .limits import limit_usage
 from .reads import lag_ms
 
 STREAMS_SAMPLED = 100
+_POLL_S = 0.01
 FORWARD_FAULT_S = 60.0
 LIMITS_S = 2.0
 """Minimum interval between two measurements of the limits' use.
@@ -46,6 +46,8 @@ class Status:
         self._peers = peers
         self._engine: Engine
         self._core: RaftCore
+        self._leader_poll = SharedPoll(lambda: self.leader_id is not None, _POLL_S)
+        self._start_poll = SharedPoll(lambda: self.is_started or bool(self.fenced_by), _POLL_S)
         self._limits: list[LimitUse] = []
         self._check_at = 0.0
         self._totals = (0, 0)
@@ -136,10 +138,7 @@ class Status:
 
     async def wait_leader(self, timeout_s: float) -> str | None:
         """Return the leader's id, waiting up to `timeout_s` for one; None if there is none."""
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(timeout_s):
-                while self.leader_id is None:
-                    await asyncio.sleep(0.01)
+        await self._leader_poll.wait(timeout_s)
         return self.leader_id
 
     @property
@@ -155,6 +154,10 @@ class Status:
         A new cluster must also have its id, which comes with its feature level.
         """
         return self._core.synced and self._engine.machine.cluster_id is not None
+
+    async def wait_started(self, timeout_s: float) -> None:
+        """Wait up to `timeout_s` until this node `is_started`, or is fenced."""
+        await self._start_poll.wait(timeout_s)
 
     @property
     def ready(self) -> bool:
@@ -195,6 +198,11 @@ class Status:
             return self._config.address
         hello = self._peers.hellos.get(node)
         return hello.raft if hello is not None else None
+
+    @property
+    def member_ids(self) -> list[str]:
+        """The ids of all members; much cheaper than `cluster`."""
+        return [member.id for member in self._core.members.newest.members]
 
     @property
     def rack(self) -> str | None:

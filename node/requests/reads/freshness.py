@@ -50,7 +50,10 @@ async def wait_started(context: Context) -> None:
             while not (context.has_caught_up or context.fenced_by):
                 if context.replica and 0 < context.replica.status.listening_s <= _BOOTSTRAP_S:
                     timeout.reschedule(asyncio.get_running_loop().time() + _START_S)
-                await asyncio.sleep(_POLL_S)
+                if context.replica is None or context.replica.status.listening_s:
+                    await asyncio.sleep(_POLL_S)
+                else:
+                    await context.replica.status.wait_started(_START_S)
 
 
 async def wait_for_index(context: Context, index: int) -> None:
