@@ -27,7 +27,12 @@ NODE_FAULTS: Final = {
     "kill-all": 1,
 }
 """The number of times that each fault occurs in one shuffled cycle."""
-SETTINGS: Final = ("--election-timeout-min=1s", "--election-timeout-max=2s", "--check-quorum=2s")
+SETTINGS: Final = (
+    "--election-timeout-min=1s",
+    "--election-timeout-max=2s",
+    "--check-quorum=2s",
+    "--append-period=250ms",
+)
 """Timeouts with which starved nodes keep a leader, while most freezes still cause an election."""
 
 

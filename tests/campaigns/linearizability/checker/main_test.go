@@ -71,6 +71,12 @@ func TestAccepted(t *testing.T) {
 				resent(unknown).ends("record_too_large"),
 			alter(200), read("a"),
 		},
+		"new stream refuses a stored append": {
+			hasID("1"),
+			call("produce", Arguments{Keys: []string{"a"}, StreamID: "1"}, Result{}).
+				resent(ok).ends("condition_failed").slow(),
+			read("a"), remove, create,
+		},
 		"resent trim loses its stream": {
 			produce("a"), trim.resent(ok).ends("unknown_stream").slow(), read(), remove,
 		},

@@ -47,8 +47,10 @@ func (c *Call) mayRepeat() bool {
 
 // mayLandLate reports whether an abandoned attempt of an append may be stored at any time: in another
 // stream of the same name, which lacks its sequence or key, or once the size limit was raised.
+// With a stream id, that other stream can only be the deleted one whose successor refused the retry.
 func (c *Call) mayLandLate() bool {
-	isUnprotected := c.Arguments.StreamID == "" || c.Outcome == "record_too_large"
+	isUnprotected := c.Arguments.StreamID == "" || c.Outcome == "record_too_large" ||
+		c.Outcome == "condition_failed"
 	return c.Operation == "produce" && isUnprotected && len(c.abandonedAttempts()) > 0
 }
 
