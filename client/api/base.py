@@ -114,7 +114,7 @@ class Calls:
     ) -> dict[str, wire.Parameter]:
         """Return the query parameters that say how up to date a node must be to serve a read.
 
-        `after` is a session token, by default this client's own.
+        `after` is an index from the caller. The call's `Freshness` adds the session token.
         """
         for name, value in (("max_lag_ms", max_lag_ms), ("after", after)):
             if value is not None:

@@ -210,7 +210,7 @@ class GroupCalls(TermCalls):
         With `stream`, only the groups that read that partition, with their positions in it and on
         patterns that match it. Nodes before 0.6.0 refuse that with InvalidRequest.
         """
-        query = self._consistency_params() | ({"uncommitted": 1} if uncommitted else {})
+        query: dict[str, wire.Parameter] = {"uncommitted": 1} if uncommitted else {}
         if stream is not None:
             query["stream"] = checked_stream(stream)
         call = Call(

@@ -44,7 +44,7 @@ class JobCalls(GroupCalls, DeadLetterCalls):
         found: list[JobInfo] = []
         while left:
             count = min(left, PAGE_JOBS)
-            query = {**self._consistency_params(), "offset": offset, "limit": count}
+            query = {"offset": offset, "limit": count}
             call = Call.read(path, query, Freshness(checked_min_index(after)))
             page = await self._caller.call(call, attempts, jobs_from)
             found += page

@@ -12,13 +12,14 @@ from dataclasses import dataclass
 from msgspec.structs import replace
 
 from ...common.units import MiB
-from ..errors import SessionLost, UnknownStream
+from ..errors import OffsetTrimmed, SessionLost, UnknownStream
 from ..models.streams import Page
 from ..partitions import warn_of_partitions
 from ..protocol.batches import Cut, decode_batches
 from ..protocol.frames import PageHead
 from ..transport.caller import ClusterCaller
 from ..transport.framed import Subscription
+from ..transport.freshness import SESSION
 
 _UNPACKED_BYTES_MAX = 4 * MiB
 """Limit on the decompressed size of one page. Nodes size pushed pages by their stored bytes, so the
@@ -83,10 +84,11 @@ class PushedPages:
 
     async def _next_pushed_page(self, offset: int | None) -> Page | None:
         """Return the pushed page at `offset`, subscribing first if necessary; None if no
-        subscription can be opened at the preferred node.
+        subscription can be opened at the preferred node, or if that lags behind the session.
         """
         session = self._caller.session
         after = 0
+        preferred_index = session.index_to_prefer(SESSION) if self._seen is None else 0
         try:
             if self._subscription is None or offset is None or offset != self._next_offset:
                 self.close()
@@ -99,6 +101,9 @@ class PushedPages:
             head, batches = self._rest or await self._caller.subscriptions.next_page(
                 self._subscription, after
             )
+            if head.index < preferred_index:
+                self.close()
+                return None
             warn_of_partitions(self.stream, head.partitions, self._caller.partitioned)
             page = _decode_page(self.stream, head, batches)
             self._rest = None
@@ -112,6 +117,11 @@ class PushedPages:
         except UnknownStream:
             self.close()
             return None  # the poll reports whether another stream has taken the name
+        except OffsetTrimmed:
+            self.close()
+            if preferred_index:
+                return None  # the node may still have a stream that this client has replaced
+            raise
         except BaseException:
             self.close()
             raise

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from ..protocol import wire
 from .framed_pool import FramedAppend
@@ -79,3 +79,11 @@ class Call:
     @property
     def is_linearizable(self) -> bool:
         return self.query.get("consistency") == "linearizable"
+
+    def with_remaining_wait(self, seconds: float) -> Call:
+        """Return the call for another attempt: a long poll waits once, not at each node."""
+        if not self.query.get("wait_ms"):
+            return self
+        wait_s = max(0.0, seconds)
+        query = {**self.query, "wait_ms": int(wait_s * 1000) or None}
+        return replace(self, query=query, wait_s=wait_s)

@@ -263,6 +263,8 @@ class Connections:
         cluster = attempts.cluster or self._session.cluster
         if cluster is not None:
             headers[wire.CLUSTER_HEADER] = cluster
+        if attempts.preference is not None:
+            headers[wire.PREFER_INDEX_HEADER] = attempts.preference.header(monotonic())
         method, address, body = call.method, call.path + wire.build_query(query), call.body
         if method == "QUERY" or (method == "GET" and len(address) > wire.ADDRESS_BYTES_MAX):
             method, address, body = "QUERY", call.path, wire.build_query(query)[1:].encode()

@@ -28,6 +28,7 @@ from ..errors import (
     Throttled,
 )
 from .call import Call
+from .freshness import Preference
 from .proxies import is_from_proxy
 from .trust import join_reasons
 
@@ -64,6 +65,7 @@ class Attempts:
     """Id of the only cluster that may apply the call, because it issued the call's producer id or
     lease; None if any cluster may.
     """
+    preference: Preference | None = None
 
     def remaining_s(self, now: float) -> float:
         return max(0.0, self.deadline - now)

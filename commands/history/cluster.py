@@ -17,7 +17,7 @@ from cute_logger.client.models.streams import stream_info_from, streams_from
 from cute_logger.client.partitions import EXPECTED_MAX
 from cute_logger.client.protocol import wire
 from cute_logger.client.transport.call import Call
-from cute_logger.client.transport.freshness import NO_SESSION
+from cute_logger.client.transport.freshness import Freshness
 
 T = TypeVar("T")
 
@@ -62,7 +62,7 @@ class Cluster(NodePages):
         return await self._get(stream_info_from, "streams", name)
 
     async def streams(self) -> list[StreamInfo]:
-        call = Call.read(wire.build_path("v1", "streams"), freshness=NO_SESSION)
+        call = Call.read(wire.build_path("v1", "streams"), freshness=Freshness(session="preferred"))
         return await self._caller.call(call, self._new_attempts(None), streams_from)
 
     async def indexes(self, stream: str) -> dict[str, str]:

@@ -188,6 +188,8 @@ def _request_headers(route: Route) -> Iterator[str]:
     if route.query is not None:
         if issubclass(route.query, StreamQuery):
             yield "Cute-Stream-Id"
+        if issubclass(route.query, LevelQuery):
+            yield "Cute-Prefer-Index"
         yield "Cute-Cluster"
     yield "Cute-Request-Id"
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from dataclasses import replace
 from time import monotonic
 
@@ -16,10 +17,12 @@ from cute_logger.client.transport.caller import ClusterCaller
 from cute_logger.client.transport.endpoints import Endpoints, Probe
 from cute_logger.client.transport.failures import NotSent
 from cute_logger.client.transport.freshness import NO_SESSION, SESSION, Freshness
+from cute_logger.client.transport.http import HttpResponse
 from cute_logger.client.transport.retry import Attempts
 from cute_logger.client.transport.selection import (
     candidates,
 )
+from cute_logger.client.transport.session import Session
 from support.routing import (
     BALANCER,
     N1,
@@ -79,6 +82,7 @@ async def test_token_beyond_the_log_starts_a_new_session() -> None:
     calls.session.feature_level = 9
     await calls.call(READ, refused(503, "not_caught_up", log_end=8), ok())
     assert [request.query.get("after") for request in calls.sent] == ["9", None]
+    assert calls.session.token == calls.session.preferred_index == 0
     assert calls.session.feature_level == calls.endpoints.term == 0
     assert not calls.endpoints.has_applied(N2, 9)
 
@@ -128,3 +132,87 @@ async def test_child_of_a_fork_continues_with_a_copy() -> None:
     await child.call(READ, NotSent(), ok())
     assert (child.sent[1].node, child.sent[1].query) == (N2, {"after": "5"})
     assert candidates(parent.endpoints) == [N1, N2, N3]
+
+
+def preferences(calls: ScriptedCalls) -> list[tuple[int, ...]]:
+    """Return the preferred index and the wait in ms of each request."""
+    values = [request.headers.get("Cute-Prefer-Index", "") for request in calls.sent]
+    return [tuple(map(int, value.split())) for value in values]
+
+
+@pytest.mark.parametrize(
+    ("freshness", "after_append", "after_trim"),
+    [
+        (SESSION, 0, 7),
+        (Freshness(3), 0, 7),
+        (Freshness(after=0), 0, 0),
+        (Freshness(session="preferred"), 5, 7),
+        (Freshness(after=3, session="in_query"), 0, 7),
+        (NO_SESSION, 0, 0),
+        (None, 0, 0),
+    ],
+)
+def test_index_that_a_read_prefers(
+    freshness: Freshness | None, after_append: int, after_trim: int
+) -> None:
+    session = Session()
+    session.advance(5)
+    assert session.index_to_prefer(freshness) == after_append
+    session.observe(7)
+    session.observe(6)
+    session.waive(6)
+    assert session.index_to_prefer(freshness) == after_trim
+    assert replace(session, is_strict=True).index_to_prefer(freshness) == 0
+
+
+@pytest.mark.parametrize("call", [READ, WRITE])
+async def test_default_client_prefers_every_state_that_it_has_seen(call: Call) -> None:
+    calls = ScriptedCalls(topology())
+    await calls.call(call, ok(index=5))
+    await calls.call(Call("GET", "/v1/cluster", leader_first=True), ok(index=6))
+    await calls.call(READ, ok(index=5))
+    ((index, _),) = preferences(calls)
+    assert index == calls.session.token == 5
+    assert calls.sent[0].query == {}
+    await calls.call(Call.read("/", {}, Freshness(1)), ok(index=7))
+    assert calls.session.index == 7, "a read with an index makes its state required"
+
+
+async def test_attempts_share_one_short_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+    calls = ScriptedCalls(topology())
+    calls.session.observe(5)
+    await calls.call(READ, lambda: asyncio.sleep(0.06, refused(503, "not_ready")), ok())
+    assert preferences(calls)[1][1] <= 850
+    monkeypatch.setattr("cute_logger.client.transport.caller.PREFERRED_S", 3600)
+    await calls.call(READ, timeout_s=600)
+    assert 200_000 < preferences(calls)[0][1] <= 300_000
+
+
+@pytest.fixture
+def patient(monkeypatch: pytest.MonkeyPatch) -> ScriptedCalls:
+    """A client that has seen index 5, and has time for all repetitions of a read."""
+    monkeypatch.setattr("cute_logger.client.transport.caller.PREFERRED_S", DEADLINE_S)
+    monkeypatch.setattr("cute_logger.client.transport.caller.REPEAT_PAUSES_S", (0, 0))
+    calls = ScriptedCalls(topology())
+    calls.session.observe(5)
+    return calls
+
+
+@pytest.mark.parametrize("stale", [ok(index=4), refused(404, "unknown_stream", index=4)])
+async def test_stale_read_is_repeated(patient: ScriptedCalls, stale: HttpResponse) -> None:
+    assert await patient.call(READ, stale, stale, ok("fresh", index=5)) == "fresh"
+    assert patient.nodes == [N1] * 3
+
+
+async def test_read_is_not_repeated_after_its_wait(
+    patient: ScriptedCalls, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("cute_logger.client.transport.caller.PREFERRED_S", 0)
+    assert await patient.call(READ, ok("stale", index=4), ok(index=5)) == "stale"
+
+
+async def test_stale_response_is_the_last_resort(patient: ScriptedCalls) -> None:
+    assert await patient.call(READ, ok("stale", index=4), NotSent()) == "stale"
+    await patient.call(READ, ok(index=4))
+    assert preferences(patient) == [()]
+    assert patient.session.token == 5

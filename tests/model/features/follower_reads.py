@@ -4,13 +4,17 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from time import monotonic
 
 from cute_logger.client import AsyncClient
+from cute_logger.client.internal import caller_of
 
 from ..model import expect
 from ..run import DEADLINE_S, Run, observer, operation
 
 READS = 19
+PROMPT_S = 0.2
+"""Duration of a call below which it cannot have given up its wait for a lagging node."""
 
 
 @observer
@@ -43,3 +47,20 @@ async def read_own_writes(run: Run) -> None:
         expect("the end for the writer", page.high_watermark, partition.end)
     info = await run.log.stream(partition.name, after=receipt.index)
     expect("the end in the description", info.high_watermark, partition.end)
+
+
+@operation(is_retried=True)
+async def describe_own_write_at_another_node(run: Run) -> None:
+    """Append without `read_from`, and change the node, as a load balancer would."""
+    partition = await run.partition()
+    contents = run.some(partition)[:3]
+    records = [content.record() for content in contents]
+    key = f"described-write-{len(run.steps)}-{partition.end}"
+    async with AsyncClient(run.cluster.urls, timeout=DEADLINE_S / 2) as log:
+        receipt = await log.produce(partition.name, records, idempotency_key=key)
+        run.model.acknowledge(partition, contents, receipt)
+        caller_of(log).switch_node()
+        began = monotonic()
+        info = await log.stream(partition.name)
+        if monotonic() - began < PROMPT_S:
+            expect("the end in the description", info.high_watermark, partition.end)
