@@ -53,6 +53,7 @@ class BackupCalls(Calls):
             self._headers,
             wait_s=CHECKPOINT_S,
             affinity=holder,
+            is_costly=True,
             freshness=freshness,
         )
         return await self._caller.call(call, self._new_attempts(None, CHECKPOINT_S), bytes)

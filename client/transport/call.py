@@ -55,6 +55,8 @@ class Call:
     """True for a read whose callers can continue on a calling thread after the response."""
     affinity: Affinity | None = None
     """The series that the request belongs to, if one node should serve all of it."""
+    is_costly: bool = False
+    """True for a read that is expected to take long, and so is never hedged."""
     freshness: Freshness | None = None
     """The demands of a read that any node can serve, and to which `read_from` applies; None for
     every other call.
@@ -75,6 +77,12 @@ class Call:
     def given_index(self) -> int:
         """The Raft index for which the node must wait, apart from the session token; else 0."""
         return 0 if self.freshness is None else self.freshness.given_index
+
+    @property
+    def may_be_hedged(self) -> bool:
+        """True if copies of the request may be in flight at several nodes."""
+        is_read = self.freshness is not None or self.method == "GET"
+        return is_read and not (self.affinity or self.is_costly)
 
     @property
     def is_linearizable(self) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import ssl
 from collections.abc import Awaitable
+from functools import partial
 from time import monotonic
 from typing import TypeAlias, TypeVar
 
@@ -16,16 +17,18 @@ from ..errors import (
 )
 from ..protocol import wire
 from ..protocol.frames import ProblemResponse
+from . import selection
 from .call import Call
-from .direct import BATCH_BYTES_MAX, DirectConnection, DirectPool, DirectReads
+from .direct import BATCH_BYTES_MAX, DirectConnection, DirectHttp, DirectPool, DirectReads
 from .endpoints import Endpoints
-from .failures import NoResponse
+from .failures import NoResponse, NotSent
 from .framed import error_from_frame
 from .framed_pool import FramedPool, FramedResponse
+from .hedging import HedgedRead, Hedging
 from .http import HttpPool, HttpResponse, build_response, parse_destination
 from .leader_watch import LAG_S, WAITED_S, LeaderWatch, Waiting
 from .lifetime import Lifetime
-from .retry import Attempts
+from .retry import Attempts, is_conclusive
 from .session import Session
 
 ATTEMPT_S = 10.0
@@ -64,23 +67,34 @@ class Connections:
         self.framed = FramedPool(trust, token)
         self._direct = DirectPool(trust, token, DirectConnection)
         self._direct_reads = DirectReads(trust)
+        self._hedging = Hedging(self._responds)
 
     def send(self, call: Call, node: str, attempts: Attempts) -> Awaitable[Response]:
         """Send one attempt to `node`, and return its response.
 
         Raises NotSent, NoResponse, BatchTooLarge; ClientUnusable after `close`.
         """
+        if not call.writes:
+            self._hedging.budget.record_read()
         if self._lifetime.is_off_loop():
             return self._request_directly(call, node, attempts)
-        return self._watched(self._request(call, node, attempts), call, node)
+        return self._watched(self._request(call, node, attempts), call, node, attempts)
 
     async def _watched(
-        self, request: Awaitable[T], call: Call, node: str, sent: tuple[float, int] | None = None
-    ) -> T:
+        self,
+        request: Awaitable[T],
+        call: Call,
+        node: str,
+        attempts: Attempts,
+        *,
+        sent: tuple[float, int] | None = None,
+        direct: DirectHttp | None = None,
+    ) -> T | HttpResponse:
         """Await `request`; if `call` is idempotent, let `LeaderWatch` abort the wait when `node`
-        appears to be stuck. Raises NotSent, NoResponse.
+        appears to be stuck. A hedged read may return a copy's response. Raises NotSent, NoResponse.
 
-        `sent` is the time and the known term at which the request was sent, if it already is.
+        `sent` is the time and the known term at which the request was sent, if it already is, and
+        `direct` is such a read's connection.
         """
         if not call.repeatable:
             return await request
@@ -91,8 +105,9 @@ class Connections:
         reasons: list[str] = []
 
         def abandon(reason: str) -> None:
-            reasons.append(reason)
-            task.cancel()
+            if not reasons:
+                reasons.append(reason)
+                task.cancel()
 
         is_held = call.wait_s > 0 and not call.writes
         waiting = Waiting(node, began + call.wait_s, term, call.writes, abandon, is_held)
@@ -101,17 +116,59 @@ class Connections:
             waiting.needs_leader_index = call.is_linearizable
             self._watch.watch_for_lag(waiting, max(self._session.index, call.given_index), began)
         self._watch.begin(waiting)
+        hedged = None
+        if not call.writes and selection.may_be_balancer(self._endpoints, node):
+            hedged = self._hedge(call, attempts, waiting, direct)
         try:
             return await request
         except asyncio.CancelledError:
             if not reasons or task.cancelling() > cancellations + 1:
                 raise
+            if hedged is not None and hedged.response is not None:
+                return hedged.response
             self.framed.drop_if_silent(node, began)
             raise NoResponse(*reasons) from None
         finally:
             self._watch.end(waiting)
+            if hedged is not None:
+                self._hedging.end(hedged)
             if reasons:
                 task.uncancel()
+
+    def _hedge(
+        self, call: Call, attempts: Attempts, waiting: Waiting, direct: DirectHttp | None
+    ) -> HedgedRead | None:
+        """Have the attempt copied if it stays silent; return None if the call allows no copies."""
+        if not call.may_be_hedged:
+            return None
+
+        def is_receiving() -> bool:
+            return self._http.is_receiving(attempts) or bool(direct and direct.is_receiving())
+
+        # Other calls than long polls have a `wait_s` only as an allowance for a slow response.
+        since = waiting.since if call.query.get("wait_ms") else waiting.since - call.wait_s
+        send_copy = partial(self._send_copy, call, waiting.node, attempts)
+        read = HedgedRead(waiting.node, since, send_copy, is_receiving, waiting.give_up)
+        self._hedging.begin(read)
+        return read
+
+    async def _send_copy(self, call: Call, node: str, attempts: Attempts) -> HttpResponse | None:
+        """Send a read again; return the response if it is final, and from a fit node.
+
+        The connection is new, because a TCP balancer may have bound idle ones to the silent node.
+        """
+        call = call.with_remaining_wait(0)
+        try:
+            response = await self.send_http(call, node, attempts, reuses_connection=False)
+        except (NotSent, NoResponse, ClientUnusable):
+            return None
+        if wire.UNFIT_HEADER in response.headers or not is_conclusive(response.failure()):
+            return None
+        return response if self._session.accepts_cluster(response.cluster) else None
+
+    async def _responds(self, node: str, timeout_s: float) -> bool:
+        probe = Call("GET", wire.build_path("v1", "cluster"))
+        return await self._send_copy(probe, node, Attempts(monotonic() + timeout_s)) is not None
 
     async def _request_directly(self, call: Call, node: str, attempts: Attempts) -> Response:
         """Send `call` from the calling thread if the direct connection can take it, and otherwise
@@ -130,9 +187,9 @@ class Connections:
         if response is None:
             if is_direct and self.framed.is_open(node, cluster):
                 self._direct.open_soon(node)
-            return await self._watched(self._request(call, node, attempts), call, node)
+            return await self._watched(self._request(call, node, attempts), call, node, attempts)
         if self._must_forward(response.failure()):
-            return await self._watched(self.send_http(call, node, attempts), call, node)
+            return await self._watched(self.send_http(call, node, attempts), call, node, attempts)
         return response
 
     async def _read_directly(
@@ -158,7 +215,12 @@ class Connections:
             if received is None:
                 await self._lifetime.switch_to_loop()
                 late = connection.response(timeout_s)
-                received = await self._watched(late, call, node, (began, term))
+                outcome = await self._watched(
+                    late, call, node, attempts, sent=(began, term), direct=connection
+                )
+                if isinstance(outcome, HttpResponse):
+                    return outcome
+                received = outcome
         finally:
             pool.release(connection)
         if received.status == 429 and not received.is_persistent:
@@ -170,7 +232,7 @@ class Connections:
     async def _read_on_loop(self, call: Call, node: str, attempts: Attempts) -> HttpResponse:
         """Send a read that no direct connection could take. Raises NotSent, NoResponse."""
         await self._lifetime.switch_to_loop()
-        response = await self._watched(self.send_http(call, node, attempts), call, node)
+        response = await self._watched(self.send_http(call, node, attempts), call, node, attempts)
         await self._direct_reads.record_miss(node, self._endpoints.urls)
         return response
 
@@ -201,7 +263,9 @@ class Connections:
                     raise NoResponse(error.detail) from None
                 try:
                     late = connection.response(timeout_s)
-                    response = await self._watched(late, call, node, (began, term))
+                    outcome = await self._watched(late, call, node, attempts, sent=(began, term))
+                    assert not isinstance(outcome, HttpResponse)  # only reads are hedged
+                    response = outcome
                 except NoResponse:
                     self.framed.drop_if_silent(node, began)  # the retry would use that one
                     raise
@@ -273,13 +337,22 @@ class Connections:
             headers["Content-Type"] = call.content_type
         return method, address, headers, body
 
-    async def send_http(self, call: Call, node: str, attempts: Attempts) -> HttpResponse:
+    async def send_http(
+        self, call: Call, node: str, attempts: Attempts, *, reuses_connection: bool = True
+    ) -> HttpResponse:
         """Send `call` from the event loop, unwatched. Raises NotSent, NoResponse."""
         timeout_s = self._timeout_s(call, attempts)
         method, address, headers, body = self._http_request(call, attempts, timeout_s)
         url = self._endpoints.with_password(node)
         response = await self._http.request(
-            method, url, address, headers=headers, body=body, timeout_s=timeout_s
+            method,
+            url,
+            address,
+            headers=headers,
+            body=body,
+            timeout_s=timeout_s,
+            reuses_connection=reuses_connection,
+            owner=attempts,
         )
         self._endpoints.record_fitness(node, response.headers.get(wire.UNFIT_HEADER))
         return response
@@ -289,6 +362,7 @@ class Connections:
         return self._http.is_waiting(path)
 
     async def close(self) -> None:
+        self._hedging.close()
         await self._direct.close()
         await self._direct_reads.close()
         await self.framed.close()

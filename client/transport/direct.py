@@ -242,6 +242,10 @@ class DirectHttp(DirectSocket[ResponseParser]):
         except NoResponse:
             return False
 
+    def is_receiving(self) -> bool:
+        """Return whether a response has begun to arrive."""
+        return self._response is not None and bool(self._response.status)
+
     def read(self, request: bytes, wait_s: float) -> ResponseParser | None:
         """Send a request and return its response; None if that takes longer than `wait_s`, or the
         socket is full. Raises NoResponse.

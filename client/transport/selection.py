@@ -130,3 +130,9 @@ def fitter_than(endpoints: Endpoints, url: str) -> list[str]:
 
 def has_other_fit_node(endpoints: Endpoints, url: str) -> bool:
     return any(node.is_fit and node.url != url for node in [*endpoints.by_url.values()])
+
+
+def may_be_balancer(endpoints: Endpoints, url: str) -> bool:
+    """Return whether `url` is not known as the address of exactly one of several members."""
+    advertised = [*endpoints.members.values()]
+    return len(advertised) < 2 or advertised.count(url) != 1

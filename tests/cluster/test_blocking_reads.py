@@ -18,9 +18,7 @@ DEADLINE_S = 60
 async def test_direct_reads_follow_read_from_and_leave_a_frozen_node(
     cluster: ProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(
-        connections, "ATTEMPT_S", 2 * DEADLINE_S
-    )  # only the leader watch ends a wait
+    monkeypatch.setattr(connections, "ATTEMPT_S", 2 * DEADLINE_S)  # only the watch ends a wait
     monkeypatch.setattr(endpoints, "FAR_S", DEADLINE_S)
     send, used = DirectHttp.read, []
 

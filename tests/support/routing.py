@@ -80,8 +80,10 @@ def refused(status: int, code: str, index: int = 0, **facts: object) -> HttpResp
 @dataclass
 class Sent:
     node: str
+    path: str
     query: dict[str, str]
     headers: dict[str, str]
+    reuses_connection: bool
 
 
 Step = HttpResponse | Exception | Callable[[], Awaitable[HttpResponse]]
@@ -107,6 +109,10 @@ class ScriptedCalls(HttpPool):
     def nodes(self) -> list[str]:
         return [request.node for request in self.sent]
 
+    @property
+    def paths(self) -> list[str]:
+        return [request.path for request in self.sent]
+
     async def call(self, call: Call, *steps: Step, timeout_s: float = DEADLINE_S) -> Any:
         """Make a call, whose requests end with `steps` in order. The last step repeats."""
         self.sent.clear()
@@ -115,7 +121,10 @@ class ScriptedCalls(HttpPool):
         return await self.caller.call(call, self.attempts, lambda body: body)
 
     async def request(self, method: str, node: str, target: str, **rest: Any) -> HttpResponse:
-        self.sent.append(Sent(node, dict(parse_qsl(target.partition("?")[2])), rest["headers"]))
+        path, _, query = target.partition("?")
+        self.sent.append(
+            Sent(node, path, dict(parse_qsl(query)), rest["headers"], rest["reuses_connection"])
+        )
         step = self.steps.pop(0) if len(self.steps) > 1 else self.steps[0]
         if isinstance(step, Exception):
             raise step
