@@ -23,7 +23,7 @@ CERTIFICATE_WARNING_S = 30.0
 SHORT_WAIT_S = 5.0
 """Time left of a call below which its error comes soon enough without that warning."""
 _LOW_LEVEL = ("runs an older build", "the cluster does not support")
-"""The texts by which all releases refuse a feature that the cluster's feature level lacks."""
+"""The texts of a refusal for a low feature level. Nodes before 0.10.0 give it no `reason`."""
 
 
 class RetryWarnings:
@@ -46,7 +46,8 @@ class RetryWarnings:
         is_due = monotonic() >= self._level_warned_at + LEVEL_WARNING_S
         if not (is_due and isinstance(refusal, NotReady) and attempts.rounds >= LEVEL_ROUNDS):
             return
-        if any(text in refusal.detail for text in _LOW_LEVEL):
+        has_reason = refusal.facts.get("reason") == "feature_level"
+        if has_reason or any(text in refusal.detail for text in _LOW_LEVEL):
             self._level_warned_at = monotonic()
             left_s = attempts.remaining_s(monotonic())
             _log.warning("retrying for up to %.0f s: %s", left_s, refusal.detail)

@@ -22,5 +22,7 @@ def check_level(machine: StateMachine, level: int, feature: str) -> None:
     if machine.feature_level >= level:
         return
     if (cause := describe_absent_member(machine)) is not None:
-        raise NotReady(f"the cluster does not support {feature} yet: {cause}")
-    raise NotReady(f"a cluster member runs an older build that does not support {feature}")
+        detail = f"the cluster does not support {feature} yet: {cause}"
+    else:
+        detail = f"a cluster member runs an older build that does not support {feature}"
+    raise NotReady(detail, reason="feature_level")

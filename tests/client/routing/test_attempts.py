@@ -15,6 +15,7 @@ from cute_logger.client.errors import (
     DiskFull,
     Forbidden,
     NoLeader,
+    NotReady,
     OutcomeUnknown,
     ShuttingDown,
     UnknownStream,
@@ -29,6 +30,7 @@ from cute_logger.client.transport.http import HttpResponse
 from cute_logger.client.transport.leader_watch import Waiting
 from cute_logger.client.transport.proxies import proxy_refusal
 from cute_logger.client.transport.retry import Attempts, Retries
+from cute_logger.client.transport.retry_warnings import RetryWarnings
 from cute_logger.client.transport.selection import (
     candidates,
 )
@@ -274,3 +276,23 @@ async def test_watch_is_given_what_each_attempt_waits_for() -> None:
     facts = [(each.index, each.needs_leader_index, each.is_held, each.writes) for each in watched]
     assert facts == [(5, True, True, False), (7, False, True, False), (0, False, False, True)]
     assert watched[2].since > monotonic()
+
+
+@pytest.mark.parametrize(
+    ("refusal", "warnings"),
+    [
+        (NotReady("any text", facts={"reason": "feature_level"}), 1),
+        (NotReady("a member runs an older build"), 1),
+        (NotReady("any text"), 0),
+    ],
+)
+def test_low_feature_level_is_logged_once_after_four_rounds(
+    refusal: NotReady, warnings: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    retries = Retries(WRITE, Attempts(0.0), 0.0)
+    retries.record_failure(N1, refusal)
+    log = RetryWarnings(has_ca=False)
+    for expected in 0, 0, 0, warnings, warnings:
+        retries.begin_round(0.0)
+        log.log_cause(retries)
+        assert len(caplog.records) == expected
