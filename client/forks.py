@@ -42,6 +42,12 @@ def notice_fork() -> None:
             _run_hooks()
 
 
+def current_process_id() -> int:
+    """Return the id of this process, mostly without a system call."""
+    notice_fork()
+    return _owner
+
+
 def _run_hooks() -> None:
     global _owner
     pid = process_id()

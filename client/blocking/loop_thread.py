@@ -30,7 +30,7 @@ from ..native import (
 from ..platforms import acquire_interruptibly
 from ..transport.lifetime import Lifetime
 from .client_loop import ClientLoop
-from .uwsgi import warn_of_options
+from .uwsgi import prepare_for_uwsgi
 from .waiting import Latch, run_shielded
 
 _log = logging.getLogger("cute_logger.client.loop_thread")  # the released name
@@ -274,7 +274,7 @@ class _Runner:
 
     def _start(self) -> _LoopAndThread:
         """Start a loop on a thread. Raises RuntimeError or OSError; the next call tries again."""
-        warn_of_options()
+        prepare_for_uwsgi()
         loop = ClientLoop()
         unclaimed = {loop: True}  # the thread that removes the loop closes it
 

@@ -1,4 +1,4 @@
-"""Warnings about options of uWSGI under which a client's thread cannot work."""
+"""Preparing a client's thread for uWSGI, and warning of options under which it cannot work."""
 
 from __future__ import annotations
 
@@ -6,17 +6,21 @@ import sys
 from collections.abc import Iterator
 from typing import Any, Final
 
+from ..protocol.batches import import_decoders
 from .stderr import write_line
 
 _FALSE: Final = (b"false", b"off", b"no", b"n", b"0")
 _reported: Final[set[str]] = set()
 
 
-def warn_of_options() -> None:
-    """Print each problem once, if this process belongs to uWSGI."""
+def prepare_for_uwsgi() -> None:
+    """Call this before a thread starts. Under uWSGI, it prints each problem once."""
     uwsgi = sys.modules.get("uwsgi")
     if not hasattr(uwsgi, "has_threads"):  # a program may have its own module of that name
         return
+    if _will_fork(uwsgi):
+        # Its fork does not wait for the thread's imports, whose locks a worker would find held.
+        import_decoders()
     for problem in _problems(uwsgi):
         if problem not in _reported:
             _reported.add(problem)
@@ -34,6 +38,12 @@ def _problems(uwsgi: Any) -> Iterator[str]:
             "a client is in use before uWSGI forks, so a worker can hang at its start: "
             "start uWSGI with --lazy-apps or --py-call-uwsgi-fork-hooks"
         )
+    if _is_set(uwsgi, "max-requests") and _has_unsafe_thread_exit(uwsgi):
+        yield (
+            "with --max-requests and --threads, a worker of this uWSGI ends without exit hooks and "
+            "drops its buffered records: upgrade uWSGI, or use a producer's flush() and "
+            "LogHandler(wait=True)"
+        )
     for option in ("skip-atexit", "skip-atexit-teardown"):
         if _is_set(uwsgi, option):
             yield (
@@ -50,6 +60,11 @@ def _will_fork(uwsgi: Any) -> bool:
     if any(hasattr(uwsgi, name) and getattr(uwsgi, name)() for name in helpers):
         return False
     return getattr(uwsgi, "numproc", 0) != 1 or bool(uwsgi.masterpid())
+
+
+def _has_unsafe_thread_exit(uwsgi: Any) -> bool:
+    has_several = _is_set(uwsgi, "threads") and uwsgi.opt["threads"] != b"1"
+    return has_several and uwsgi.version_info < (2, 0, 27)
 
 
 def _is_set(uwsgi: Any, option: str) -> bool:

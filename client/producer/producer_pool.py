@@ -26,6 +26,7 @@ from ..errors import (
     SessionLost,
     Throttled,
 )
+from ..forks import current_process_id
 from ..models.streams import Receipt
 from ..transport.lifetime import Lifetime
 from ..transport.retry import Attempts, refusal_or_unknown
@@ -63,6 +64,12 @@ class RegisteredProducer:
     different producer.
     """
     _sequences: dict[str, int] = field(default_factory=dict)
+    _process: int = field(default_factory=current_process_id)
+
+    @property
+    def is_inherited(self) -> bool:
+        """True in the child of a fork, whose appends could pass for duplicates of the parent's."""
+        return self._process != current_process_id()
 
     @property
     def is_full(self) -> bool:
@@ -164,6 +171,7 @@ class ProducerPool:
 
     def _take_idle_producer(self) -> RegisteredProducer | None:
         try:
-            return self._free.pop()  # in one step: a calling thread takes from it too
+            producer = self._free.pop()  # in one step: a calling thread takes from it too
         except IndexError:
             return None
+        return None if producer.is_inherited else producer

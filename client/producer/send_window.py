@@ -131,6 +131,8 @@ class SendWindow:
         await self._abandon(OutcomeUnknown("the producer was closed before a response arrived"))
 
     async def _fill_window(self) -> None:
+        if self._producer is not None and self._producer.is_inherited and not self._flights:
+            self._producer = None
         while self._queue and len(self._flights) < self._in_flight:
             if self._producer is None and not await self._register_producer():
                 continue

@@ -14,8 +14,9 @@ from weakref import WeakSet
 from aiohappyeyeballs import AddrInfoType, start_connection
 
 from ...common.platforms import enable_keepalive
+from ..forks import after_fork
 from ..native import is_patched, unpatched_attribute
-from ..platforms import has_hung_up, register_at_fork
+from ..platforms import has_hung_up
 
 CONNECT_TIMEOUT_S: Final = 2.0
 NEXT_ADDRESS_S: Final = 0.25
@@ -86,7 +87,12 @@ async def _resolve_host(host: str, port: int) -> Sequence[AddrInfoType]:
     """Resolve `host`, without a time limit: resolvers wait 5 s for a dead name server before they
     ask the next.
     """
-    return await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
+    loop = asyncio.get_running_loop()
+    if loop in _inherited_loops:
+        # Its executor would leave the work to a thread that stayed in the parent.
+        return socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+    _loops.add(loop)
+    return await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
 
 
 async def _connect_to_one(addresses: Sequence[AddrInfoType]) -> socket.socket:
@@ -98,6 +104,9 @@ async def _connect_to_one(addresses: Sequence[AddrInfoType]) -> socket.socket:
 
 
 _sockets: Final[WeakSet[socket.socket]] = WeakSet()
+_loops: Final[WeakSet[asyncio.AbstractEventLoop]] = WeakSet()
+"""The event loops that have resolved a name."""
+_inherited_loops: Final[WeakSet[asyncio.AbstractEventLoop]] = WeakSet()
 
 
 def _new_socket(address: AddrInfoType) -> socket.socket:
@@ -115,10 +124,11 @@ def _release_in_child() -> None:
     """
     descriptors = [each.fileno() for each in _sockets if each.fileno() >= 0]
     _sockets.clear()
+    _inherited_loops.update(_loops)
     if descriptors:
         with open(os.devnull, "rb") as null:
             for descriptor in descriptors:
                 os.dup2(null.fileno(), descriptor, inheritable=False)
 
 
-register_at_fork(after_in_child=_release_in_child)
+after_fork(_release_in_child)

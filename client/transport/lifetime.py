@@ -8,6 +8,7 @@ from contextlib import suppress
 from types import coroutine
 
 from ..errors import ClientUnusable
+from ..forks import notice_fork
 from ..native import thread_id
 
 
@@ -36,13 +37,22 @@ class Lifetime:
 
     def check_loop(self) -> asyncio.AbstractEventLoop:
         """Return the running event loop. Raises ClientUnusable if it is not the client's."""
-        loop = asyncio.get_running_loop()
+        notice_fork()
+        try:
+            loop = asyncio.get_running_loop()
+        except RuntimeError:
+            raise ClientUnusable(
+                "no running event loop: AsyncClient needs asyncio. "
+                "Under trio, call a Client through trio.to_thread.run_sync"
+            ) from None
         if self.loop is None:
             self.loop = loop
         elif self.loop is not loop:
             raise ClientUnusable(
                 "this client was used on another event loop, or before a fork: "
-                "each asyncio.run and each process needs a client of its own"
+                "each asyncio.run and each process needs a client of its own. "
+                "Async views of Flask, or of Django under WSGI, get a new loop for each request: "
+                "use Client there"
             )
         return loop
 

@@ -93,6 +93,22 @@ def test_any_first_use_notices_a_fork_without_hooks(remote: ScriptedNode, before
     assert sorted(remote.values) == sorted(expected)
 
 
+def test_async_client_reconnects_on_an_inherited_event_loop(remote: ScriptedNode) -> None:
+    program = """
+        loop, own = asyncio.new_event_loop(), AsyncClient(url)
+        batching = own.producer("s")
+        async def append():
+            await own.produce("s", "same"); await (await batching.send("same"))
+        loop.run_until_complete(append())
+        for _ in range(2):
+            if os.fork() == 0:
+                loop.run_until_complete(append()); os._exit(0)
+            os.wait()
+    """
+    run(remote, program)
+    assert remote.values == [b"same"] * 6
+
+
 # --- the end of a process
 
 

@@ -80,15 +80,15 @@ def test_celery_stores_everything(host) -> None:
 @pytest.mark.usefixtures("redis")
 def test_rq_stores_everything_if_its_jobs_wait(host) -> None:
     pytest.importorskip("rq")
-    host.variables["SHOP"] = "early wait"
+    host.variables["SHOP"] = "wait"
     host.run_script("""
         import os, sys, redis, rq, shop
         queue = rq.Queue(connection=redis.from_url(os.environ["REDIS_URL"]))
         for name in sys.argv[1:]:
             queue.enqueue(shop.visit, name)
-        rq.Worker([queue], connection=queue.connection).work(burst=True)
     """)
-    host.check_visits()
+    host.start(sys.executable, "-m", "rq.cli", "worker", "--url", host.variables["REDIS_URL"])
+    host.wait_for_visits()
 
 
 @pytest.mark.parametrize(("detaches", "options"), [(True, "early wait"), (False, "")])

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 import sys
+from contextlib import suppress
 
 import pytest
 
@@ -21,8 +22,17 @@ pytestmark = pytest.mark.skipif(UWSGI is None, reason="needs a uWSGI for this ve
 def serve(host, options: str) -> None:
     common = "--master --processes 2 --module shop --need-app --disable-logging"
     # SIGTERM lets the workers finish their requests.
-    stop = ("--hook-master-start", "unix_signal:15 gracefully_kill_them_all")
-    host.serve(UWSGI, "--http-socket", host.address, *common.split(), *stop, *options.split())
+    hooks = ["--hook-master-start", "unix_signal:15 gracefully_kill_them_all"]
+    hooks += ["--hook-accepting", "exec:echo >> accepting"]
+    (host.folder / "accepting").touch()
+    host.serve(UWSGI, "--http-socket", host.address, *common.split(), *hooks, *options.split())
+
+
+def stop(host) -> None:
+    """Stop the server once its workers are ready; one that is still loading misses the signal."""
+    accepting = host.folder / "accepting"
+    until_blocking(lambda: accepting.stat().st_size >= host.output.count("spawned uWSGI worker"))
+    host.stop()
 
 
 @pytest.mark.parametrize(
@@ -39,16 +49,29 @@ def test_recommended_options_store_everything_without_a_warning(host, options: s
     serve(host, options)
     host.visit()
     host.wait_for_visits(["logged"])  # while the workers are idle
-    host.stop()
+    stop(host)
     host.check_visits()
     assert "cute_logger" not in host.output
     assert "un-acquired lock" not in host.output
 
 
+def test_worker_works_after_a_fork_during_the_first_log_line(host) -> None:
+    (host.folder / "hasty.py").write_text(
+        "import sys, time\n"
+        "from shop import application, logger\n"
+        "logger.info('starting')\n"
+        "while 'crc32c' not in sys.modules: time.sleep(0.0005)\n"
+    )
+    serve(host, f"{FORK_HOOKS} --module hasty")
+    host.visit()
+    host.wait_for_visits(["produced", "logged"])
+    until_blocking(lambda: host.stored("logged", "starting") == ("starting",))
+
+
 def test_default_fork_works_if_the_client_is_first_used_in_a_worker(host) -> None:
     serve(host, "--enable-threads")
     host.visit()
-    host.stop()
+    stop(host)
     host.check_visits()
     assert "cute_logger" not in host.output
 
@@ -71,12 +94,22 @@ def test_missing_threads_are_reported(host) -> None:
 @pytest.mark.beyond_sample
 @pytest.mark.parametrize("remedy", ["", "wait"])
 @pytest.mark.parametrize(
-    "options", ["--max-requests 3", "--max-requests 5 --threads 4", "--skip-atexit-teardown"]
+    "options",
+    [
+        "--max-requests 12",
+        "--max-requests 12 --threads 4 --worker-reload-mercy 10",
+        "--skip-atexit-teardown",
+    ],
 )
 def test_worker_that_ends_sends_its_records_or_has_warned(host, options: str, remedy: str) -> None:
     host.variables["SHOP"] = remedy
-    serve(host, f"{RECOMMENDED} --min-worker-lifetime 0 {options}")
-    host.visit(at_once=1)
-    host.stop()
+    serve(host, f"{RECOMMENDED} --processes 1 --min-worker-lifetime 0 {options}")
+    served = set()
+    for name in host.visitors:
+        with suppress(ConnectionError):  # older versions drop a request as a worker ends
+            host.open(name).close()
+            served.add(name)
+    stop(host)
+    assert len(served) > 12
     if remedy or "drops its buffered records" not in host.output:
-        host.check_visits()
+        assert served <= {*host.stored("sent")} & {*host.stored("logged")}
