@@ -453,6 +453,3 @@ def add_failure(error: BaseException, failure: CuteError) -> None:
         error.add_note(f"Also, records sent earlier were refused or lost: {failure}")
     if isinstance(error, asyncio.CancelledError | GeneratorExit):  # their notes are never printed
         _log.error("records sent before a cancellation were refused or lost: %s", failure)
-
-
-_log_unclosed_producers = open_producers.report_unclosed  # for the simulator

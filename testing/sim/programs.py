@@ -15,7 +15,7 @@ from types import FrameType, ModuleType
 from typing import Any, Final, Protocol
 
 from ...client import sync_client
-from ...client.producer import producer
+from ...client.producer import open_producers
 from .applications import is_application
 from .calls import in_flight
 from .system import tcp
@@ -251,7 +251,7 @@ def _run_exit_hooks() -> None:
     """Run the exit hooks: the program's, and those that the client registered at its import."""
     run_exit_hooks()
     sync_client._flush_remaining()
-    producer._log_unclosed_producers()
+    open_producers.report_unclosed()
 
 
 def _waiting_frames(fiber: Fiber) -> Iterator[FrameType]:
