@@ -86,5 +86,6 @@ export function useMembers(periodMs = 2_000) {
     await Promise.all(ids.map((id) => askMember(id, signal).catch(() => markOutdated(id))));
     return new Map(ids.filter((id) => told.has(id)).map((id) => [id, told.get(id)]));
   };
-  return usePolled(ask, periodMs, [ids.join()]).data ?? told;
+  // The timeout of one frozen node must not pause the reports of the others.
+  return usePolled(ask, periodMs, [ids.join()], periodMs).data ?? told;
 }

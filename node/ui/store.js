@@ -57,11 +57,11 @@ export function rest(periodMs, signal) {
 }
 
 /**
- * Poll every `periodMs`; restart when one of `inputs` changes.
+ * Poll every `periodMs`; restart when one of `inputs` changes. Slow requests lengthen the pause up to `slowestMs`.
  *
  * Returns the latest result as `data`, and the last request's error as `problem`.
  */
-export function usePolled(ask, periodMs, inputs) {
+export function usePolled(ask, periodMs, inputs, slowestMs = SLOWEST_MS) {
   const [state, setState] = useState({});
   useEffect(() => {
     const stop = new AbortController();
@@ -77,7 +77,7 @@ export function usePolled(ask, periodMs, inputs) {
         }
         if (stop.signal.aborted) return;
         setState((old) => ({ data: old.data, ...next }));
-        const pauseMs = Math.min(SHARE * (performance.now() - began), SLOWEST_MS);
+        const pauseMs = Math.min(SHARE * (performance.now() - began), slowestMs);
         await rest(Math.max(periodMs, pauseMs), stop.signal);
       }
     })();

@@ -86,6 +86,7 @@ async def test_page_shows_each_nodes_reads_and_no_old_rates_without_a_majority(
     cluster.signal(signal.SIGSTOP, leader, other)
     await reads_of(leader).get_by_text("\N{EN DASH}").wait_for()
     await tab.get_by_text("appended \N{EN DASH}").wait_for()
+    await reads_of(reader).get_by_text("0/s", exact=True).wait_for()
     # Requests for the frozen members have timed out by now, which must not discredit this node.
     streams = await tab.evaluate("import('./page/api.js').then((api) => api.get('v1/streams'))")
     assert [stream["name"] for stream in streams["streams"]] == ["s"]
