@@ -90,7 +90,8 @@ def _note_read(fault: RequestFault, call: Call, session_token: int) -> None:
 
 @contextmanager
 def _watch_outcome(fault: RequestFault) -> Iterator[None]:
-    fault.note(Note.CALL_BEGAN)
+    call_id = os.urandom(8).hex()
+    fault.note(Note.CALL_BEGAN, call_id)
     try:
         yield
     except BaseException as error:  # also a cancellation, as by the program's own timeout
@@ -98,6 +99,7 @@ def _watch_outcome(fault: RequestFault) -> Iterator[None]:
         if fault.was_met and not is_created_next:
             fault.note(Note.NOTICED)
         raise
+    fault.note(Note.CALL_SUCCEEDED, call_id)
 
 
 @contextmanager

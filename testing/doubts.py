@@ -59,7 +59,8 @@ def why_unnoticed(
     elif fault.notes(Note.NOTICED):
         return
     elif fault.kind in LOSSES:
-        if not was_program_killed:  # a crash during the retries leaves an unknown outcome too
+        unfinished = fault.notes(Note.CALL_BEGAN) - fault.notes(Note.CALL_SUCCEEDED)
+        if not (unfinished and was_program_killed):  # a crash leaves an unknown outcome too
             yield from _of_loss(fault)
     elif fault.kind == HOLD_BACK:
         yield from _of_hold_back(fault)

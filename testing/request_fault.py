@@ -44,6 +44,8 @@ class Note(StrEnum):
     """The program got the fault's effect, or has guarded against it."""
     CALL_BEGAN = auto()
     """The Python client began a write that concerns the fault; for a moment, in the program."""
+    CALL_SUCCEEDED = auto()
+    """The write with this id has returned its result."""
     BATCH_LOST = auto()
     """A batch with this producer and sequence got an unknown outcome."""
     BATCH_RESENT = auto()

@@ -9,6 +9,7 @@ import os
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass
+from types import FrameType
 from typing import Any, Final
 
 from ...client.async_client import AsyncClient
@@ -44,7 +45,7 @@ def _watch(kind: Any, warn: Callable[[str], None]) -> None:
     def get_attribute(client: Any, name: str) -> Any:
         owner = object.__getattribute__(client, _OWNER)
         is_foreign = owner is not None and kernel.process not in (owner.process, kernel.outside)
-        if is_foreign and not name.startswith("_"):
+        if is_foreign and not name.startswith("_") and not _is_ours(sys._getframe(1)):
             if owner.process is kernel.outside:
                 owner.process = kernel.process
             else:
@@ -69,12 +70,20 @@ def _describe(kind: str, owner: _Owner) -> str:
     )
 
 
+def _package_of(frame: FrameType) -> str:
+    return str(frame.f_globals.get("__name__", "")).partition(".")[0]
+
+
+def _is_ours(frame: FrameType) -> bool:
+    """Return True for this package's code, whose exit hooks look at all processes' producers."""
+    return _package_of(frame) == "cute_logger"
+
+
 def _creating_line() -> str:
     """Return FILE:LINE of the innermost frame outside this package and the standard library."""
-    frame: Any = sys._getframe()
+    frame: FrameType | None = sys._getframe()
     while frame is not None:
-        package = frame.f_globals.get("__name__", "").partition(".")[0]
-        if package != "cute_logger" and package not in sys.stdlib_module_names:
+        if not _is_ours(frame) and _package_of(frame) not in sys.stdlib_module_names:
             return f"{os.path.basename(frame.f_code.co_filename)}:{frame.f_lineno}"
         frame = frame.f_back
     return ""

@@ -60,7 +60,18 @@ def test_early_heal_hides_a_loss(cluster: CuteCluster, log: Client) -> None:
         threads.submit(cluster.client().produce, "orders", "a")
         cluster.wait_until(lambda: len(log.read("orders")) == 2)
         cluster.heal()
+    cluster.run("sleep", "600").kill()
     assert_doubt(cluster, "before heal()")
+
+
+def test_crash_during_the_retries_is_an_unknown_outcome(cluster: CuteCluster, log: Client) -> None:
+    cluster.lose_responses("orders")
+    source = "from cute_logger import Client; Client().produce('orders', 'a')"
+    program = cluster.run(sys.executable, "-c", source)
+    cluster.wait_until(lambda: len(log.read("orders")) == 2)
+    assert_doubt(cluster, "own retries")
+    program.kill()
+    assert_doubt(cluster, None)
 
 
 @pytest.mark.parametrize("protocol", ["python", "http"])
