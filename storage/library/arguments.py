@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import operator
+import math
 from collections.abc import Iterable, Mapping
 from typing import Any
 
@@ -98,13 +98,12 @@ def to_timestamp(timestamp: Any, name: str) -> int:
 
 
 def to_offset(offset: Any, name: str) -> int:
-    """Return a whole number as an int. Raises TypeError."""
-    if isinstance(offset, float) and offset.is_integer():
-        return int(offset)
+    """Return a number such as `end / 2` as an int, rounded down. Raises TypeError."""
     try:
-        return operator.index(offset)
-    except TypeError:
+        rounded: int = math.floor(offset)
+    except (TypeError, ValueError, OverflowError):
         raise TypeError(f"{name}: expected an offset as an int, got {offset!r}") from None
+    return rounded
 
 
 def check_numbers(**numbers: object) -> None:

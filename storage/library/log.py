@@ -235,7 +235,7 @@ class Log(UnguardedLog):
     def mend(self, offset: int, data: bytes) -> tuple[Batch, int]:
         # Damage would look like another writer's change. The copy must fit its neighbours instead.
         def mend_in_place() -> tuple[Batch, int]:
-            if not self._guard.view.has_same_stores():
+            if not self._guard.view.has_same_stores(self._segments):
                 raise self._guard.outdated()
             return UnguardedLog.mend(self, offset, data)
 
@@ -359,7 +359,7 @@ class Log(UnguardedLog):
             if active is not None and not active.has_last_batch():
                 error.add_note("If another object has restored a checkpoint, reopen the log.")
             raise error
-        if guard.view.has_same_stores():
+        if guard.view.has_same_stores(self._segments):
             raise error
         if not guard.files.is_read_only or self._vouched is not None:
             raise guard.outdated() from error

@@ -14,7 +14,7 @@ import time
 
 from ..filesystem import file_size
 from ..log.segment_list import SegmentList
-from ..segments.names import store_names
+from ..segments.names import segment_names, store_names
 from .files import LogFiles
 from .locks import FolderLock
 
@@ -66,7 +66,7 @@ class FolderView:
 
     def is_current(self, segments: SegmentList) -> bool:
         """Return whether the files are still those that `segments` describes."""
-        if not self.has_same_stores():
+        if not self.has_same_stores(segments):
             return False
         if self._newest_path is None:
             return True
@@ -80,8 +80,8 @@ class FolderView:
         newest = segments.newest()
         return newest is None or newest.has_last_batch()
 
-    def has_same_stores(self) -> bool:
-        """Return whether no store was created, replaced or removed.
+    def has_same_stores(self, segments: SegmentList) -> bool:
+        """Return whether no store was created or replaced, and none of `segments` was removed.
 
         The folder's times save the listing, but two changes within one tick leave the same times.
         So they are trusted only after a listing that began a tick after they were first seen.
@@ -90,7 +90,8 @@ class FolderView:
         if self._trusts_stamp and stamp == self._stamp:
             return True
         now = time.monotonic()
-        if self.list_stores() != self.stores:
+        stores = self.list_stores()
+        if stores != self.stores and not self._lacks_only_obsolete(stores, segments):
             return False
         if self.stores and self._lock.file_id(self.stores[-1]) != self._newest_id:
             return False
@@ -99,6 +100,12 @@ class FolderView:
             self._stamp_seen_at = now
         self._trusts_stamp = stamp is not None and now - self._stamp_seen_at > _TICK_S
         return True
+
+    def _lacks_only_obsolete(self, stores: list[str], segments: SegmentList) -> bool:
+        """Return whether the only change is the removal of trimmed or replaced segments."""
+        if stores[-1:] != self.stores[-1:] or not set(stores).issubset(self.stores):
+            return False
+        return set(segments.names()).issubset(segment_names(stores))
 
     def _read_stamp(self) -> tuple[int, int, int] | None:
         if not self._files.is_native:

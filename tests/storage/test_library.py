@@ -111,7 +111,8 @@ def test_text_is_stored_as_bytes_and_dated_now(tmp_path: Path) -> None:
         (lambda log: log.append_records("text"), "a list of records"),
         (lambda log: log.append(b"x"), "append_records"),
         (lambda log: log.append([Record(b"x")]), "append_records"),
-        (lambda log: log.trim(2.5), "expected an offset"),
+        (lambda log: log.trim("2"), "expected an offset"),
+        (lambda log: log.trim(float("nan")), "expected an offset"),
         (lambda log: log.remove_trimmed(5), "LogState"),
         (lambda log: log.compact(tombstones_below="5"), "expected an int"),
     ],
@@ -336,3 +337,24 @@ def test_first_record_is_read_without_the_rest(
         monkeypatch.setattr(os, "pread", lambda *call: lengths.append(call[1]) or pread(*call))
         assert next(log.records(10)).offset == 10
     assert 0 < sum(lengths) < 8192
+
+
+def test_computed_offset_is_rounded_down(tmp_path: Path) -> None:
+    with filled(tmp_path) as log:
+        log.trim(0.79 * log.log_end_offset)
+        assert values(log) == [b"7", b"8", b"9"]
+        assert LogState.from_list(log.sync().to_list()).log_start_offset == 7
+
+
+@pytest.mark.usefixtures("each_lock")
+def test_program_may_archive_the_segments_that_it_has_trimmed(tmp_path: Path) -> None:
+    folder = tmp_path / "log"
+    with filled(folder) as log:
+        log.trim(4)
+        (folder / FIRST).rename(tmp_path / FIRST)
+        log.append_records([b"last"])
+        log.remove_trimmed()
+        assert stored(folder) == values(log)
+        min(folder.glob("*.log")).unlink()
+        with pytest.raises(LogOutdated):
+            log.append_records([b"late"])
