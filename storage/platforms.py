@@ -17,7 +17,7 @@ if sys.platform != "win32":
 BUFFERS_MAX: Final = 1024
 """Most buffers that one system call takes: IOV_MAX of both systems."""
 HAS_BYTE_LOCKS: Final = sys.platform == "linux"
-"""True if `share_byte`, `release_byte` and `is_byte_shared` may be called."""
+"""True if a `LockableByte` may be used."""
 # A Python that was built with old headers lacks these names, and must still take the same locks.
 _F_OFD_GETLK: Final = 36
 _F_OFD_SETLK: Final = 37
@@ -63,25 +63,28 @@ def unlock_file(fd: int) -> None:
     fcntl.flock(fd, fcntl.LOCK_UN)
 
 
-def share_byte(fd: int, position: int) -> None:
-    """Take a shared lock on one byte. It belongs to the open file, not to the process."""
-    _byte_lock(fd, _F_OFD_SETLK, fcntl.F_RDLCK, position)
+class LockableByte:
+    """A position in a file, for shared locks that belong to the open file, not to the process."""
 
+    def __init__(self, position: int) -> None:
+        if HAS_BYTE_LOCKS:
+            self._shared, self._exclusive, self._unlocked = (
+                _BYTE_LOCK.pack(kind, os.SEEK_SET, position, 1, 0)
+                for kind in (fcntl.F_RDLCK, fcntl.F_WRLCK, fcntl.F_UNLCK)
+            )
 
-def release_byte(fd: int, position: int) -> None:
-    """Release the lock of `share_byte`, even if a child process has a copy of the descriptor."""
-    _byte_lock(fd, _F_OFD_SETLK, fcntl.F_UNLCK, position)
+    def share(self, fd: int) -> None:
+        fcntl.fcntl(fd, _F_OFD_SETLK, self._shared)
 
+    def release(self, fd: int) -> None:
+        """Release the lock, even if a child process has a copy of the descriptor."""
+        fcntl.fcntl(fd, _F_OFD_SETLK, self._unlocked)
 
-def is_byte_shared(fd: int, position: int) -> bool:
-    """Return whether another open file has a lock on the byte."""
-    conflict = _byte_lock(fd, _F_OFD_GETLK, fcntl.F_WRLCK, position)
-    kind: int = _BYTE_LOCK.unpack(conflict)[0]
-    return kind != fcntl.F_UNLCK
-
-
-def _byte_lock(fd: int, command: int, kind: int, position: int) -> bytes:
-    return fcntl.fcntl(fd, command, _BYTE_LOCK.pack(kind, os.SEEK_SET, position, 1, 0))
+    def is_shared(self, fd: int) -> bool:
+        """Return whether another open file has a lock on the byte."""
+        conflict = fcntl.fcntl(fd, _F_OFD_GETLK, self._exclusive)
+        kind: int = _BYTE_LOCK.unpack(conflict)[0]
+        return kind != fcntl.F_UNLCK
 
 
 def allocate(file: BinaryIO, size: int, added: int) -> None:

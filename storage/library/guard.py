@@ -69,8 +69,10 @@ class Guard:
             self._lock.release()
 
     def _acquire(self) -> None:
-        deadline = time.monotonic() + WAIT_S
         try:
+            if self._lock.try_acquire():
+                return
+            deadline = time.monotonic() + WAIT_S
             while not self._lock.try_acquire():
                 if time.monotonic() > deadline:
                     reason = (
@@ -79,8 +81,7 @@ class Guard:
                     raise FolderLocked(self._folder, reason)
                 time.sleep(_jitter.uniform(0, _POLL_S))
         except FileNotFoundError:
-            message = f"{self._folder}: the log's folder was moved or removed; open the log again"
-            raise LogOutdated(message) from None
+            raise self.outdated() from None
 
     def recover_if_alone(self, recover: Callable[[], None]) -> None:
         """Call `recover` with the write lock, unless the folder has a writer. Never waits."""
@@ -108,7 +109,10 @@ class Guard:
 
     def is_current(self) -> bool:
         """Return whether nobody else has changed the log. Needs the write lock."""
-        return not self.is_abandoned and self.view.is_current(self.segments)
+        try:
+            return not self.is_abandoned and self.view.is_current(self.segments)
+        except FileNotFoundError:
+            return False
 
     def saving_indexes(self, action: Callable[[], T]) -> T:
         """Call `action`, in which a writer may save indexes. Needs the lock and a current view."""
@@ -136,6 +140,10 @@ class Guard:
             raise self.outdated() from None
 
     def outdated(self) -> LogOutdated:
+        if not self.files.exists(self._folder):
+            return LogOutdated(
+                f"{self._folder}: the log's folder was moved or removed; open the log again"
+            )
         return LogOutdated(
             f"{self._folder}: another Log object or process has changed the log, so this object"
             " is outdated; close it and reopen the log"
@@ -143,8 +151,7 @@ class Guard:
 
     def close(self) -> None:
         self.is_writer = False
-        self._lock.release()  # in case a KeyboardInterrupt has skipped that
-        self._lock.unmark()
+        self._lock.close()
 
     @contextmanager
     def _index_write(self) -> Iterator[None]:
@@ -169,9 +176,8 @@ class Guard:
     def reset_after_fork(self) -> None:
         """Release what the parent's other threads held: they do not exist in the child."""
         self.mutex = threading.RLock()
-        self._lock.forget_after_fork()
         # A daemon closes all descriptors, so the mark's number may soon be another file's.
-        self._lock.unmark()
+        self._lock.close()
         self.files.has_changed_names = True  # the next change then sets a new mark
         self.is_abandoned |= self.is_changing
         self.is_changing = False

@@ -5,7 +5,7 @@
   `open` from repairing the files.
 
 The kernel's locks used here belong to an open file, so closing another descriptor does not release
-them. Each call opens the folder anew, so a parent and its forked child exclude each other too.
+them. A forked child opens the folder anew, so it and its parent exclude each other too.
 """
 
 from __future__ import annotations
@@ -21,18 +21,13 @@ from contextlib import suppress
 
 from ..errors import FolderLocked
 from ..filesystem import FileSystem, take_lock
-from ..platforms import (
-    HAS_BYTE_LOCKS,
-    is_byte_shared,
-    lock_file,
-    release_byte,
-    share_byte,
-    unlock_file,
-)
+from ..platforms import HAS_BYTE_LOCKS, LockableByte, lock_file, unlock_file
 from .files import absolute_prefix
 
-_WRITE_BYTE = 0
-_MARK_BYTE = 1
+_WRITE_BYTE = LockableByte(0)
+_MARK_BYTE = LockableByte(1)
+_MARKS_SHARE = 1 / 8
+"""The share of the process's descriptor limit that marks may use. Further writers have none."""
 _UNSUPPORTED = {
     errno.EINVAL,
     errno.EBADF,
@@ -55,15 +50,16 @@ class FolderLock(ABC):
         """Release the write lock, if this handle has it."""
 
     @abstractmethod
-    def forget_after_fork(self) -> None:
-        """Drop a child's copy of the write lock, without releasing the parent's."""
+    def close(self) -> None:
+        """Drop both locks; in a forked child, only its copies. The handle can be used again."""
 
     @abstractmethod
     def mark(self, newest: str | None) -> None:
-        """Set the writer's mark, until `unmark` or until the handle is garbage-collected."""
+        """Set the writer's mark, until `close` or garbage collection. Needs the write lock."""
 
     @abstractmethod
-    def unmark(self) -> None: ...
+    def is_folder_replaced(self) -> bool:
+        """Return whether the path now names another folder, which these locks may not cover."""
 
     @abstractmethod
     def is_marked(self, newest: str | None) -> bool:
@@ -81,7 +77,7 @@ def lock_for(files: FileSystem, folder: str) -> FolderLock:
         and os.path.isdir(folder)
         and os.access(folder, os.R_OK, effective_ids=True)
     ):
-        if HAS_BYTE_LOCKS and _supports(folder, lambda fd: is_byte_shared(fd, _MARK_BYTE)):
+        if HAS_BYTE_LOCKS and _supports(folder, _MARK_BYTE.is_shared):
             return _ByteLock(folder)
         if _supports(folder, unlock_file):
             return _WholeFileLock(folder)
@@ -105,9 +101,12 @@ class _KernelLock(FolderLock):
     """The descriptors of locks that all processes of the machine see."""
 
     def __init__(self, folder: str) -> None:
-        self._folder = absolute_prefix(folder) + folder
         self._fd = -1
-        self._close_mark: Callable[[], object] | None = None
+        self._pid = 0
+        """The process that opened `_fd`."""
+        self._keeps_fd = False
+        self._folder = absolute_prefix(folder) + folder
+        self._status = os.stat(self._folder)
 
     @abstractmethod
     def _try_lock(self, fd: int) -> bool: ...
@@ -116,7 +115,9 @@ class _KernelLock(FolderLock):
     def _unlock(self, fd: int) -> None: ...
 
     def try_acquire(self) -> bool:
-        if self._fd < 0:
+        if self._fd < 0 or self._pid != os.getpid():  # a fork by C code runs no hook
+            self._close_folder()
+            self._pid = os.getpid()
             self._fd = os.open(self._folder, os.O_RDONLY)
         if self._try_lock(self._fd):
             return True
@@ -124,22 +125,35 @@ class _KernelLock(FolderLock):
         return False
 
     def release(self) -> None:
-        fd, self._fd = self._fd, -1
-        if fd >= 0:
-            try:
-                self._unlock(fd)
-            finally:
-                os.close(fd)
+        if self._fd >= 0:
+            self._unlock(self._fd)
+            if not self._keeps_fd:
+                self._close_folder()
 
-    def forget_after_fork(self) -> None:
+    def close(self) -> None:
+        if self._pid == os.getpid():
+            self.release()  # in case a KeyboardInterrupt has skipped that
+        self._close_folder()
+        _marking.discard(self)
+
+    def __del__(self) -> None:
+        self._close_folder()
+
+    def _close_folder(self) -> None:
+        self._keeps_fd = False
         fd, self._fd = self._fd, -1
         if fd >= 0:
             os.close(fd)
 
-    def unmark(self) -> None:
-        if self._close_mark is not None:
-            self._close_mark()
-            self._close_mark = None
+    def _reserve_mark(self) -> bool:
+        """Return whether the process can spare a descriptor for this handle's mark."""
+        limit = os.sysconf("SC_OPEN_MAX")
+        if limit < 0 or len(_marking) < _MARKS_SHARE * limit:
+            _marking.add(self)
+        return self in _marking
+
+    def is_folder_replaced(self) -> bool:
+        return not os.path.samestat(self._status, os.stat(self._folder))
 
     def file_id(self, newest: str | None) -> int | None:
         if newest is not None:
@@ -148,30 +162,35 @@ class _KernelLock(FolderLock):
         return None
 
 
+_marking = weakref.WeakSet[_KernelLock]()
+"""The handles that may keep a descriptor between calls."""
+
+
 class _ByteLock(_KernelLock):
     """Linux's locks on two bytes of the folder. A program's own `flock` does not conflict."""
 
     def _try_lock(self, fd: int) -> bool:
         # A folder cannot be opened for writing, so it takes only shared locks. Of two contenders
         # that lock first and then look, at least one sees the other and withdraws.
-        share_byte(fd, _WRITE_BYTE)
-        return not is_byte_shared(fd, _WRITE_BYTE)
+        _WRITE_BYTE.share(fd)
+        return not _WRITE_BYTE.is_shared(fd)
 
     def _unlock(self, fd: int) -> None:
-        release_byte(fd, _WRITE_BYTE)
+        _WRITE_BYTE.release(fd)
 
     def mark(self, newest: str | None) -> None:
-        if self._close_mark is None:
-            fd = os.open(self._folder, os.O_RDONLY)
-            self._close_mark = weakref.finalize(self, os.close, fd)
-            share_byte(fd, _MARK_BYTE)
+        if not self._keeps_fd and self._reserve_mark():
+            _MARK_BYTE.share(self._fd)
+            self._keeps_fd = True
 
     def is_marked(self, newest: str | None) -> bool:
-        return is_byte_shared(self._fd, _MARK_BYTE)
+        return _MARK_BYTE.is_shared(self._fd)
 
 
 class _WholeFileLock(_KernelLock):
     """The `flock` of the folder as the write lock, and that of the newest store as the mark."""
+
+    _close_mark: Callable[[], object] | None = None
 
     def _try_lock(self, fd: int) -> bool:
         try:
@@ -183,12 +202,21 @@ class _WholeFileLock(_KernelLock):
     def _unlock(self, fd: int) -> None:
         unlock_file(fd)
 
+    def close(self) -> None:
+        self._unmark()
+        super().close()
+
     def mark(self, newest: str | None) -> None:
-        self.unmark()
-        if self.file_id(newest) is not None:
+        self._unmark()
+        if self.file_id(newest) is not None and self._reserve_mark():
             with suppress(FolderLocked):  # another program's lock has the effect of a mark
                 lock = take_lock(f"{self._folder}/{newest}", os.O_RDONLY, is_shared=True)
                 self._close_mark = weakref.finalize(self, lock.close)
+
+    def _unmark(self) -> None:
+        if self._close_mark is not None:
+            self._close_mark()
+            self._close_mark = None
 
     def is_marked(self, newest: str | None) -> bool:
         if self.file_id(newest) is None:
@@ -232,8 +260,9 @@ class _ProcessLock(FolderLock):
             self._is_held = False
             self._shared.mutex.release()
 
-    def forget_after_fork(self) -> None:
+    def close(self) -> None:
         self.release()
+        self._shared.marks.discard(self)
 
     def mark(self, newest: str | None) -> None:
         self._shared.marks.add(self)
@@ -241,8 +270,8 @@ class _ProcessLock(FolderLock):
             self._shared.newest = newest
             self._shared.file_id += 1
 
-    def unmark(self) -> None:
-        self._shared.marks.discard(self)
+    def is_folder_replaced(self) -> bool:
+        return False
 
     def is_marked(self, newest: str | None) -> bool:
         return bool(self._shared.marks)

@@ -11,12 +11,17 @@ from __future__ import annotations
 
 import os
 import time
+from contextlib import suppress
+from typing import TypeAlias
 
 from ..filesystem import file_size
 from ..log.segment_list import SegmentList
 from ..segments.names import segment_names, store_names
 from .files import LogFiles
 from .locks import FolderLock
+
+_Stamp: TypeAlias = tuple[int, int, int]
+"""A folder's inode, modification time and change time."""
 
 _TICK_S = 0.05
 """An upper bound of the step of a file system's clock, if its times have fractions of a second."""
@@ -32,17 +37,20 @@ class FolderView:
         self._newest_id: int | None = None
         self._files = files
         self._folder = folder
+        self._path = files.resolve(folder)
         self._lock = lock
-        self._stamp: tuple[int, int, int] | None = None
-        """The folder's inode and times when its names were last found unchanged."""
+        self._stamp: _Stamp | None = None
+        """The folder's stamp when its names were last found unchanged."""
         self._stamp_seen_at = 0.0
         self._trusts_stamp = False
+        self._sets_stamps = False
 
     def capture(self, *, is_writer: bool) -> None:
         """Record the current stores. A writer has the write lock, and gets its mark here."""
         self._files.has_changed_names = False
-        self._stamp = None
+        self._sets_stamps = is_writer and self._files.is_native
         self._trusts_stamp = False
+        self._stamp = self._set_unique_stamp()
         self.stores = self.list_stores() if is_writer else self._list_beside_writer()
         newest = self.stores[-1] if self.stores else None
         if is_writer:
@@ -50,6 +58,7 @@ class FolderView:
         self._newest_id = self._lock.file_id(newest)
         self._newest_path = f"{self._folder}/{newest}" if newest else None
         self.newest_size = file_size(self._files, self._newest_path) if self._newest_path else 0
+        self._trusts_stamp = self._stamp is not None and not self._lock.is_folder_replaced()
 
     def list_stores(self) -> list[str]:
         return store_names(self._files.listdir(self._folder))
@@ -84,17 +93,25 @@ class FolderView:
         """Return whether no store was created or replaced, and none of `segments` was removed.
 
         The folder's times save the listing, but two changes within one tick leave the same times.
-        So they are trusted only after a listing that began a tick after they were first seen.
+        So they are trusted only after a listing that began a tick after they were first seen, or
+        after this object made them unique.
         """
         stamp = self._read_stamp()
         if self._trusts_stamp and stamp == self._stamp:
             return True
+        if self._lock.is_folder_replaced():
+            return False
         now = time.monotonic()
+        unique_stamp = self._set_unique_stamp()
         stores = self.list_stores()
         if stores != self.stores and not self._lacks_only_obsolete(stores, segments):
             return False
         if self.stores and self._lock.file_id(self.stores[-1]) != self._newest_id:
             return False
+        if unique_stamp is not None:
+            self._stamp = unique_stamp
+            self._trusts_stamp = True
+            return True
         if stamp != self._stamp:
             self._stamp = stamp
             self._stamp_seen_at = now
@@ -107,10 +124,26 @@ class FolderView:
             return False
         return set(segments.names()).issubset(segment_names(stores))
 
-    def _read_stamp(self) -> tuple[int, int, int] | None:
+    def _set_unique_stamp(self) -> _Stamp | None:
+        """Date the folder one tick back, to a nanosecond that no later change can give it.
+
+        Returns None unless this is a writer that owns the folder, and the time is stored exactly.
+        """
+        if not self._sets_stamps:
+            return None
+        past_ns = (time.time_ns() - int(_TICK_S * 10**9)) | 1  # no coarser clock has odd times
+        with suppress(OSError):
+            os.utime(self._path, ns=(past_ns, past_ns))
+            stamp = self._read_stamp()
+            if stamp is not None and stamp[1] == past_ns:
+                return stamp
+        self._sets_stamps = False  # further attempts would keep the times from ever being trusted
+        return None
+
+    def _read_stamp(self) -> _Stamp | None:
         if not self._files.is_native:
             return None
-        status = os.stat(self._files.resolve(self._folder))
+        status = os.stat(self._path)
         if status.st_mtime_ns % 10**9 == 0:
             return None
         return status.st_ino, status.st_mtime_ns, status.st_ctime_ns

@@ -8,6 +8,7 @@ import time
 import uuid
 from pathlib import Path
 from types import MappingProxyType
+from unittest.mock import Mock
 
 import pytest
 
@@ -358,3 +359,43 @@ def test_program_may_archive_the_segments_that_it_has_trimmed(tmp_path: Path) ->
         min(folder.glob("*.log")).unlink()
         with pytest.raises(LogOutdated):
             log.append_records([b"late"])
+
+
+def test_folder_that_was_replaced_takes_no_more_records(tmp_path: Path) -> None:
+    folder = tmp_path / "log"
+    with filled(folder) as log:
+        old = folder.rename(tmp_path / "old")
+        folder.mkdir()
+        for path in old.iterdir():
+            path.rename(folder / path.name)
+        with pytest.raises(LogOutdated):
+            log.append_records([b"under the lock of the old folder"])
+
+
+def test_appends_neither_open_nor_list_the_folder(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with filled(tmp_path) as log:
+        log.roll(begins=True)
+        with monkeypatch.context() as patch:
+            patch.delattr(os, "listdir")
+            if locks.HAS_BYTE_LOCKS:
+                patch.delattr(os, "open")
+            log.append_records([b"a"])
+            log.append_records([b"b"])
+        assert values(log, 10) == [b"a", b"b"]
+
+
+@pytest.mark.parametrize("owns_folder", [True, False])
+def test_roll_within_one_tick_of_the_clock_is_a_change(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, owns_folder: bool
+) -> None:
+    if not owns_folder:
+        monkeypatch.setattr(os, "utime", Mock(side_effect=PermissionError))
+    for _ in range(5):
+        with Log.open(tmp_path) as old:
+            old.append_records([b"a"])
+            old.append_records([b"b"])
+            (tmp_path / f"{old.log_end_offset:020d}.log").touch()
+            with pytest.raises(LogOutdated):
+                old.append_records([b"into a sealed segment"])

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import ctypes
 import multiprocessing
 import os
+import resource
 import signal
 import subprocess
 import sys
@@ -17,7 +19,7 @@ from pathlib import Path
 import pytest
 
 from cute_logger.storage import FolderLocked, Log, LogConfig, LogMisuse, LogOutdated, Record
-from cute_logger.storage.filesystem import OsFile
+from cute_logger.storage.filesystem import OS_FILES, OsFile
 from cute_logger.storage.library import guard, locks
 from support.extent import extent
 
@@ -267,3 +269,51 @@ def test_reader_needs_no_write_permission(tmp_path: Path) -> None:
         in_children(read)
     finally:
         tmp_path.chmod(0o700)
+
+
+def test_many_logs_need_about_one_descriptor_each(tmp_path: Path) -> None:
+    def child() -> None:
+        limit = (len(os.listdir("/dev/fd")) + 70) * 8 // 7
+        resource.setrlimit(resource.RLIMIT_NOFILE, (limit, limit))
+        logs = [Log.open(tmp_path / str(number)) for number in range(60)]
+        for log in logs:
+            log.append_records([b"first"])
+        Log.open(tmp_path / "59").append_records([b"second"])
+        with pytest.raises(LogOutdated):
+            logs[59].append_records([b"late"])
+
+    in_children(child)
+
+
+def test_child_forked_by_c_code_does_not_share_the_lock(tmp_path: Path) -> None:
+    def server() -> None:
+        lock = locks.lock_for(OS_FILES, str(tmp_path))
+        assert lock.try_acquire()
+        lock.mark(None)
+        pid = ctypes.PyDLL(None).fork()  # as in uWSGI, no hook of Python runs
+        if not pid:
+            os._exit(lock.try_acquire())
+        assert os.waitpid(pid, 0) == (pid, 0)
+        assert not locks.lock_for(OS_FILES, str(tmp_path)).try_acquire()
+
+    in_children(server)
+
+
+def test_log_is_written_while_the_interpreter_exits(tmp_path: Path) -> None:
+    program = """
+import atexit
+atexit.register(lambda: owner.log.append_records(["atexit"]))
+from cute_logger.storage import Log
+class Owner:
+    def __del__(self):
+        self.log.append_records(["finalizer"])
+        self.log.sync()
+        self.log.close()
+owner = Owner()
+owner.log = Log.open(".")
+"""
+    done = subprocess.run(
+        [sys.executable, "-c", program], cwd=tmp_path, capture_output=True, check=True
+    )
+    assert not done.stderr
+    assert stored(tmp_path) == [b"atexit", b"finalizer"]
