@@ -108,7 +108,7 @@ class Guard:
             self.is_changing = False
 
     def is_current(self) -> bool:
-        """Return whether nobody else has changed the log. Needs the write lock."""
+        """Return whether nobody else has changed the log; only the write lock keeps that true."""
         try:
             return not self.is_abandoned and self.view.is_current(self.segments)
         except FileNotFoundError:

@@ -174,7 +174,17 @@ class Log(UnguardedLog):
             max_timestamp=max([timestamp if own is None else own for own in set(own_times)]),
             chain=self._next_chain,
         )
-        super().append([batch])
+        active = self._segments.continued_by(batch)
+        if active is None:
+            super().append([batch])
+            return batch
+        # Within a segment there is nothing to roll, bridge or trim.
+        try:
+            active.append([batch])
+            self._end_at(active)
+        except BaseException as error:
+            self._failure = error
+            raise
         return batch
 
     def append(self, batches: Sequence[Batch]) -> None:
@@ -255,13 +265,35 @@ class Log(UnguardedLog):
                     return self._sync()
                 if self._vouched is None:  # half an append would make a wrong checkpoint
                     return self._with_all_seams(super().sync())
-            return self._with_write_lock(self._sync)
+            return self._sync_appends() or self._with_write_lock(self._sync)
+
+    def _sync_appends(self) -> LogState | None:
+        """Sync if only this object's appends to the active segment need it; else return None.
+
+        That changes no store, so it needs no write lock, and a signal handler may write meanwhile.
+        Recovery and each new segment leave the folder unsynced.
+        """
+        self._check_usable()
+        guard, segments = self._guard, self._segments
+        active, end = segments.active, self.log_end_offset
+        if active is None or segments.unsynced_folders:
+            return None
+        if not (guard.is_writer and guard.is_current()):
+            return None
+        state = self._with_all_seams(self._state())
+        if segments.active is not active or state.log_end_offset != end:
+            return None  # a signal handler has made the state inconsistent
+        active.index_lag_max = _INDEX_LAG_MAX
+        try:
+            active.sync()
+        except BaseException as error:
+            self._failure = error
+            raise
+        return state
 
     def _sync(self) -> LogState:
         guard = self._guard
         if guard.is_current():
-            if self._segments.active is not None:
-                self._segments.active.index_lag_max = _INDEX_LAG_MAX
             return self._with_all_seams(guard.saving_indexes(super().sync))
         if self._vouched is not None:
             raise guard.outdated()

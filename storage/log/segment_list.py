@@ -100,6 +100,13 @@ class SegmentList:
             return self.active
         return self.begin(batch.base_offset)
 
+    def continued_by(self, batch: Batch) -> Segment | None:
+        """Return the active segment if it has batches already, and room for `batch`."""
+        active = self.active
+        if active is not None and active.size and self._count_fitting(active, [batch]):
+            return active
+        return None
+
     def begin(self, base_offset: int) -> Segment:
         """Seal the active segment and return the next one."""
         self.seal_active()

@@ -317,3 +317,32 @@ owner.log = Log.open(".")
     )
     assert not done.stderr
     assert stored(tmp_path) == [b"atexit", b"finalizer"]
+
+
+@pytest.mark.parametrize("size", [1, SMALL.segment_bytes_max])
+def test_signal_handler_appends_during_an_fsync(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, size: int
+) -> None:
+    synced_sizes: list[int] = []
+    sync = OsFile.sync
+
+    def interrupted(file: OsFile) -> None:
+        sync(file)
+        synced_sizes.append(file.size())
+        if len(synced_sizes) == 1:
+            signal.raise_signal(signal.SIGUSR1)
+
+    def child() -> None:
+        log = Log.open(tmp_path, SMALL)
+        log.append_records([b"first"])
+        log.sync()
+        log.append_records([b"second"])
+        signal.signal(signal.SIGUSR1, lambda *_: log.append_records([bytes(size)]))
+        monkeypatch.setattr(OsFile, "sync", interrupted)
+        assert log.sync().log_end_offset == 2
+        state = log.sync()
+        assert state.log_end_offset == 3
+        assert state.segments[-1][1] in synced_sizes
+
+    in_children(child)
+    assert stored(tmp_path) == [b"first", b"second", bytes(size)]
