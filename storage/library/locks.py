@@ -59,7 +59,7 @@ class FolderLock(ABC):
 
     @abstractmethod
     def is_folder_replaced(self) -> bool:
-        """Return whether the path now names another folder, which these locks may not cover."""
+        """Return whether the path now names another folder than the one that is held open."""
 
     @abstractmethod
     def is_marked(self, newest: str | None) -> bool:
@@ -106,7 +106,6 @@ class _KernelLock(FolderLock):
         """The process that opened `_fd`."""
         self._keeps_fd = False
         self._folder = absolute_prefix(folder) + folder
-        self._status = os.stat(self._folder)
 
     @abstractmethod
     def _try_lock(self, fd: int) -> bool: ...
@@ -153,7 +152,7 @@ class _KernelLock(FolderLock):
         return self in _marking
 
     def is_folder_replaced(self) -> bool:
-        return not os.path.samestat(self._status, os.stat(self._folder))
+        return self._fd >= 0 and not os.path.samestat(os.fstat(self._fd), os.stat(self._folder))
 
     def file_id(self, newest: str | None) -> int | None:
         if newest is not None:

@@ -361,6 +361,7 @@ def test_program_may_archive_the_segments_that_it_has_trimmed(tmp_path: Path) ->
             log.append_records([b"late"])
 
 
+@pytest.mark.skipif(not locks.HAS_BYTE_LOCKS, reason="each write locks the folder by its name")
 def test_folder_that_was_replaced_takes_no_more_records(tmp_path: Path) -> None:
     folder = tmp_path / "log"
     with filled(folder) as log:
