@@ -11,11 +11,15 @@ from typing import Final
 import msgspec
 from crc32c import crc32c
 
+from ..errors import CorruptBatch
 from .batch import BATCH_HEADER_SIZE, MAGIC, VERSION, VIEW_BYTES_MIN, Batch, parse_batch
-from .codec import CODECS
+from .codec import CODEC_NONE, CODECS
+from .record import StoredRecord, decode_rows
 
 _START: Final = struct.Struct("<IIIIIQ")
 """A header's checksum, kind, size, count, span and base offset."""
+_SINGLE: Final = struct.Struct("<7xBII4xQq")
+"""A header's codec, size, count, base offset and timestamp."""
 _KINDS: Final = frozenset(MAGIC | VERSION << 16 | codec << 24 for codec in CODECS.values())
 """Magic, version and codec, as one number, of the batches that clients read as they are stored."""
 
@@ -23,7 +27,7 @@ _KINDS: Final = frozenset(MAGIC | VERSION << 16 | codec << 24 for codec in CODEC
 class Bundle(Batch, frozen=True, gc=False):
     """Several batches: `data`, `size`, `count` and `span` cover all, and the rest is the first's.
 
-    It can only be sent. It has no body, and is never cached.
+    It can only be sent, or passed to `decode_singles`. It has no body, and is never cached.
     """
 
 
@@ -55,3 +59,26 @@ def parse_bundle(chunk: bytes, base_offset: int, offsets: range, bytes_max: int)
     head = Bundle(*msgspec.structs.astuple(parse_batch(chunk, first)))
     count, data = due - head.base_offset, chunk[first:position]
     return msgspec.structs.replace(head, size=len(data), count=count, span=count, data=data)
+
+
+def decode_singles(data: bytes | memoryview) -> list[StoredRecord]:
+    """Decode the leading batches of one plain record each, from bytes that are verified and dense.
+
+    `Batch.records` handles the batch at which this stops, or reports its error.
+    """
+    records = []
+    position = 0
+    while position < len(data):
+        codec, size, count, offset, timestamp = _SINGLE.unpack_from(data, position)
+        if count != 1 or codec != CODEC_NONE:
+            break
+        body = data[position + BATCH_HEADER_SIZE : position + size]
+        try:
+            ((key, value, headers, own_time),) = decode_rows(body)
+        except (CorruptBatch, ValueError):
+            break
+        if own_time is not None:
+            timestamp = own_time
+        records.append(StoredRecord(offset, timestamp, key, value, headers or {}))
+        position += size
+    return records

@@ -400,3 +400,22 @@ def test_roll_within_one_tick_of_the_clock_is_a_change(
             (tmp_path / f"{old.log_end_offset:020d}.log").touch()
             with pytest.raises(LogOutdated):
                 old.append_records([b"into a sealed segment"])
+
+
+def test_scan_of_single_records_agrees_with_the_batches(tmp_path: Path) -> None:
+    others = [[Record("text")], [Record(b"a"), Record(b"b")], [Record(bytes(3000))]]
+    with Log.open(tmp_path, LogConfig(20_000)) as log:
+        for other in others:
+            for number in range(100):
+                record = Record(b"%d" % number, b"key", {"a": "b"}, number % 2 or None)
+                log.append_records([record], timestamp=number)
+            log.append([unchecked_batch(log, other)])
+        expected = [record for batch in log.read(0, 10**6) for record in batch.records()]
+        assert len(expected) == 304
+        for start in range(0, 304, 7):
+            assert list(log.records(start)) == expected[start:]
+        with (tmp_path / FIRST).open("r+b") as file:
+            file.seek(file.read().index(b"\xc4\x0290") + 2)
+            file.write(b"8")
+        with pytest.raises(Damaged, match="checksum"):
+            values(log)
