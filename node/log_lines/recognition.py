@@ -94,12 +94,13 @@ class EntryConverter:
         claims_time = self._extract(entry, fields, len(entry.raw), line)
         if entry.wrapper:
             add_fields(fields, self._merge_wrapper(entry, entry.wrapper, line), "attribute")
-        text = line.fields.get("message") if is_from_journal else None
-        level = self._inner_level(entry, line, text)
-        if is_output:
-            line.fields["level"] = line.headers["level"] = level or "INFO"
-        elif level:
-            _raise_level(line, level)
+        if is_from_journal or entry.is_crash or "level" not in line.fields:
+            text = line.fields.get("message") if is_from_journal else None
+            level = self._inner_level(entry, line, text)
+            if is_output:
+                line.fields["level"] = line.headers["level"] = level or "INFO"
+            elif level:
+                _raise_level(line, level)
         finish_line(line, fields, claims_time)
 
     def _extract(self, entry: Entry, fields: dict[str, Any], size: int, line: LogLine) -> bool:
