@@ -12,7 +12,7 @@ from dataclasses import replace
 from typing import Any, Final, Generic, TypeAlias, TypeVar
 
 from ...common.attempts import ATTEMPT_HEADER, STALE_TICKET, Attempt, Ticket
-from ..errors import ClientUnusable, CuteError, DiskFull, NoLeader
+from ..errors import ClientUnusable, CuteError, DiskFull, NoLeader, Unauthenticated
 from .call import Call
 from .endpoints import Endpoints
 from .proxies import is_from_proxy
@@ -24,6 +24,7 @@ Send: TypeAlias = Callable[[Call, str, Attempts, Callable[[Any], T]], Awaitable[
 
 TICKETS_MAX: Final = 3
 """Number of tickets with which one attempt is sent before another node is asked."""
+_INCONCLUSIVE: Final = (ClientUnusable, DiskFull, Unauthenticated)
 
 
 class NumberedCall(Generic[T]):
@@ -59,7 +60,7 @@ def final_error(call: Call, failure: CuteError, attempts: Attempts) -> CuteError
     A leader's result rules that out, but these refusals need not come from the current leader. A
     worker's long poll keeps its refusal: the jobs that it may take return by themselves.
     """
-    is_inconclusive = isinstance(failure, ClientUnusable | DiskFull) or is_from_proxy(failure)
+    is_inconclusive = isinstance(failure, _INCONCLUSIVE) or is_from_proxy(failure)
     if not (is_inconclusive and call.writes and attempts.unanswered) or call.wait_s:
         return failure
     return outcome_unknown(failure)

@@ -154,3 +154,16 @@ async def test_deletion_without_rights_is_refused_for_the_role(cluster) -> None:
         for name in ("own", "foreign"):
             with pytest.raises(Forbidden, match="admin"):
                 await log.delete_stream(name)
+
+
+@pytest.mark.parametrize("cluster", [{"root_token": ROOT}], indirect=True)
+async def test_revoked_token_is_no_definite_result_after_an_unanswered_attempt(cluster) -> None:
+    leader = cluster[0]
+    async with AsyncClient(leader.config.http_url, token=ROOT) as root:
+        token = await root.create_token("app", "admin")
+    async with behind_proxy([leader], token=token) as (proxy, log):
+        await log.create_stream("orders")  # fetches a ticket
+        proxy.choose_fate = cycle(["lose response", "pass"]).__next__
+        with pytest.raises(OutcomeUnknown) as raised:
+            await log.revoke_token("app")
+    assert raised.value.facts["last_code"] == "unauthenticated"
