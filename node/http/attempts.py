@@ -87,9 +87,11 @@ class _Execution:
     async def _execute(
         self, request: Request, query: WriteQuery, call: CallState
     ) -> web.StreamResponse:
-        if self._attempt.number > 1:
-            # An earlier attempt may be in the log, and not every result goes through the log.
-            await request.context.live_replica().writes.wait_for_log(query.timeout_ms / 1000)
+        writes = request.context.live_replica().writes
+        # Not every result goes through the log, which may hold an earlier attempt, or a copy of
+        # this one that a proxy sent to the previous leader.
+        if self._attempt.number > 1 or not writes.knows_all():
+            await writes.wait_for_log(query.timeout_ms / 1000)
         if call.response is not None:
             return _repeat(call.response)
         response = await self._handler(request, query)

@@ -243,6 +243,7 @@ class Jobs:
         with self._use_dispatcher(work) as dispatcher:
             while True:
                 self._writes.check_accepting()
+                self._writes.permits.check()  # a replaced attempt must not take removal reports
                 await self.catch_up(timeout_s)
                 stream = self._reads.find(work.stream)
                 is_free = work.take > 0 and await self._read_ahead(dispatcher, work, stream)
@@ -547,6 +548,7 @@ class Jobs:
             work.group, work.stream, stream.id, start, end, records, self._writes.wall_ms()
         )
         applied = partial(self._on_offered, dispatcher, stream, command)
+        self._writes.permits.check()
         self._writes.submit(command, 16 * len(records), applied)
         dispatcher.offered += len(records)
         dispatcher.offered_to = end

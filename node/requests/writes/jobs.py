@@ -189,7 +189,11 @@ class WorkerCall:
             await self._report_jobs(lease, gone, [*found, *surplus], stuck)
             raise
         if gone or surplus or stuck:
-            await self._report_jobs(lease, gone, surplus, stuck)
+            try:
+                await self._report_jobs(lease, gone, surplus, stuck)
+            except BaseException:
+                self._context.responses.give_back(held_bytes)
+                raise
         return AssignedJobs(replace(taken, jobs=jobs), records, held_bytes)
 
     async def _reject_bad_times(self, lease: int, offsets: list[int]) -> list[int]:

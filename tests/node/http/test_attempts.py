@@ -10,6 +10,7 @@ from cute_logger.common.attempts import Ticket
 from cute_logger.node.http import calls
 from cute_logger.replication.api.permits import Permit
 from cute_logger.replication.errors import NoLeader, OutcomeUnknown, UnknownStream
+from cute_logger.replication.raft.messages import AppendReply
 from cute_logger.replication.state.commands import CreateStream, DeleteStream
 from support.waiting import until
 
@@ -72,6 +73,48 @@ async def test_replaced_attempt_of_a_worker_takes_no_job(node) -> None:
     await node.append("orders", "job")
     assert len((await second)["jobs"]) == 1
     await first
+
+
+async def test_replaced_attempt_of_a_worker_reads_no_records_ahead(node) -> None:
+    await node.create("orders")
+    body = {"member": "w", "take": 1, "wait_ms": 30_000}
+    first = asyncio.create_task(
+        node.call(
+            "POST", f"{JOBS}?timeout_ms=60000", status=504, json=body, headers=attempt(node, 1)
+        )
+    )
+    await until(lambda: "orders" in node.replica.jobs._awaited)
+    await node.call(
+        "POST", f"{JOBS}?timeout_ms=500", status=200, json=body, headers=attempt(node, 2)
+    )
+    await node.append("orders", "job")
+    await first
+    await node.create("later")  # all earlier commands are applied now
+    assert node.replica.jobs.open("mail", "orders", 0, 10) == []
+
+
+async def test_replaced_attempt_of_a_worker_holds_no_response_bytes(node, monkeypatch) -> None:
+    await node.create("orders")
+    await node.append("orders", "a", "b")
+    records = node.replica.jobs.records
+
+    async def revoke_and_read_one(stream, offsets, bytes_max):
+        node.replica.writes.permits.check().revoke()
+        return await records(stream, offsets, 1)
+
+    monkeypatch.setattr(node.replica.jobs, "records", revoke_and_read_one)
+    await node.call("POST", JOBS, status=504, json={"take": 2}, headers=attempt(node, 1))
+    assert node.context.responses.taken == 0
+
+
+async def test_new_leader_gives_no_result_before_its_log_is_applied(cluster, monkeypatch) -> None:
+    """A proxy may have sent the same first attempt to the previous leader."""
+    leader, successor, _ = cluster
+    core = successor.replica._engine.core
+    monkeypatch.setitem(core._handlers, AppendReply, lambda peer, message: None)
+    await leader.replica.members.transfer_leadership(successor.config.id, timeout_s=60)
+    path = "/v1/cluster/members/n9?timeout_ms=1"
+    await successor.refused("DELETE", path, "throttled", headers=attempt(successor, 1))
 
 
 async def test_permit_of_an_ended_term_changes_nothing(node) -> None:
