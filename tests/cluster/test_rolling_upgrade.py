@@ -200,41 +200,44 @@ async def test_whole_cluster_is_upgraded_and_rolled_back_under_load(
     await cluster.leader()
     steps = [*product([cluster.upgrade, cluster.downgrade], names)]
     async with load_on(cluster) as history, AsyncClient(cluster.urls, timeout=DEADLINE_S) as client:
-        await client.create_stream("reused")
+        await client.create_stream("step-0")
         for number, (change_build, name) in enumerate(steps):
+            # A new name: while a node of 0.9.0 runs, a late deletion may hit a recreated stream.
+            stream = f"step-{number + 1}"
             await client.transfer_leadership(name)
             async with AsyncClient(cluster.url(names[0]), timeout=DEADLINE_S) as through_first:
-                await recreate_stream(through_first, f"step-{number}")
+                await replace_stream(through_first, f"step-{number}", stream)
             change_build(name)
             if number == size:
                 await until_versions(cluster, build_version())
+                await replace_stream(client, stream, stream)
                 cluster.kill(name)
                 cluster.start(name)
                 await cluster.leader()
             else:
                 await cluster.restart(name)
             await history.wait_acknowledged(len(history.acknowledged) + 50)
-            await check_recreated_stream(cluster.url(name), f"step-{number}")
+            await check_replaced_stream(cluster.url(name), stream)
         await until_versions(cluster, "0.9.0")
 
 
-async def recreate_stream(client: AsyncClient, label: str) -> None:
-    """Replace the stream `reused` by one with a trim, an index, a commit and an idempotency key."""
-    await client.delete_stream("reused")
-    await client.create_stream("reused")
-    await client.create_index("reused", "by-key", "key")
-    await client.produce("reused", "trimmed", key="k")
-    await client.produce("reused", label, key="k", idempotency_key=label)
-    await client.trim("reused", before=1)
-    await client.commit_offset(label, "reused", 2)
+async def replace_stream(client: AsyncClient, old: str, stream: str) -> None:
+    """Replace the stream `old` by one with a trim, an index, a commit and an idempotency key."""
+    await client.delete_stream(old)
+    await client.create_stream(stream)
+    await client.create_index(stream, "by-key", "key")
+    await client.produce(stream, "trimmed", key="k")
+    await client.produce(stream, stream, key="k", idempotency_key=stream)
+    await client.trim(stream, before=1)
+    await client.commit_offset("g", stream, 2)
 
 
-async def check_recreated_stream(url: str, label: str) -> None:
+async def check_replaced_stream(url: str, stream: str) -> None:
     async with AsyncClient(url, timeout=DEADLINE_S) as client:
-        page = await client.search_page("reused", "by-key", eq="k", consistency="linearizable")
-        assert [(record.offset, record.value) for record in page.records] == [(1, label.encode())]
-        assert await client.committed_offset(label, "reused") == 2
-        assert (await client.produce("reused", label, key="k", idempotency_key=label)).duplicate
+        page = await client.search_page(stream, "by-key", eq="k", consistency="linearizable")
+        assert [(record.offset, record.value) for record in page.records] == [(1, stream.encode())]
+        assert await client.committed_offset("g", stream) == 2
+        assert (await client.produce(stream, stream, key="k", idempotency_key=stream)).duplicate
 
 
 async def claim(client: AsyncClient, name: str) -> None:
