@@ -90,6 +90,39 @@ async def test_topic_actions_cover_all_partitions(shared_cluster: ProcessCluster
     await tab.get_by_text("No streams yet").wait_for()
 
 
+async def test_deletion_renews_its_ticket_and_its_copy_changes_nothing(
+    shared_cluster: ProcessCluster, visit
+) -> None:
+    await shared_cluster.leader()
+    url = shared_cluster.url("n1")
+    stream_url = f"{url}/v1/streams/reused"
+    _, created, _ = await http("PUT", stream_url)
+    await http("POST", f"{stream_url}/records", json={"records": [{"value": "a"}]})
+    sent: list[dict[str, str]] = []
+
+    async def remove_first_ticket(route) -> None:
+        headers = route.request.headers
+        if route.request.method == "DELETE":
+            if not sent:
+                headers["cute-attempt"] = " ".join(headers["cute-attempt"].split()[:2])
+            sent.append(headers)
+        await route.continue_(headers=headers)
+
+    tab = await visit(f"{url}/#/streams/reused")
+    await tab.route(stream_url, remove_first_ticket)
+    dialog = tab.get_by_role("dialog")
+    await tab.get_by_role("button", name="Delete").click()
+    await dialog.get_by_label("Type its name").fill("reused")
+    await dialog.get_by_role("button", name="Delete").click()
+    await tab.get_by_text("reused was deleted").wait_for()
+    assert len(sent) > 1
+    assert sent[-1]["cute-if-stream-id"] == created["id"]
+
+    assert (await http("PUT", stream_url))[0] == 201
+    await http("DELETE", stream_url, headers={"Cute-Attempt": sent[-1]["cute-attempt"]})
+    assert (await http("DELETE", stream_url))[0] == 204
+
+
 async def test_node_lifecycle_in_the_web_ui(cluster: ProcessCluster, visit) -> None:
     leader = await cluster.leader()
     successor = next(name for name in cluster.initial_members if name != leader)
