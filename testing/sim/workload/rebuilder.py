@@ -13,7 +13,8 @@ from cute_logger.client.errors import UnknownGroup, UnknownIndex, UnknownStream
 from ...late_proxy import Fate, LateProxy
 from .ledger import Ledger
 
-FATES: Final[tuple[Fate, ...]] = ("hold", "lose response", *["pass"] * 8)
+FATES: Final[tuple[Fate, ...]] = ("hold", "lose response", "pass")
+FATE_WEIGHTS: Final = (1, 1, 8)
 COPIES_PER_ROUND: Final = 4
 RECORDS: Final = 8
 SETTING: Final = "dedupe.max.entries"
@@ -30,7 +31,7 @@ async def rebuild(ledger: Ledger) -> None:
         LateProxy(ledger.urls, random.Random(random.random()), timeout_s=2) as proxy,
         AsyncClient(proxy.url, token=ledger.root_token) as log,
     ):
-        proxy.choose_fate = lambda: random.choice(FATES)
+        proxy.choose_fate = lambda: random.choices(FATES, FATE_WEIGHTS)[0]
         async for _ in ledger.append_slots():
             try:
                 await _run_round(log, proxy, name)
