@@ -116,9 +116,10 @@ class Calls:
 
         `after` is an index from the caller. The call's `Freshness` adds the session token.
         """
-        for name, value in (("max_lag_ms", max_lag_ms), ("after", after)):
-            if value is not None:
-                checked_count(name, value)
+        if max_lag_ms is not None:
+            checked_count("max_lag_ms", max_lag_ms)
+        if after is not None:
+            checked_count("after", after)
         return {
             "consistency": None if consistency == "local" else consistency,
             "max_lag_ms": max_lag_ms,

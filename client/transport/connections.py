@@ -311,16 +311,19 @@ class Connections:
         return self._endpoints.reachable_leader is None
 
     def _timeout_s(self, call: Call, attempts: Attempts) -> float:
-        wanted_s = ATTEMPT_S + call.wait_s + len(call.body or b"") / BODY_BYTES_PER_S
-        return max(0.001, min(wanted_s, attempts.deadline - monotonic()))
+        allowed_s = ATTEMPT_S + call.wait_s
+        if call.body:
+            allowed_s += len(call.body) / BODY_BYTES_PER_S
+        left_s = attempts.deadline - monotonic()
+        return allowed_s if allowed_s < left_s else max(0.001, left_s)
 
     def _http_request(
         self, call: Call, attempts: Attempts, timeout_s: float
     ) -> tuple[str, str, dict[str, str], bytes | None]:
         """Return the method, target, headers and body of an attempt."""
-        query = dict(call.query)
-        if self._session.requires_token(call.freshness):
-            query["after"] = max(self._session.index, call.given_index) or None
+        query = {**call.query}
+        if (freshness := call.freshness) is not None and self._session.requires_token(freshness):
+            query["after"] = max(self._session.index, freshness.given_index) or None
         if call.tells_timeout:
             query["timeout_ms"] = _server_timeout_ms(timeout_s)
         headers = {"Accept": wire.MSGPACK, **call.headers}
