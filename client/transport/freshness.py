@@ -40,7 +40,7 @@ class Preference(msgspec.Struct, gc=False):
     def header(self, now: float) -> str:
         """Return the value of `Cute-Prefer-Index`: the index, and the milliseconds left."""
         wait_ms = int((self.until - now) * 1000) if now < self.until else 0
-        return f"{self.index} {wait_ms}"
+        return f"{self.index};{wait_ms}"
 
 
 SESSION: Final = Freshness()

@@ -169,7 +169,7 @@ REQUEST_HEADERS: Final = {
     "Cute-Attempt": "The call's id, the attempt's number and a ticket. With them, no attempt takes"
     " effect after a later one.",
     "Cute-If-Stream-Id": "A condition: the stream's id. Any other stream is `unknown_stream`.",
-    "Cute-Prefer-Index": "A Raft index and a wait in ms, such as `42 500`. A fit node waits that"
+    "Cute-Prefer-Index": "A Raft index and a wait in ms, such as `42;500`. A fit node waits that"
     " long for the index, at most 1 s, and then serves the read with or without it.",
     "Cute-Level": "The highest feature level that the calling command supports; 8 by default.",
     "Cute-Stream": "The stream that gets the logs; `logs` by default.",

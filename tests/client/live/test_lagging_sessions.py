@@ -87,7 +87,7 @@ async def test_calls_return_the_older_state_if_the_lag_lasts(
 
 
 @pytest.mark.parametrize(
-    ("header", "status"), [("999999 999999999", 200), ("1", 400), ("-1 5", 400), ("1 soon", 400)]
+    ("header", "status"), [("999999;999999999", 200), ("1", 400), ("-1;5", 400), ("1;soon", 400)]
 )
 async def test_node_limits_and_checks_the_preference(
     node: Node, monkeypatch: pytest.MonkeyPatch, header: str, status: int

@@ -137,7 +137,7 @@ async def test_child_of_a_fork_continues_with_a_copy() -> None:
 def preferences(calls: ScriptedCalls) -> list[tuple[int, ...]]:
     """Return the preferred index and the wait in ms of each request."""
     values = [request.headers.get("Cute-Prefer-Index", "") for request in calls.sent]
-    return [tuple(map(int, value.split())) for value in values]
+    return [tuple(map(int, value.split(";"))) if value else () for value in values]
 
 
 @pytest.mark.parametrize(
