@@ -89,7 +89,8 @@ class HedgedRead:
     give_up: Callable[[str], None]
     """A function that ends the original attempt, given the reason."""
     copies: int = 0
-    is_probing: bool = False
+    has_unsent_copy: bool = False
+    """True while a copy is paid for, but not sent yet."""
     tasks: tuple[asyncio.Task[None], ...] = ()
     response: HttpResponse | None = None
     """The response of the copy that won."""
@@ -119,6 +120,8 @@ class Hedging:
         del self._reads[read]
         for task in read.tasks:
             task.cancel()
+        if read.has_unsent_copy:
+            self.budget.refund(1)
         if read.copies:
             self.budget.record_outcome(read.copies, read.winner_s)
 
@@ -133,13 +136,14 @@ class Hedging:
         now = monotonic()
         for read in self._reads:
             pause_s = self.budget.pause_s(read.copies) if read.copies else HEDGE_S
-            if now < read.since + pause_s or read.is_probing or read.response is not None:
+            if now < read.since + pause_s or read.has_unsent_copy or read.response is not None:
                 continue
             if not self.budget.take(now):
                 break
             if read.is_receiving():
                 self.budget.refund(1)
                 continue
+            read.has_unsent_copy = True
             running = [task for task in read.tasks if not task.done()]
             read.tasks = (*running, asyncio.create_task(self._copy(read)))
         if self._reads:
@@ -147,7 +151,11 @@ class Hedging:
             self._schedule_check(max(due, now + CHECK_S))
 
     async def _copy(self, read: HedgedRead) -> None:
-        if read.copies and not self.budget.has_silent_node and await self._is_overloaded(read):
+        # If even a probe is slow, a further copy would only add load.
+        needs_probe = read.copies > 0 and not self.budget.has_silent_node
+        is_overloaded = needs_probe and not await self._responds(read.node, HEDGE_S / 2)
+        read.has_unsent_copy = False
+        if is_overloaded:
             self.budget.refund(1)
             return
         began = read.since = monotonic()
@@ -157,14 +165,6 @@ class Hedging:
             read.response = response
             read.winner_s = monotonic() - began
             read.give_up("a copy of the read has its response")
-
-    async def _is_overloaded(self, read: HedgedRead) -> bool:
-        """Return whether even a probe is slow, so that a further copy would only add load."""
-        read.is_probing = True
-        try:
-            return not await self._responds(read.node, HEDGE_S / 2)
-        finally:
-            read.is_probing = False
 
     def close(self) -> None:
         """Send no more copies. Those in flight end with their reads."""

@@ -95,6 +95,7 @@ async def test_long_scan_outlasts_its_copies(calls: ScriptedCalls, copy: object)
     tasks = asyncio.all_tasks()
     assert await calls.call(READ, slow, copy) == "slow"
     assert calls.paths.count(READ.path) == 2, "the probes have failed too"
+    assert spend(calls.caller._connections._hedging.budget) == hedging.FIRST_COPIES - 1
     await asyncio.sleep(0)
     assert asyncio.all_tasks() == tasks
 
@@ -169,7 +170,8 @@ async def test_overloaded_cluster_gets_few_copies(calls: ScriptedCalls) -> None:
     for _ in range(3):
         deadline = monotonic() + DEADLINE_S
         await asyncio.gather(*(calls.caller.call(READ, Attempts(deadline), str) for _ in range(20)))
-    assert calls.paths.count(READ.path) == 60 + 6 + hedging.FIRST_COPIES
+    unused = spend(calls.caller._connections._hedging.budget)
+    assert calls.paths.count(READ.path) + unused == 60 + 6 + hedging.FIRST_COPIES
 
 
 async def test_all_reads_at_a_frozen_node_get_a_copy(calls: ScriptedCalls) -> None:
