@@ -56,7 +56,7 @@ def _in_this_process() -> dict[OpenProducer, asyncio.AbstractEventLoop]:
 def report_stranded() -> None:
     """Report and forget the producers whose event loop was closed, as after an async view."""
     for producer, loop in _in_this_process().items():
-        if loop.is_closed() and _owners.pop(producer, None):
+        if loop.is_closed() and _owners.pop(producer, None) is not None:
             producer._log_unacknowledged(
                 "their event loop has ended: use the producer in `async with`, or use Client"
             )
