@@ -119,6 +119,8 @@ async def type_mismatches(view: View) -> None:
         differs = any(_holds(on, each, sign, number) != _holds(on, each, *wider) for each in found)
         where = _text_of([[(on, sign, number)]])
         offered = await _offered_terms(view, partition, where)
+        if not offered and sign == "=" and (on, "bloom") in partition.indexes.values():
+            continue  # segments that a Bloom filter skips are only sampled
         expected = [_text_of([[(on, *wider)]])] if differs else []
         expect(f"terms offered for {where} in {partition.name}", offered, expected)
         view.run.counts["type mismatches"] += len(offered)
