@@ -38,6 +38,7 @@ from .transfer.rows import open_rows, rows_option
 
 ATOMIC_BYTES_MAX = 16 * 1024 * 1024
 """Maximum input size for one atomic batch; the cluster's own limit is lower."""
+_CREATE_EMPTY_S = 5.0
 _DATA_FILE = re.compile(
     r"""[^\s.]\.(?:[ct]sv|(?:nd)?json|jsonl(?:ines)?|txt|log|xml|ya?ml|xlsx?|parquet|avro
                  |gz|zst|bz2|xz|lz4|zip)(?:\.\d+|\*)?$""",
@@ -346,12 +347,15 @@ async def _append(
 
 
 async def _create_empty(client: AsyncClient, stream: str) -> None:
-    """Create the stream for an empty input, unless it exists with any settings."""
+    """Create the stream for an empty input, unless it exists with any settings.
+
+    No record is at stake, so a failure is only noted, and an outage is not waited out.
+    """
     try:
-        await client.stream(stream)
-    except UnknownStream:
         with suppress(StreamExists):
-            await client.create_stream(stream)
+            await client.create_stream(stream, timeout=_CREATE_EMPTY_S)
+    except CuteError as error:
+        _print_note(f"the input is empty; could not create {stream} if it is missing: {error}")
 
 
 async def _append_each(

@@ -24,6 +24,8 @@ async def test_tokens_are_made_shown_once_and_revoked(tmp_path: Path) -> None:
         refused = await cute_here("token", "ls", *servers, CUTE_TOKEN=token)
         assert refused.code == 1
         assert "lacks permission" in refused.stderr
+        empty = await cute_here("produce", "y", "--create", *servers, stdin=b"", CUTE_TOKEN=token)
+        assert (empty.code, "could not create y" in empty.stderr) == (0, True)
 
         listed = await cute_here("--token-file", str(root), "token", "ls", "--json", *servers)
         assert token not in listed.stdout.decode()
