@@ -46,6 +46,13 @@ _FURTHER_FRAME: Final = re.compile(
     rb"\s|$|#\d++ |goroutine \d++ \[|created by \S|(?:[\w/-]++\.[\w./-]*+|panic)\(.*+(?<=\))"
 )
 _RAISE: Final = re.compile(rb"\b(?:raise|assert)\b")
+_BUILT_IN_MESSAGE: Final = re.compile(
+    rb"(?:KeyError: (?:'.*'|\d++)|ZeroDivisionError: .* by zero|IndexError: .* out of range"
+    rb"|AttributeError: .* has no attribute '\w++'|NameError: name '\w++' is not defined"
+    rb"|TypeError: '\w++' object is not \w++|ValueError: invalid literal for .*"
+    rb"|\w++: \[Errno \d++\] .*)\s*+"
+)
+"""The usual exceptions of Python itself, which have one line."""
 _OTHER_LOGGER: Final = re.compile(
     rb'(?!\s)(?:(?:[^a-z]|(?<=[A-Z])[a-z]{2}\b){0,30}?\d:\d\d:\d\d|.* HTTP/[\d.]++" \d)'
 )
@@ -89,6 +96,9 @@ class MessageSearch:
             return len(text) + 1
         if b":" not in exception:  # it has no message
             return 0
+        text = [*takewhile(self._lacks_own_fields, text)]
+        if _is_whole_message(exception, source):
+            return _outline_length(text)  # the exception's notes
         is_single_line = _seems_single_line(exception, source)
         is_logged = self._groups[index][0].header or index in self.continuations
         if is_logged or (after and not _is_plain(after[0])):
@@ -164,6 +174,11 @@ class MessageSearch:
         found = (pattern(entry.raw.decode()) for pattern in self._patterns)
         return not any("time" in fields or "level" in fields for fields in found)
 
+    def _lacks_own_fields(self, group: Group) -> bool:
+        """Return False for an unindented line that a pattern matches."""
+        raw = group[0].raw
+        return raw[:1].isspace() or not any(pattern(raw.decode()) for pattern in self._patterns)
+
     def _at(self, index: int) -> Group | None:
         return self._groups[index] if index < len(self._groups) else None
 
@@ -197,13 +212,20 @@ def _python_exception(group: Group) -> tuple[bytes, bytes] | None:
     return None
 
 
+def _is_whole_message(exception: bytes, source: bytes) -> bool:
+    """Return whether the exception's line has a literal of the source, or a built-in message."""
+    message = exception.partition(b":")[2].strip()
+    endings = (b'("%b")' % message, b"('%b')" % message)
+    is_literal = bool(message and _RAISE.search(source)) and any(each in source for each in endings)
+    return is_literal or _BUILT_IN_MESSAGE.fullmatch(exception) is not None
+
+
 def _seems_single_line(exception: bytes, source: bytes) -> bool:
-    """Return whether the source has the whole message, or shows that the interpreter raised it."""
+    """Return whether the source shows that the interpreter or an extension raised the exception."""
     message = exception.partition(b":")[2].strip()
     if not (source and message) or message.endswith(b":") or rb"\n" in source:
         return False
-    is_literal = b'("%b")' % message in source or b"('%b')" % message in source
-    return is_literal or not _RAISE.search(source)
+    return not _RAISE.search(source)
 
 
 def _outline_length(text: list[Group]) -> int:

@@ -108,6 +108,31 @@ def test_other_text_is_not_joined(texts: list[str]) -> None:
     assert messages(texts) == texts
 
 
+@pytest.mark.parametrize(
+    ("source", "exception"),
+    [
+        ('raise ValueError("no pears")', "ValueError: no pears"),
+        ("stock[item]", "KeyError: 'pear'"),
+        ("raise KeyError(item)", "KeyError: 'pear'"),
+        ("total / count", "ZeroDivisionError: division by zero"),
+        ("cart.pay()", "AttributeError: 'NoneType' object has no attribute 'pay'"),
+        ("open(path)", "FileNotFoundError: [Errno 2] No such file or directory: 'a'"),
+    ],
+)
+def test_output_after_a_complete_message_is_not_joined(source: str, exception: str) -> None:
+    trace = f'Traceback (most recent call last):\n  File "a.py", line 7\n    {source}\n{exception}'
+    for text in (trace, f"{ERROR}\n{trace}"):
+        texts = [text, *PRINTS[:3], INFO]
+        assert messages(texts) == texts
+
+
+def test_lines_keep_a_patterns_fields_unless_they_are_within_a_chain() -> None:
+    trace = python("a\nb", cause="c\nstep 7")
+    lines = read([trace, *PRINTS[:3], INFO], patterns=[compile_pattern(r"^step (?P<step>\d+)")])
+    assert lines[0]["message"] == trace
+    assert [line.get("step") for line in lines] == [None, 0, 1, 2, None]
+
+
 def test_line_that_a_pattern_ranks_is_not_joined() -> None:
     texts = [python("a\nb"), "W|few pears"]
     assert messages(texts, patterns=[compile_pattern(r"^(?P<level>\w)\|")]) == texts
