@@ -108,9 +108,7 @@ class PrefixRemover:
     def _unwrap_line(self, raw: bytes) -> Entry:
         if self._source.is_compose:
             if found := _COMPOSE.match(raw):
-                return _entry(
-                    raw[found.end() :], found["time"], _compose_fields(found["container"])
-                )
+                return self._entry_after(found, _compose_fields(found["container"]))
             if found := _STATUS.fullmatch(raw):
                 return Entry(found["text"], origin=_compose_fields(found["container"]))
             raw = raw.removeprefix(_COLOR_RESET)  # left over from a status line
@@ -120,8 +118,14 @@ class PrefixRemover:
                 with_time = raw[found.end("after_pod") :]
                 if self._is_loggers(with_time):
                     return _entry(with_time, None, origin)
-            return _entry(raw[found.end() :], found["time"], origin)
+            return self._entry_after(found, origin)
         return self._parser.unwrap(raw)
+
+    def _entry_after(self, prefix: re.Match[bytes], origin: dict[str, str] | None) -> Entry:
+        text = prefix.string[prefix.end() :]
+        if len(text) > _PART_BYTES and prefix["time"] and self._source.is_container_logs:
+            text = _without_part_times(text)
+        return _entry(text, prefix["time"], origin)
 
 
 def _has_nanoseconds(prefix: re.Match[bytes]) -> bool:
@@ -134,8 +138,6 @@ def _entry(text: bytes, time: bytes | None, origin: dict[str, str] | None) -> En
     if time:
         entry.wrapper = {"time": time.decode()}
         entry.is_from_runtime = True
-        if len(text) > _PART_BYTES:
-            entry.raw = _without_part_times(entry.raw)
     else:
         decode_entry(entry)  # `recognize` decodes only the text within a wrapper
     return entry

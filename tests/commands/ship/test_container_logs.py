@@ -83,6 +83,12 @@ def test_times_within_a_long_line_of_docker_are_removed(name: str) -> None:
     assert line["message"] == message
 
 
+def test_compose_alone_keeps_the_times_within_a_long_line() -> None:
+    message = "x" * 16384 + f"{STAMP} y"
+    (line,) = read([f"web-1  | {STAMP} {message}"], is_compose=True)
+    assert line["message"] == message
+
+
 def test_other_lines_are_unchanged_and_get_no_note() -> None:
     lines = [*LINES, f"{STAMP} stderr F ERROR a", f"{TIME} db1 cron[7]: ran", "INFO | a"]
     assert read(lines, is_container_logs=True) == read(lines)
@@ -93,7 +99,7 @@ def test_late_traceback_gets_the_note() -> None:
     assert gets_note([f"{STAMP} {line}" for line in ["INFO a"] * 200 + TRACE + ["INFO a"]])
 
 
-async def test_note_names_the_option_and_changes_no_record(tmp_path: Path) -> None:
+async def test_note_names_the_option_and_changes_no_message(tmp_path: Path) -> None:
     text, _ = write(tmp_path / "a.log", [f"{STAMP} {LINES[0]}"] * 2)
     words = ("ship", "logs", str(tmp_path / "a.log"), "--dry-run")
     for options in ([], ["--compose"]):
