@@ -245,7 +245,7 @@ def _suggest_compose() -> None:
 def _suggest_container_logs() -> None:
     _warn(
         "some lines seem to have the prefix of `kubectl logs` or `docker logs`;"
-        " use --container-logs to get their level, fields and tracebacks"
+        " use --container-logs to get all their levels, fields and tracebacks"
     )
 
 

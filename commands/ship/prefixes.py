@@ -39,6 +39,10 @@ _RUNTIME: Final = re.compile(
     rb"(?(pod)|(?(time)|(?!)))"  # at least one of them
 )
 """The prefix of `kubectl logs`, `docker logs` and `podman logs`, but not that of CRI's files."""
+CERTAIN_PREFIX: Final = re.compile(
+    rb"\[pod/[\w./-]++\] (?:[\d-]{10}T[\d:]{8}\.\d{8}\S++ )?|[\d-]{10}T[\d:]{8}\.\d{8}\S++ "
+)
+"""A pod's name or a time in nanoseconds, behind which a level is read without an option."""
 _PART_BYTES: Final = 16 * KiB
 """Size of the parts in which Docker stores a long line."""
 _PART_TIME: Final = re.compile(rb"(?s:.{0,8}?)(" + _TIME + rb" )")

@@ -27,6 +27,7 @@ from cute_logger.node.log_lines.times import Clock
 from .access_logs import add_request
 from .entries import Batch, Source
 from .exceptions import TRACEBACK_FIELDS, exception_type
+from .prefixes import CERTAIN_PREFIX
 
 _PIECE_BYTES_MIN: Final = 64
 
@@ -70,6 +71,8 @@ class RecordBuilder:
             self._add_given_fields(line)
         if entry.origin:
             _add_defaults(fields, entry.origin)
+        if "level" not in fields and (prefix := CERTAIN_PREFIX.match(entry.raw)):
+            self._add_stated_level(entry.raw[prefix.end() :], line)
         if source.dates_by_file:
             self._date_by_file(line)
         self._writer.write(line, is_cut)
@@ -110,6 +113,10 @@ class RecordBuilder:
         for name in ("level", "logger"):
             if type(value := line.fields.get(name)) is str and 0 < len(value) <= NAME_CHARS_MAX:
                 line.headers.setdefault(name, value)
+
+    def _add_stated_level(self, raw: bytes, line: LogLine) -> None:
+        if level := self._converter.stated_level(raw):
+            line.fields["level"] = line.headers["level"] = level
 
     def _date_by_file(self, line: LogLine) -> None:
         if line.ms is None:

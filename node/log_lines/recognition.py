@@ -170,7 +170,17 @@ class EntryConverter:
         raw = text.encode()
         if CRASH.match(raw) or EXCEPTION.match(raw):
             return "ERROR"
-        if not (fields := parse_fields(raw) if text[0] == "{" else read_logfmt(text.rstrip())):
+        return self._level_field(text, raw)
+
+    def stated_level(self, raw: bytes) -> str | None:
+        """Return the level that a logger has written in a line of text, JSON or logfmt."""
+        text = raw.decode()
+        if text[:1] != "{" and (header := read_header(text, self._inner_clock)):
+            return header.level
+        return self._level_field(text, raw)
+
+    def _level_field(self, text: str, raw: bytes) -> str | None:
+        if not (fields := parse_fields(raw) if text[:1] == "{" else read_logfmt(text.rstrip())):
             return None
         inner: dict[str, Any] = {}
         fields = _with_usual_names(fields)

@@ -11,6 +11,7 @@ import pytest
 
 from cute_logger.commands.ship.entries import Batch, Source
 from cute_logger.commands.ship.pipes import convert_chunks
+from cute_logger.commands.ship.text_fields import compile_pattern
 from support.command import cute_here
 from support.log_files import write
 
@@ -87,6 +88,21 @@ def test_compose_alone_keeps_the_times_within_a_long_line() -> None:
     message = "x" * 16384 + f"{STAMP} y"
     (line,) = read([f"web-1  | {STAMP} {message}"], is_compose=True)
     assert line["message"] == message
+
+
+@pytest.mark.parametrize("prefix", [STAMP, POD, f"{POD} {STAMP}"])
+def test_stated_level_needs_no_option(prefix: str) -> None:
+    texts = [f"{prefix} {line}" for line in LINES]
+    lines = read(texts)
+    levels = ["CRITICAL", "ERROR", None, None, None, None, "WARNING", "ERROR", None]
+    assert [line.get("level") for line in lines] == levels
+    assert [line["message"] for line in lines] == texts
+
+
+def test_level_behind_a_prefix_displaces_no_other() -> None:
+    texts = [f"{STAMP} {LINES[0]}: I"]
+    assert read(texts, fields={"level": "DEBUG"})[0]["level"] == "DEBUG"
+    assert read(texts, patterns=[compile_pattern(r"(?P<level>\w)$")])[0]["level"] == "INFO"
 
 
 def test_other_lines_are_unchanged_and_get_no_note() -> None:
