@@ -51,7 +51,10 @@ def _convert(record: Any, number: int) -> Record:
         value, key, headers, timestamp = record.value, record.key, record.headers, record.timestamp
     except AttributeError:
         kind = type(record).__name__
-        raise TypeError(f"{name}: expected a Record, bytes or str, got {kind}") from None
+        raise TypeError(
+            f"{name}: expected a Record, bytes or str, got {kind};"
+            " serialize it first, for example with json.dumps"
+        ) from None
     return Record(
         _to_bytes(value, f"{name}.value"),
         _to_bytes(key, f"{name}.key"),
