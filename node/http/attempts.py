@@ -8,7 +8,7 @@ from typing import Final
 from aiohttp import hdrs, web
 from xxhash import xxh3_64_intdigest
 
-from ...common.attempts import ATTEMPT_HEADER, STALE_TICKET, Attempt
+from ...common.attempts import ATTEMPT_HEADER, IF_STREAM_ID_HEADER, STALE_TICKET, Attempt
 from ...common.units import KiB
 from ...replication.api.permits import Permit
 from ..requests.problems import TABLE, Problem, invalid
@@ -37,7 +37,8 @@ async def serve_attempt(
         raise invalid(ATTEMPT_HEADER, str(error)) from None
     execution = _Execution(attempt, handler, saves_response=saves_response)
     response = await serve_on_leader(request, query, execution.run)
-    if response.status == TABLE[STALE_TICKET].status:
+    has_read_id = IF_STREAM_ID_HEADER in request.headers and request.caller.may("admin")
+    if has_read_id or response.status == TABLE[STALE_TICKET].status:
         request.caller.refund_request()
     return response
 
@@ -64,7 +65,7 @@ class _Execution:
         calls = request.calls
         if not calls.covers(attempt.ticket, replica.status.term):
             ticket = str(calls.ticket(replica.status.term))
-            detail = f"expected the ticket {ticket}, got {attempt.ticket}"
+            detail = f"missing or stale ticket: send this attempt again with {ticket}"
             return problem_response(Problem(STALE_TICKET, detail, ticket=ticket), request.id)
         call = calls.remember(_call_key(request, attempt.call_id), digest)
         if call.body_digest != digest:

@@ -24,7 +24,7 @@ from enum import Enum, auto
 from typing import NamedTuple, TypeAlias
 
 from ...common.rate_limit import rate_limited
-from ..errors import ConditionFailed, NoLeader, Refused, unknown_stream
+from ..errors import ConditionFailed, NoLeader, Refused, UnknownStream, unknown_stream
 from ..model.partitions import base_stream_name
 from ..model.types import NoRecord
 from ..state.commands import (
@@ -307,8 +307,11 @@ class SameStream:
         if not self._knows_all():
             return Verdict.WAIT
         stream = self._machine.streams.get(self._name)
-        if stream is None or stream.identity != self._stream_id:
+        if stream is None:
             return unknown_stream(self._name)
+        if stream.identity != self._stream_id:
+            detail = f"stream {self._name}: expected id {self._stream_id}, got {stream.identity}"
+            return UnknownStream(detail, stream=self._name)
         for _, command in ahead:
             if isinstance(command, DeleteStream) and command.name == self._name:
                 return Verdict.WAIT

@@ -17,6 +17,7 @@ from cute_logger.client import (
     UnknownStream,
 )
 from cute_logger.node.http import calls
+from cute_logger.node.requests.admission.access import Quota
 from cute_logger.replication.errors import DiskFull
 from cute_logger.testing.late_proxy import LateProxy
 from support.waiting import until
@@ -167,3 +168,18 @@ async def test_revoked_token_is_no_definite_result_after_an_unanswered_attempt(c
         with pytest.raises(OutcomeUnknown) as raised:
             await log.revoke_token("app")
     assert raised.value.facts["last_code"] == "unauthenticated"
+
+
+@pytest.mark.parametrize("cluster", [{"root_token": ROOT}], indirect=True)
+async def test_each_call_counts_once_toward_the_quota(cluster, monkeypatch) -> None:
+    url = cluster[0].config.http_url
+    async with AsyncClient(url, token=ROOT) as root:
+        token = await root.create_token("cron", "admin", requests_per_s=1)
+    used = []
+    monkeypatch.setattr(Quota, "use", lambda quota, count: used.append(count))
+    async with behind_proxy(cluster[:1], token=token) as (proxy, log):
+        proxy.choose_fate = lambda: "pass"
+        await log.create_stream("orders")
+        await log.trim("orders", 0)
+        await log.delete_stream("orders")
+    assert sum(used) == 3

@@ -144,8 +144,8 @@ async def test_condition_on_the_stream_id(node) -> None:
     await node.call("DELETE", ORDERS, status=204, headers=own)
     await node.create("orders")
     await node.refused("POST", f"{ORDERS}/trim", "unknown_stream", json={"before": 0}, headers=own)
-    await node.refused("DELETE", ORDERS, "unknown_stream", headers=own)
-    await node.call("GET", ORDERS, status=200)
+    problem = await node.refused("DELETE", ORDERS, "unknown_stream", headers=own)
+    assert (await node.call("GET", ORDERS, status=200))["id"] in problem["detail"]
 
 
 async def test_deletion_spares_a_stream_whose_creation_is_in_flight(node) -> None:
