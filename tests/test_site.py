@@ -15,7 +15,9 @@ from markdown_it import MarkdownIt
 from tools import site
 from tools.reference.pages import PAGES
 
-VERSION = re.compile(r"(?<![\d.])0\.\d+\.0\b|feature\s+level(?:\]\(\S+\))?\s+\d", re.IGNORECASE)
+VERSION = re.compile(
+    r"(?<!aiokafka )(?<![\d.])0\.\d+\.0\b|feature\s+level(?:\]\(\S+\))?\s+\d", re.IGNORECASE
+)
 
 
 @pytest.fixture(scope="module")
