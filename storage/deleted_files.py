@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import posixpath
 from contextlib import suppress
 
@@ -10,6 +11,8 @@ from .filesystem import File, FileSystem
 _NEW_SUFFIX = ".new"
 """The suffix of an unfinished copy. Recovery removes such files."""
 _COPY_BYTES = 1024 * 1024
+_SPARE_BYTES = 1024 * 1024
+"""Space that a copy leaves free. On a full disk, a write to the log would end the node."""
 
 
 def restore_folder(files: FileSystem, folder: str) -> None:
@@ -17,7 +20,11 @@ def restore_folder(files: FileSystem, folder: str) -> None:
     parent = posixpath.dirname(folder) or "."
     if not files.exists(folder) and files.exists(parent):
         files.make_folder(folder)
-        files.sync_folder(parent)
+        try:
+            files.sync_folder(parent)
+        except OSError:
+            files.remove_folder(folder)  # or the next call would take its name for durable
+            raise
 
 
 def copy_to_name(files: FileSystem, source: File, size: int, path: str) -> File:
@@ -25,7 +32,10 @@ def copy_to_name(files: FileSystem, source: File, size: int, path: str) -> File:
 
     The caller must sync the folder. Raises OSError, and then leaves no file behind.
     """
-    restore_folder(files, posixpath.dirname(path))
+    folder = posixpath.dirname(path)
+    restore_folder(files, folder)
+    if files.free_bytes(folder) < size + _SPARE_BYTES:
+        raise OSError(errno.ENOSPC, f"no space for a copy of {size} bytes", path)
     new_path = path + _NEW_SUFFIX
     copy = files.open(new_path, create=True)
     try:

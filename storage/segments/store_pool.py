@@ -137,7 +137,8 @@ class StorePool(FileSystemWrapper):
             return False
         descriptors[store] = copy_to_name(self._files, file, store.disk_size, store.path)
         file.close()
-        self._files.sync_folder(posixpath.dirname(store.path))
+        with self.batched_syncs():  # so that a failure also fails the checkpoint
+            self.sync_folder(posixpath.dirname(store.path))
         return True
 
     def release(self, store: _PooledFile) -> None:
