@@ -173,6 +173,9 @@ class OsFile:
     def size(self) -> int:
         return os.fstat(self._fd).st_size
 
+    def is_deleted(self) -> bool:
+        return os.fstat(self._fd).st_nlink == 0
+
     def read_at(self, position: int, length: int) -> bytes:
         data = os.pread(self._fd, length, position)
         if len(data) == length or not data:

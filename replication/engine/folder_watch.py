@@ -10,6 +10,8 @@ nodes, and their processes then have the only copies.
     `node`, `format`, `lock`    are written again
 
 The streams' open segments are checked at each checkpoint, by `StreamFiles`.
+
+The node does exit if the folder was unmounted or moved, or if another process has locked it.
 """
 
 from __future__ import annotations
@@ -35,6 +37,7 @@ CHECK_S = 2.0
 """Longest pause between two checks. With a shorter `checkpoint_s`, that is the pause."""
 LOG_LOST = "files of the write-ahead log were deleted or changed: making its entries durable again"
 FILE_LOST = "a file in the data folder was deleted: writing it again"
+NOT_RESTORED = "a file in the data folder was deleted, and cannot be written again"
 
 
 class _Losses(NamedTuple):
@@ -75,10 +78,19 @@ class FolderWatch:
         self._jobs.run(WorkerThread.STREAMS, job, partial(self._on_inspected, then))
 
     def _inspect(self, find_lost: Callable[[], list[int]], *, has_checkpoint: bool) -> _Losses:
-        for path in self._folder.restore_own_files():
-            logger.error(FILE_LOST, extra={"path": path})
+        self._restore_own_files()
+        if segments := find_lost():
+            self._folder.check_not_moved()
         path = checkpoint.path_in(self._folder.path)
-        return _Losses(find_lost(), has_checkpoint and not self._files.exists(path))
+        return _Losses(segments, has_checkpoint and not self._files.exists(path))
+
+    def _restore_own_files(self) -> None:
+        """Restore what is possible; a failure must not prevent the check of the log."""
+        try:
+            for path in self._folder.restore_own_files():
+                logger.error(FILE_LOST, extra={"path": path})
+        except OSError as error:
+            logger.error(NOT_RESTORED, extra=rate_limited(error=str(error)))
 
     def _on_inspected(self, then: Callable[[], None], done: Future[_Losses]) -> None:
         try:

@@ -19,6 +19,7 @@ can tell a node that lost its data from the one that voted and acknowledged.
 from __future__ import annotations
 
 import logging
+import os
 import posixpath
 import re
 import secrets
@@ -26,8 +27,8 @@ from contextlib import closing
 
 import msgspec
 
-from ..errors import Damaged, WrongFormat
-from ..filesystem import OS_FILES, TEMPORARY_SUFFIX, FileSystem, Lock, replace_atomically
+from ..errors import Damaged, StorageError, WrongFormat
+from ..filesystem import OS_FILES, TEMPORARY_SUFFIX, FileSystem, Lock, OsFile, replace_atomically
 from .node_mark import (
     FORMAT,
     MARK_BYTES_MAX,
@@ -67,8 +68,13 @@ class DataFolder:
         self.wal_folder = f"{path}/wal"
         self.streams_folder = f"{path}/streams"
         self._files = files
-        self._lock = lock
         self._mark = mark
+        self._keep_lock(lock)
+
+    def _keep_lock(self, lock: Lock) -> None:
+        self._lock = lock
+        # The open lock file keeps the folder's inode number from changing.
+        self._locked_status = os.stat(self.path) if isinstance(lock, OsFile) else None
 
     @classmethod
     def open(cls, path: str, node_id: str, files: FileSystem = OS_FILES) -> DataFolder:
@@ -141,18 +147,35 @@ class DataFolder:
         """Record durably which cluster this node belongs to. Blocks; raises OSError."""
         self._update_mark(cluster_id=cluster_id)
 
+    def check_not_moved(self) -> None:
+        """Raise StorageError if the locked folder still exists, but `path` names another one.
+
+        Nothing may be restored there: if the first folder returned, it would have this node's disk
+        id without the entries acknowledged meanwhile. Blocks; raises OSError.
+        """
+        if not isinstance(self._lock, OsFile) or self._lock.is_deleted():
+            return
+        assert self._locked_status is not None
+        if not os.path.samestat(self._locked_status, os.stat(self.path)):
+            raise StorageError(
+                f"{self.path} was unmounted or moved while the node ran:"
+                " put the original folder back, and start the node again"
+            )
+
     def restore_own_files(self) -> list[str]:
         """Write `lock`, `node` and `format` again where they were deleted; return their paths.
 
-        Blocks; raises FolderLocked, OSError.
+        Blocks; raises StorageError if the folder is no longer this node's, OSError.
         """
         files = self._files
-        present = files.listdir(self.path)
-        missing = [name for name in (LOCK_NAME, NODE_NAME, FORMAT_NAME) if name not in present]
+        names = (LOCK_NAME, NODE_NAME, FORMAT_NAME)
+        missing = [name for name in names if not files.exists(f"{self.path}/{name}")]
+        if missing:
+            self.check_not_moved()
         if LOCK_NAME in missing:
             lock = files.lock(f"{self.path}/{LOCK_NAME}")
             self._lock.close()
-            self._lock = lock
+            self._keep_lock(lock)
         if NODE_NAME in missing:
             _write_mark(files, self.path, self._mark)
         if FORMAT_NAME in missing:

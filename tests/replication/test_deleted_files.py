@@ -6,7 +6,9 @@ import asyncio
 import errno
 import os
 import shutil
-from collections.abc import Callable
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -14,6 +16,8 @@ import pytest
 
 from cute_logger.replication.config import Limits
 from cute_logger.replication.engine import folder_watch
+from cute_logger.replication.replica import Replica
+from cute_logger.replication.runtime.runtime import WorkerThread, raise_if_failed
 from cute_logger.storage.errors import FolderLocked
 from cute_logger.storage.folder.data_folder import DataFolder
 from cute_logger.storage.wal import segment
@@ -167,3 +171,59 @@ async def test_checkpoint_writes_a_deleted_open_segment_again(
     await cluster.stop()
     await cluster.start()
     assert await cluster.values("n1") == [b"before", b"after", b"last"]
+
+
+@contextmanager
+def streams_thread_held(node: Replica) -> Iterator[None]:
+    """Keep the node from seeing its folder in the middle of a change."""
+    barrier = threading.Barrier(2, timeout=60)
+    for _ in range(2):
+        node._runtime.run(WorkerThread.STREAMS, barrier.wait, raise_if_failed)
+    barrier.wait()
+    yield
+    barrier.wait()
+
+
+async def test_node_stops_if_its_intact_folder_is_replaced(make_cluster: MakeCluster) -> None:
+    """As after a lazy unmount. If the node went on, its disk would return rolled back."""
+    cluster = await make_cluster(1)
+    await cluster.append(b"kept")
+    node, folder = cluster.running["n1"], cluster.folder_of("n1")
+    with streams_thread_held(node):
+        original = folder.rename(folder.with_name("original"))
+        folder.mkdir()
+    await until(lambda: node.failed.done() or (folder / "node").exists(), "the check")
+    assert not (folder / "node").exists()
+    assert "unmounted or moved" in str(node.failed.result())
+    await cluster.crash("n1")
+    shutil.rmtree(folder)
+    original.rename(folder)
+    await cluster.start()
+    assert await cluster.values("n1") == [b"kept"]
+
+
+async def test_node_refills_a_folder_that_was_deleted_and_created_again(
+    make_cluster: MakeCluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    cluster = await make_cluster(1)
+    await cluster.append(b"kept")
+    node, folder = cluster.running["n1"], cluster.folder_of("n1")
+    await node._checkpoint()
+    with streams_thread_held(node):
+        shutil.rmtree(folder)
+        folder.mkdir()
+    await until(lambda: "log is durable again" in caplog.text, "the repair")
+    delete_all(sorted(folder.glob("wal/*.wal")))
+    await cluster.stop()
+    await cluster.start()
+    assert await cluster.values("n1") == [b"kept"]
+
+
+async def test_log_is_restored_although_another_file_cannot_be(
+    make_cluster: MakeCluster, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    full = OSError(errno.ENOSPC, "full")
+    monkeypatch.setattr(DataFolder, "restore_own_files", Mock(side_effect=full))
+    cluster = await make_cluster(1)
+    await append_around(cluster, delete_all)
+    await check_crash_after_repair(cluster, caplog)
