@@ -47,6 +47,8 @@ class Status:
         self._engine: Engine
         self._core: RaftCore
         self._leader_poll = SharedPoll(lambda: self.leader_id is not None, _POLL_S)
+        self._target_polls: dict[str | None, SharedPoll] = {}
+        """The waits for a leader to write to, by the member that has failed them."""
         self._start_poll = SharedPoll(lambda: self.is_started or bool(self.fenced_by), _POLL_S)
         self._limits: list[LimitUse] = []
         self._check_at = 0.0
@@ -146,6 +148,18 @@ class Status:
         """Base URL of the leader's HTTP server; None without a leader, or if its URL is unknown."""
         leader = self.leader_id
         return self._http_of(leader) if leader is not None else None
+
+    def has_write_target(self, failed_node: str | None) -> bool:
+        """Return whether this node leads, or knows the URL of a leader other than `failed_node`."""
+        return self.is_leader or (self.leader_id != failed_node and self.leader_http is not None)
+
+    async def wait_write_target(self, failed_node: str | None, timeout_s: float) -> None:
+        """Wait up to `timeout_s` until this node `has_write_target`, or is fenced."""
+        if failed_node not in self._target_polls:
+            self._target_polls[failed_node] = SharedPoll(
+                lambda: self.has_write_target(failed_node) or bool(self.fenced_by), _POLL_S
+            )
+        await self._target_polls[failed_node].wait(timeout_s)
 
     @property
     def is_started(self) -> bool:

@@ -7,6 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from cute_logger.replication.api.status import Status
 from cute_logger.replication.errors import NoLeader
 from cute_logger.replication.runtime.shared_poll import SharedPoll
 from support.replicas import MakeCluster
@@ -40,3 +41,22 @@ async def test_read_without_a_leader_asks_again_only_once_there_is_one(
     await until(lambda: barrier.call_count == 2, "the second read")
     await cluster.start("n2")
     assert await waiting > 0
+
+
+async def test_writes_share_the_wait_for_another_leader(
+    make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cluster = await make_cluster()
+    await cluster.stop()
+    await cluster.start("n1")
+    status = cluster.running["n1"].status
+    monkeypatch.setattr(Status, "leader_id", "n2")
+    monkeypatch.setattr(Status, "leader_http", "http://127.0.0.1:1")
+    checks = Mock(wraps=status.has_write_target)
+    monkeypatch.setattr(status, "has_write_target", checks)
+    waiters = [asyncio.create_task(status.wait_write_target("n2", 3_600)) for _ in range(200)]
+    await status.wait_write_target("n2", 0.1)
+    assert checks.call_count < 2 * len(waiters)
+    assert not any(waiter.done() for waiter in waiters)
+    monkeypatch.setattr(Status, "leader_id", "n3")
+    await asyncio.gather(*waiters)
