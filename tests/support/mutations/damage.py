@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from dataclasses import replace
 
 import pytest
 from crc32c import crc32c
@@ -13,10 +14,19 @@ from cute_logger.storage.batches.batch import Batch, batch_size, parse_batch
 from cute_logger.storage.errors import CorruptBatch
 from cute_logger.storage.segments import store
 
-from .registry import mutation
+from .registry import ONE_APPENDER, mutation
+
+ONLY_ROT = replace(
+    ONE_APPENDER,
+    name="only rot",
+    faults={"rot": 1},
+    fault_every_s=0.1,
+    duration_s=4.0,
+    scrub_bytes_per_s=1 << 20,
+)
 
 
-@mutation("nobody helps with damaged bytes", "StreamFiles.copy", "rot")
+@mutation("nobody helps with damaged bytes", "StreamFiles.copy", ONLY_ROT)
 def _(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(StreamFiles, "copy", lambda *_: None)
 

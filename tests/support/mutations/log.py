@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import replace
 from typing import Any
 
 import pytest
 
+from cute_logger.replication.config import Timing
 from cute_logger.replication.engine.batcher import Entry as ProposedEntry
 from cute_logger.replication.engine.log_writer import LogWriter
 from cute_logger.replication.errors import NoLeader
@@ -35,16 +37,23 @@ from cute_logger.storage.log.log import LogState
 from cute_logger.storage.wal.frame import WalFrameEncoder
 from cute_logger.storage.wal.segment import WalWriter
 from cute_logger.storage.wal.wal import Wal
+from cute_logger.testing.sim.engine.faults.faults import Faults
 from cute_logger.testing.sim.engine.modes import Mode
 from support.mutations.files import state_of
-from support.mutations.registry import mutation
+from support.mutations.registry import ONE_APPENDER, mutation
 
-STALE_LEADERS = Mode(
-    "stale leaders",
-    {"pause": 3, "isolate": 2, "one_way": 1, "transfer": 1},
-    fault_every_s=0.6,
-    readers=8,
-    varies=False,
+STALE_LEADERS = replace(
+    ONE_APPENDER,
+    name="stale leaders",
+    faults={"isolate": 1},
+    fault_every_s=1_000.0,
+    readers=4,
+    duration_s=6.0,
+    timing=Timing(check_quorum_s=10.0),
+)
+"""An isolated leader keeps leading for long after its successor has acknowledged appends."""
+RESTARTS = replace(
+    ONE_APPENDER, name="restarts", faults={"restart": 1}, fault_every_s=0.4, duration_s=6.0
 )
 ALONE = Mode(
     "alone", {"power": 3, "kill": 1, "slow_disk": 1}, nodes=1, duration_s=10.0, varies=False
@@ -198,7 +207,7 @@ def captured_without_sync(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(StreamFiles, "_sync_for_checkpoint", capture)
 
 
-@mutation("replay begins an entry too early", "snapshot.restore", "crashes")
+@mutation("replay begins an entry too early", "snapshot.restore", RESTARTS)
 def _(patch: pytest.MonkeyPatch) -> None:
     original = snapshot.restore
 
@@ -241,7 +250,18 @@ def _(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(ProposedEntry, "on_unknown_outcome", on_unknown_outcome)
 
 
-@mutation("ReadIndex does not ask the others", "ReadGate.add", STALE_LEADERS)
+def _leader_is_isolated_for_long(patch: pytest.MonkeyPatch) -> None:
+    isolate = Faults._isolate
+    patch.setattr(Faults, "_isolate", lambda self, node: isolate(self, self._pick_target(node)))
+    patch.setattr(Faults, "_random_duration", lambda *_: STALE_LEADERS.duration_s)
+
+
+@mutation(
+    "ReadIndex does not ask the others",
+    "ReadGate.add",
+    STALE_LEADERS,
+    provoke=_leader_is_isolated_for_long,
+)
 def _(patch: pytest.MonkeyPatch) -> None:
     def add(self: ReadGate, index: int, sequence: int, answer: Callable[[int], None]) -> None:
         answer(index)
