@@ -237,11 +237,14 @@ async def test_cloned_batching_producer_neither_repeats_nor_reorders(
     assert all(isinstance(failure, IdempotencyConflict) for failure in failures)
 
 
-def test_unpickled_client_is_a_new_one_with_the_same_settings(remote: ScriptedNode) -> None:
-    with Client(remote.url, token="secret") as log:
-        log.produce("s", "a")
-        with pickle.loads(pickle.dumps(log)) as other:
-            other.produce("s", "b")
-        copy.copy(log).produce("s", "c")
-    assert [append["producer"]["id"] for append in remote.appends] == [1, 2, 1]
-    assert remote.headers[1]["Authorization"] == "Bearer secret"
+def test_pickle_refuses_a_client_and_names_the_remedy(remote: ScriptedNode) -> None:
+    refusal = pytest.raises((AttributeError, pickle.PicklingError), match="client_in_each_process")
+    with Client(remote.url, token="secret") as log, refusal:
+        pickle.dumps(log)
+
+
+@pytest.mark.parametrize("duplicate", [copy.copy, copy.deepcopy])
+def test_unused_client_can_be_copied(remote: ScriptedNode, duplicate) -> None:
+    with Client(remote.url) as log, duplicate(log) as other:
+        other.produce("s", "a")
+    assert remote.values == [b"a"]
