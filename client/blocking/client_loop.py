@@ -12,6 +12,7 @@ from contextlib import suppress
 from typing import Any, TypeVar, TypeVarTuple
 
 from ..native import start_thread, unpatched_attribute
+from ..transport.lifetime import BackgroundLoop
 
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
@@ -20,7 +21,7 @@ HELPER_THREADS_MAX = 8
 """Maximum number of threads that resolve names and compress at once."""
 
 
-class ClientLoop(asyncio.SelectorEventLoop):
+class ClientLoop(asyncio.SelectorEventLoop, BackgroundLoop):
     _selector: selectors.BaseSelector
     _ssock: socket.socket
     _csock: socket.socket

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from time import monotonic
 
 from .http import HttpResponse
+from .lifetime import BackgroundLoop
 
 HEDGE_S = 1.0
 """Silence after which a read is first copied. Further pauses double."""
@@ -109,6 +110,7 @@ class Hedging:
         self._reads: dict[HedgedRead, None] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._checks_at = 0.0
+        self._loop: asyncio.AbstractEventLoop | None = None
 
     def begin(self, read: HedgedRead) -> None:
         """Watch a read until `end`. If a copy wins, set its `response` and call its `give_up`."""
@@ -124,12 +126,16 @@ class Hedging:
             self.budget.refund(1)
         if read.copies:
             self.budget.record_outcome(read.copies, read.winner_s)
+        if self._timer and not self._reads and isinstance(self._loop, BackgroundLoop):
+            self._timer.cancel()
+            self._timer = None
 
     def _schedule_check(self, at: float) -> None:
         if self._timer is not None:
             self._timer.cancel()
         self._checks_at = at
-        self._timer = asyncio.get_running_loop().call_later(at - monotonic(), self._copy_overdue)
+        self._loop = asyncio.get_running_loop()
+        self._timer = self._loop.call_later(at - monotonic(), self._copy_overdue)
 
     def _copy_overdue(self) -> None:
         self._timer = None

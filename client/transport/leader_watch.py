@@ -36,7 +36,7 @@ from ..errors import CuteError, NotCaughtUp, ShuttingDown
 from ..models.cluster import ClusterInfo
 from . import selection
 from .endpoints import Endpoints, Probe
-from .lifetime import Lifetime
+from .lifetime import BackgroundLoop, Lifetime
 from .session import Session
 from .urls import base_url
 
@@ -193,6 +193,9 @@ class LeaderWatch:
         self._waiting.pop(waiting, None)
         if waiting.lag_timer is not None:
             waiting.lag_timer.cancel()
+        if self._timer and not self._waiting and isinstance(self._lifetime.loop, BackgroundLoop):
+            self._timer.cancel()
+            self._timer = None
 
     async def discover(self, timeout_s: float) -> None:
         """Wait briefly for the first probes, which find the members and the leader."""

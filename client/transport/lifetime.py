@@ -17,6 +17,14 @@ def _suspend() -> Generator[None, None, None]:
     yield
 
 
+class BackgroundLoop:
+    """Base of an event loop on the client's own thread, where no timer may outlast its requests.
+
+    A thread that wakes while its process forks without Python's hooks waits for the interpreter
+    lock, and the child then hangs on that lock. Other loops keep their timers for the next request.
+    """
+
+
 class Lifetime:
     def __init__(self) -> None:
         self.loop: asyncio.AbstractEventLoop | None = None

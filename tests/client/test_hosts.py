@@ -15,9 +15,10 @@ from textwrap import dedent
 import pytest
 
 from cute_logger import AsyncClient, Client, ClientUnusable, IdempotencyConflict
+from cute_logger.client.blocking.client_loop import ClientLoop
 from cute_logger.testing import CuteCluster
 from support.scripted_node import ScriptedNode
-from support.waiting import DEADLINE_S
+from support.waiting import DEADLINE_S, until_blocking
 
 PRELUDE = """
 import asyncio, ctypes, logging, multiprocessing, os, signal, sys, threading, time
@@ -107,6 +108,30 @@ def test_async_client_reconnects_on_an_inherited_event_loop(remote: ScriptedNode
     """
     run(remote, program)
     assert remote.values == [b"same"] * 6
+
+
+def test_no_timer_wakes_the_thread_of_an_idle_client(
+    cute_cluster: CuteCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The child of a fork at that moment would hang on the interpreter lock."""
+    timers: list[asyncio.TimerHandle] = []
+    call_at = ClientLoop.call_at
+
+    def postpone(loop, when, callback, *args, **options):
+        is_transport = ".client.transport." in repr(callback)
+        if is_transport and log._thread.is_current:
+            timers.append(call_at(loop, when + 3600, callback, *args, **options))
+            return timers[-1]
+        return call_at(loop, when, callback, *args, **options)
+
+    cute_cluster.client().create_stream("s")
+    with Client(cute_cluster.urls[0]) as log, log.producer("s") as producer:
+        monkeypatch.setattr(ClientLoop, "call_at", postpone)
+        log.read("s", consistency="linearizable")
+        for _ in range(5):
+            producer.send("a").result()
+        assert timers
+        until_blocking(lambda: all(timer.cancelled() for timer in timers))
 
 
 # --- the end of a process
