@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import os
+import sys
 from contextlib import suppress
 from typing import Final, NamedTuple, Protocol
 
 from ..blocking.process_end import Hooks, process_end
-
-_log = logging.getLogger("cute_logger.client.producer.producer")
+from ..blocking.stderr import write_line
 
 
 class OpenProducer(Protocol):
@@ -73,12 +72,13 @@ def warn_of_pool_task(stream: str) -> None:
     """Warn, once in each worker, that a task has left records for `stream` behind."""
     if os.getpid() not in _warned_workers:
         _warned_workers.add(os.getpid())
-        _log.warning(
-            "a task of a multiprocessing.Pool has returned with unacknowledged records for stream "
-            "%s, which are lost if the pool is terminated, as by leaving `with Pool()`: call the "
-            "producer's flush() in the task and check its futures, or end the pool with close() "
-            "and join()",
-            stream,
+        # Not through `logging`, whose only handler may be a `LogHandler` in this same worker.
+        write_line(
+            sys.stderr,
+            "cute_logger: a task of a multiprocessing.Pool has returned with unacknowledged "
+            f"records for stream {stream}. They are sent if the pool ends with close() and join(), "
+            "but can be lost if it is terminated, as by leaving `with Pool()`. To avoid that and "
+            "this warning, call the producer's flush() in the task and check its futures",
         )
 
 

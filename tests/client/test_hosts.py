@@ -139,6 +139,7 @@ def test_no_timer_wakes_the_thread_of_an_idle_client(
 
 def test_pool_warns_once_of_each_workers_buffered_records(remote: ScriptedNode) -> None:
     program = """
+        logging.basicConfig(handlers=[logging.NullHandler()])
         def single(value): producer.send(value)
         def many(value): producer.send_many([value])
         def flushed(value): producer.send(value); producer.flush()
