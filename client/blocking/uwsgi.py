@@ -16,8 +16,8 @@ _reported: Final[set[str]] = set()
 def prepare_for_uwsgi() -> None:
     """Call this before a thread starts. Under uWSGI, it prints each problem once."""
     uwsgi = sys.modules.get("uwsgi")
-    if not hasattr(uwsgi, "has_threads"):  # a program may have its own module of that name
-        return
+    if not isinstance(getattr(uwsgi, "has_threads", None), int):
+        return  # a program may have its own module of that name, and its tests a mock
     if _will_fork(uwsgi):
         # Its fork does not wait for the thread's imports, whose locks a worker would find held.
         import_decoders()

@@ -11,6 +11,7 @@ import pickle  # noqa: TID251
 import subprocess
 import sys
 from textwrap import dedent
+from unittest.mock import MagicMock
 
 import pytest
 
@@ -132,6 +133,12 @@ def test_no_timer_wakes_the_thread_of_an_idle_client(
             producer.send("a").result()
         assert timers
         until_blocking(lambda: all(timer.cancelled() for timer in timers))
+
+
+def test_mock_of_uwsgi_is_ignored(remote: ScriptedNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "uwsgi", MagicMock())
+    with Client(remote.url) as log:
+        assert log.produce("s", "a").first_offset == 0
 
 
 # --- the end of a process
