@@ -61,4 +61,11 @@ def _run_hooks() -> None:
         _running_in.clear()
 
 
-register_at_fork(after_in_child=_run_hooks)
+def _notice_in_child() -> None:
+    """Run the hooks, unless an earlier hook of the program has used a client and so run them."""
+    if process_id() != _owner:
+        same_process[0] = 0  # an emulator may accept the advice without clearing the byte
+    notice_fork()
+
+
+register_at_fork(after_in_child=_notice_in_child)

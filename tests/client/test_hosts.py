@@ -141,6 +141,17 @@ def test_mock_of_uwsgi_is_ignored(remote: ScriptedNode, monkeypatch: pytest.Monk
         assert log.produce("s", "a").first_offset == 0
 
 
+def test_record_from_an_earlier_fork_hook_is_sent(remote: ScriptedNode) -> None:
+    before = "import os; os.register_at_fork(after_in_child=lambda: producer.send('hook'))"
+    program = """
+        if os.fork() == 0:
+            producer.send("child"); producer.flush(); os._exit(0)
+        os.wait()
+    """
+    assert not run(remote, program, before=before)
+    assert remote.values == [b"hook", b"child"]
+
+
 # --- the end of a process
 
 
