@@ -157,8 +157,10 @@ class ProcessEnd:
         for hooks in self._producers + self._handlers:
             hooks.on_stop_signal()
 
-    def _on_server_end(self) -> None:
-        _prepare_for_kill(self._producers + self._handlers)
+    def _on_server_end(self, has_signal: bool) -> None:
+        if has_signal:
+            _prepare_for_kill(self._producers)
+        _prepare_for_kill(self._handlers)
 
     def _on_celery_shutdown(self, **_signal_arguments: object) -> None:
         _prepare_for_kill(self._producers)  # they stay open for later receivers of the signal
@@ -209,7 +211,7 @@ class _CapturedSignals(list[int]):
     """The signals that a uvicorn server raises again, in reverse order, after its shutdown."""
 
     def __init__(
-        self, signals: list[int], on_signal: Callable[[], None], on_end: Callable[[], None]
+        self, signals: list[int], on_signal: Callable[[], None], on_end: Callable[[bool], None]
     ) -> None:
         super().__init__(signals)
         self._on_signal = on_signal
@@ -220,8 +222,7 @@ class _CapturedSignals(list[int]):
         self._on_signal()
 
     def __reversed__(self) -> Iterator[int]:
-        if self:
-            self._on_end()
+        self._on_end(bool(self))
         return super().__reversed__()
 
 

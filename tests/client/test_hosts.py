@@ -217,6 +217,22 @@ def test_call_fails_at_once_after_the_program_has_closed_all_descriptors(
     assert "create a new client after that" in run(remote, program)
 
 
+def test_handler_flushes_when_uvicorn_ends_without_a_signal(remote: ScriptedNode) -> None:
+    program = """
+        import uvicorn
+        sys.modules[LogHandler.__init__.__module__].LINGER_MS = 600_000
+        logger.addHandler(LogHandler(url, "s"))
+        async def app(scope, receive, send):
+            logger.info("line")
+            server.should_exit = True
+        server = uvicorn.Server(uvicorn.Config(app, port=0, log_level="error"))
+        server.run()
+        os._exit(0)
+    """
+    run(remote, program)
+    assert remote.values == [b"line"]
+
+
 # --- an event loop for each request
 
 
