@@ -233,6 +233,21 @@ def test_handler_flushes_when_uvicorn_ends_without_a_signal(remote: ScriptedNode
     assert remote.values == [b"line"]
 
 
+def test_worker_sends_a_first_record_that_follows_its_target(remote: ScriptedNode) -> None:
+    program = """
+        def send(producer): threading.main_thread().join(); producer.send("late")
+        def inherited(): threading.Thread(target=send, args=[producer]).start()
+        def own():
+            producer = Client(url).producer("s", linger_ms=600_000)
+            threading.Thread(target=send, args=[producer]).start()
+        for work in inherited, own:
+            multiprocessing.get_context("fork").Process(target=work).start()
+            log.close()
+    """
+    assert not run(remote, program)
+    assert remote.values == [b"late"] * 2
+
+
 # --- an event loop for each request
 
 
