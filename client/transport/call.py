@@ -31,7 +31,7 @@ class Call:
     body: bytes | None = None
     content_type: str = wire.JSON
     wait_s: float = 0.0
-    """Time for which the node may delay its response (long poll)."""
+    """Extra time for the response: a long poll's wait, or an allowance for slow work."""
     writes: bool = False
     """True if the request changes something, so that without a response its outcome is unknown."""
     repeatable: bool = True
@@ -77,6 +77,11 @@ class Call:
     def given_index(self) -> int:
         """The Raft index for which the node must wait, apart from the session token; else 0."""
         return 0 if self.freshness is None else self.freshness.given_index
+
+    @property
+    def poll_s(self) -> float:
+        """The time for which a read waits for records; 0 unless it is a long poll."""
+        return self.wait_s if self.query.get("wait_ms") else 0.0
 
     @property
     def may_be_hedged(self) -> bool:

@@ -145,8 +145,7 @@ class Connections:
         def is_receiving() -> bool:
             return self._http.is_receiving(attempts) or bool(direct and direct.is_receiving())
 
-        # Other calls than long polls have a `wait_s` only as an allowance for a slow response.
-        since = waiting.since if call.query.get("wait_ms") else waiting.since - call.wait_s
+        since = waiting.since - call.wait_s + call.poll_s
         send_copy = partial(self._send_copy, call, waiting.node, attempts)
         read = HedgedRead(waiting.node, since, send_copy, is_receiving, waiting.give_up)
         self._hedging.begin(read)

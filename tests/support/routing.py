@@ -84,6 +84,7 @@ class Sent:
     query: dict[str, str]
     headers: dict[str, str]
     reuses_connection: bool
+    timeout_s: float
 
 
 Step = HttpResponse | Exception | Callable[[], Awaitable[HttpResponse]]
@@ -122,9 +123,8 @@ class ScriptedCalls(HttpPool):
 
     async def request(self, method: str, node: str, target: str, **rest: Any) -> HttpResponse:
         path, _, query = target.partition("?")
-        self.sent.append(
-            Sent(node, path, dict(parse_qsl(query)), rest["headers"], rest["reuses_connection"])
-        )
+        options = {name: rest[name] for name in ("headers", "reuses_connection", "timeout_s")}
+        self.sent.append(Sent(node, path, dict(parse_qsl(query)), **options))
         step = self.steps.pop(0) if len(self.steps) > 1 else self.steps[0]
         if isinstance(step, Exception):
             raise step

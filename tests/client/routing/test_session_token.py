@@ -216,3 +216,27 @@ async def test_stale_response_is_the_last_resort(patient: ScriptedCalls) -> None
     await patient.call(READ, ok(index=4))
     assert preferences(patient) == [()]
     assert patient.session.token == 5
+
+
+async def test_allowance_for_a_slow_response_does_not_shorten_the_wait(
+    patient: ScriptedCalls,
+) -> None:
+    listing = replace(READ, wait_s=2 * DEADLINE_S)
+    assert await patient.call(listing, ok("stale", index=4), ok("fresh", index=5)) == "fresh"
+    assert preferences(patient)[0][1] > 0
+
+
+@pytest.mark.parametrize(("query", "is_extended"), [({}, False), ({"wait_ms": 9_000_000}, True)])
+async def test_only_a_long_poll_extends_the_time_of_a_repetition(
+    patient: ScriptedCalls, query: dict[str, int], is_extended: bool
+) -> None:
+    call = replace(READ, query=query, wait_s=9_000)
+    await patient.call(call, ok(index=4), ok(index=5), timeout_s=90_000)
+    assert (patient.sent[1].timeout_s > DEADLINE_S + 1) == is_extended
+
+
+def test_own_token_is_not_taken_for_a_forged_index() -> None:
+    session = Session()
+    session.observe(5)
+    assert not session.may_be_forged(5)
+    assert session.may_be_forged(6)
