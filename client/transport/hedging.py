@@ -49,12 +49,18 @@ class HedgeBudget:
     def take(self, now: float) -> bool:
         """Pay for a copy; return False if the budget is used up."""
         if now - self._needed_at >= QUIET_S:
+            self._forget_silent_node()
             self._balance = max(self._balance, FIRST_COPIES * READS_PER_COPY)
         self._needed_at = now
         if self._balance < READS_PER_COPY:
             return False
         self._balance -= READS_PER_COPY
         return True
+
+    def _forget_silent_node(self) -> None:
+        """Drop what prompt copies have earned, so that a later overload does not get it."""
+        self.has_silent_node = False
+        self._balance = min(self._balance, EARNED_COPIES_MAX * READS_PER_COPY)
 
     def refund(self, copies: int) -> None:
         self._balance = min(self._balance + copies * READS_PER_COPY, COPIES_MAX * READS_PER_COPY)

@@ -23,6 +23,7 @@ from cute_logger.client.transport.selection import (
 )
 from support.routing import (
     BALANCER,
+    N1,
     READ,
     WRITE,
     ScriptedCalls,
@@ -134,9 +135,20 @@ async def test_read_at_the_own_address_of_a_member_is_not_copied() -> None:
     nodes = topology()
     assert await ScriptedCalls(nodes).call(READ, slow, ok("copy")) == "slow"
     assert may_be_balancer(nodes, BALANCER)
-    for names in ["n1"], ["n1", "n2"]:
-        nodes.learn([(name, BALANCER) for name in names], "n1")
+    for second in BALANCER, None:
+        nodes.forget_cluster()
+        nodes.learn([("n1", BALANCER), ("n2", second)], "n1")
         assert may_be_balancer(nodes, BALANCER)
+
+
+@pytest.mark.parametrize("advertised", [BALANCER, N1])
+async def test_read_at_a_cluster_of_one_node_is_not_copied(
+    calls: ScriptedCalls, advertised: str
+) -> None:
+    calls.endpoints.learn([("n1", advertised)], "n1")
+    assert await calls.call(READ, slow, ok("copy")) == "slow"
+    calls.endpoints.forget_cluster()
+    assert await calls.call(READ, frozen, ok("copy")) == "copy"
 
 
 async def test_response_that_is_arriving_is_not_requested_again(calls: ScriptedCalls) -> None:
@@ -199,3 +211,13 @@ def test_copies_follow_sooner_while_a_node_is_known_to_be_silent() -> None:
     assert budget.pause_s(1) == 0.3
     budget.record_outcome(1, None)
     assert [budget.pause_s(copies) for copies in (1, 2, 3)] == [1, 2, 4]
+
+
+def test_silent_node_is_forgotten_after_a_quiet_time() -> None:
+    budget = HedgeBudget()
+    budget.take(0)
+    budget.record_outcome(99, 0.1)
+    budget.take(9)
+    assert budget.has_silent_node
+    assert spend(budget, 19) == hedging.EARNED_COPIES_MAX
+    assert not budget.has_silent_node
