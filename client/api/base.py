@@ -116,15 +116,14 @@ class Calls:
 
         `after` is an index from the caller. The call's `Freshness` adds the session token.
         """
+        params: dict[str, wire.Parameter] = {}
+        if consistency != "local":
+            params["consistency"] = consistency
         if max_lag_ms is not None:
-            checked_count("max_lag_ms", max_lag_ms)
+            params["max_lag_ms"] = checked_count("max_lag_ms", max_lag_ms)
         if after is not None:
-            checked_count("after", after)
-        return {
-            "consistency": None if consistency == "local" else consistency,
-            "max_lag_ms": max_lag_ms,
-            "after": after,
-        }
+            params["after"] = checked_count("after", after)
+        return params
 
     async def _size_refusal(
         self, refusal: BatchTooLarge, largest: Iterable[tuple[str, int]]
