@@ -113,8 +113,9 @@ class CountCalls(Calls):
             own = {"partition": 0} if name in topics else {}  # the pattern selects the others
             while True:
                 call = Call.read(path, query | own | {"cursor": cursor}, Freshness(min_index))
+                attempts = self._new_attempts(timeout)
                 try:
-                    page = await self._caller.call(call, self._new_attempts(timeout), decode)
+                    page = await self._caller.call(call, attempts, attempts.checking_index(decode))
                 except Refused as refusal:
                     if refusal.code == wire.NO_ROUTE:
                         refusal.add_note(NEEDS_NEWER_NODES)

@@ -11,6 +11,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
+from typing import Any, Protocol, TypeVar
 
 from ..errors import (
     BatchTooLarge,
@@ -36,6 +37,14 @@ _CONCLUSIVE = (BatchTooLarge, IdempotencyConflict, InvalidRequest, RecordTooLarg
 """Refusals that prove that no attempt was applied, because a node refuses every identical request
 in the same way. This does not hold if a proxy sent the refusal.
 """
+
+
+class _ScanPage(Protocol):
+    @property
+    def index(self) -> int: ...
+
+
+P = TypeVar("P", bound=_ScanPage)
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,6 +78,20 @@ class Attempts:
 
     def remaining_s(self, now: float) -> float:
         return max(0.0, self.deadline - now)
+
+    def checking_index(self, decode: Callable[[Any], P]) -> Callable[[Any], P]:
+        """Wrap `decode`, so that the index at which a scan began decides whether it is stale.
+
+        The response's header is from the end of the scan, when the node may have caught up.
+        """
+
+        def decode_and_check(body: Any) -> P:
+            page = decode(body)
+            if self.preference is not None and page.index < self.preference.index:
+                self.preference.is_missed = True
+            return page
+
+        return decode_and_check
 
 
 class Retries:

@@ -8,6 +8,7 @@ from time import monotonic
 
 import pytest
 
+from cute_logger.client import AsyncClient
 from cute_logger.client.errors import (
     SessionLost,
     UnknownStream,
@@ -240,3 +241,16 @@ def test_own_token_is_not_taken_for_a_forged_index() -> None:
     session.observe(5)
     assert not session.may_be_forged(5)
     assert session.may_be_forged(6)
+
+
+async def test_scan_that_began_too_early_is_repeated(patient: ScriptedCalls) -> None:
+    page = {"counts": [], "records": [], "cursor": None, "coverage": 1.0, "high_watermark": 0}
+    async with AsyncClient(N1, timeout=DEADLINE_S) as log:
+        log._caller = patient.caller
+        for scan in lambda: log.count("s"), lambda: log.search_page("s", "i", eq=b"k"):
+            index = log.session_token + 1
+            patient.session.observe(index)
+            patient.sent.clear()
+            patient.steps = [ok(page | {"index": at}, index=index) for at in (index - 1, index)]
+            await scan()
+            assert len(patient.sent) == 2
