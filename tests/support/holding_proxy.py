@@ -9,18 +9,18 @@ from __future__ import annotations
 import asyncio
 import re
 import time
-from asyncio import StreamReader, StreamWriter
+from asyncio import StreamReader
 from collections.abc import AsyncIterator, Callable, Collection
-from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Final, Self
+from typing import Final
 
 from cute_logger.common.frames import PREAMBLE
 from cute_logger.node.kafka.protocol.envelope import KIND, SIZE
 from cute_logger.node.kafka.protocol.messages import MESSAGES
 
+from .tcp_proxy import CHUNK_BYTES, Address, Chunks, TcpProxy
+
 SERVER_HOST: Final = "127.0.0.1"
-_CHUNK_BYTES: Final = 1 << 20
 _REQUEST_LINE: Final = re.compile(rb"[A-Z]+ /[^ ?]*")
 
 
@@ -53,7 +53,7 @@ class Hold:
         await self.released.wait()
 
 
-class HoldingProxy:
+class HoldingProxy(TcpProxy):
     """Listens at 127.0.0.`number` (2 to 9), and forwards each port to that of 127.0.0.1.
 
     A held request is delivered even if its client has died meanwhile, as a delayed packet is.
@@ -64,7 +64,7 @@ class HoldingProxy:
     ) -> None:
         """`ports` are those of all present and future servers; `members` returns the present."""
         assert 2 <= number <= 9, "the address must be as long as the one that it replaces"
-        self.host = f"127.0.0.{number}"
+        super().__init__(host=f"127.0.0.{number}", port=0)
         self.hold: Hold | None = None
         self.delay_s = 0.0
         """The time that each response takes."""
@@ -72,73 +72,40 @@ class HoldingProxy:
         """The monotonic time and the name of each request so far."""
         self._ports = ports
         self._members = members
-        self._balanced_port = 0
-        self._listeners: list[asyncio.Server] = []
-        self._connections: set[asyncio.Task[None]] = set()
 
     @property
     def address(self) -> str:
         """The address to give to the client. Like a load balancer's, it leads to any member."""
-        return f"{self.host}:{self._balanced_port}"
+        return f"{self.host}:{self.port}"
 
     def first_time_of(self, pattern: str) -> float | None:
         """Return the time of the first request whose name matches, if there was one."""
         return next((at for at, name in self.requests if re.fullmatch(pattern, name)), None)
 
-    async def __aenter__(self) -> Self:
-        await self.start()
-        return self
-
-    async def __aexit__(self, *_: object) -> None:
-        await self.stop()
-
     async def start(self) -> None:
-        for port in *self._ports, self._balanced_port:
-            self._listeners.append(await asyncio.start_server(self._accept, self.host, port))
-        self._balanced_port = self._listeners[-1].sockets[0].getsockname()[1]
+        for port in list(self._ports):
+            await self._listen(port)
+        await super().start()
 
     def close_removed_ports(self) -> None:
         """Refuse connections at the ports that were removed from `ports`."""
-        for listener in self._listeners[:-1]:
-            if listener.sockets and listener.sockets[0].getsockname()[1] not in self._ports:
-                listener.close()
+        for port in self._listeners.keys() - {self.port, *self._ports}:
+            self._listeners.pop(port).close()
 
-    async def stop(self) -> None:
-        """Close all connections and refuse new ones, until `start`."""
-        while self._listeners:
-            self._listeners.pop().close()
-        await asyncio.sleep(0)  # a task that is cancelled before it starts would close nothing
-        for task in self._connections:
-            task.cancel()
-        await asyncio.gather(*self._connections, return_exceptions=True)
+    def servers_for(self, port: int) -> Collection[Address]:
+        ports = self._members() if port == self.port else [port]
+        return [(SERVER_HOST, server_port) for server_port in ports]
 
-    def _accept(self, reader: StreamReader, writer: StreamWriter) -> None:
-        if not self._listeners:
-            writer.close()
-            return
-        task = asyncio.create_task(self._serve(reader, writer))
-        self._connections.add(task)
-        task.add_done_callback(self._connections.discard)
-
-    async def _serve(self, from_client: StreamReader, to_client: StreamWriter) -> None:
-        port = to_client.get_extra_info("sockname")[1]
-        try:
-            for each in self._members() if port == self._balanced_port else [port]:
-                with suppress(OSError):
-                    server = await asyncio.open_connection(SERVER_HOST, each)
-                    await _Connection(self, from_client, to_client, *server).run()
-                    return
-        finally:
-            to_client.close()
+    def intercept(self, client: StreamReader, server: StreamReader) -> tuple[Chunks, Chunks]:
+        connection = _Connection(self, client, server)
+        return connection.requests(), connection.responses()
 
 
 @dataclass
 class _Connection:
     proxy: HoldingProxy
     from_client: StreamReader
-    to_client: StreamWriter
     from_server: StreamReader
-    to_server: StreamWriter
     is_kafka: bool = False
     """Set by the client's first byte, which precedes the server's in all protocols."""
     awaited: tuple[Hold, bytes] | None = None
@@ -146,22 +113,11 @@ class _Connection:
     names: set[str] = field(default_factory=set)
     """The names of the requests so far."""
 
-    async def run(self) -> None:
-        requests = asyncio.create_task(self._forward_requests())
-        try:
-            with suppress(OSError, EOFError):
-                await self._forward_responses()
-        finally:
-            requests.cancel()
-            self.to_server.close()
-
-    async def _forward_requests(self) -> None:
-        with suppress(OSError, EOFError):
-            async for name, data in self._read_requests():
-                if name is not None:
-                    await self._note_request(name, data)
-                self.to_server.write(data)
-        self.to_server.close()
+    async def requests(self) -> Chunks:
+        async for name, data in self._read_requests():
+            if name is not None:
+                await self._note_request(name, data)
+            yield data
 
     async def _read_requests(self) -> AsyncIterator[tuple[str | None, bytes]]:
         """Yield the client's data, with the name of the request that it begins, if any."""
@@ -172,12 +128,12 @@ class _Connection:
             key = KIND.unpack_from(data)[1]
             yield MESSAGES[key].name if key in MESSAGES else f"API {key}", data
             data = b""
-        data += await self.from_client.read(_CHUNK_BYTES)
+        data += await self.from_client.read(CHUNK_BYTES)
         is_framed = data.startswith(PREAMBLE)
         while data:
             line = _REQUEST_LINE.match(data)
             yield "frame" if is_framed else line and line[0].decode(), data
-            data = await self.from_client.read(_CHUNK_BYTES)
+            data = await self.from_client.read(CHUNK_BYTES)
 
     async def _note_request(self, name: str, data: bytes) -> None:
         self.proxy.requests.append((time.monotonic(), name))
@@ -189,21 +145,18 @@ class _Connection:
         else:
             await hold.wait()
 
-    async def _forward_responses(self) -> None:
+    async def responses(self) -> Chunks:
         try:
             while data := await self.from_server.read(1):
                 if self.is_kafka:
                     data = await _read_kafka_message(self.from_server, data)
                 else:
-                    data += await self.from_server.read(_CHUNK_BYTES)
+                    data += await self.from_server.read(CHUNK_BYTES)
                 if self.awaited and data[SIZE.size :].startswith(self.awaited[1]):
                     await self.awaited[0].wait()
                     self.awaited = None
                 await asyncio.sleep(self.proxy.delay_s)
-                if not self.to_client.is_closing():
-                    self.to_client.write(
-                        data.replace(SERVER_HOST.encode(), self.proxy.host.encode())
-                    )
+                yield data.replace(SERVER_HOST.encode(), self.proxy.host.encode())
         finally:
             if self.awaited and not self.awaited[0].reached.is_set():
                 self.awaited[0].request = None  # it got no response, so choose the next one

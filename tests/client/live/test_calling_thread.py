@@ -11,7 +11,7 @@ import threading
 import warnings
 import weakref
 from collections.abc import AsyncIterator, Callable
-from contextlib import AsyncExitStack, closing, suppress
+from contextlib import AsyncExitStack, suppress
 from itertools import count
 from pathlib import Path
 from typing import Any
@@ -33,7 +33,7 @@ from cute_logger.client.producer import producer_pool
 from cute_logger.client.transport import connections, direct, leader_watch
 from support.certificates import HOST, certified, settings_of
 from support.extent import extent
-from support.ports import free_ports
+from support.tcp_proxy import CHUNK_BYTES, Chunks, TcpProxy, read_chunks
 from support.waiting import until
 
 from ...node.conftest import DEADLINE_S
@@ -42,41 +42,31 @@ ROOT = "the-root-token"
 in_thread = asyncio.to_thread
 
 
-class Relay:
+class Relay(TcpProxy):
     """A TCP relay to a node, which can hold back responses and cut connections."""
 
     def __init__(self) -> None:
-        self.node: tuple[str, int]
+        super().__init__(host=HOST)
         self.requests = bytearray()
         self.passes = asyncio.Event()
         self.passes.set()
         self.is_bytewise = False
-        self.open: set[asyncio.StreamWriter] = set()
 
-    def cut(self) -> None:
-        for writer in self.open:
-            writer.transport.abort()
+    def intercept(
+        self, client: asyncio.StreamReader, server: asyncio.StreamReader
+    ) -> tuple[Chunks, Chunks]:
+        return self._record(client), self._delay(server)
 
-    async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self.open.add(writer)
-        with suppress(ConnectionError, asyncio.CancelledError), closing(writer):
-            from_node, to_node = await asyncio.open_connection(*self.node)
-            responding = asyncio.create_task(self._respond(from_node, writer))
-            try:
-                while data := await reader.read(1 << 20):
-                    self.requests += data
-                    to_node.write(data)
-            finally:
-                self.open.discard(writer)
-                responding.cancel()
-                to_node.transport.abort()
+    async def _record(self, client: asyncio.StreamReader) -> Chunks:
+        async for data in read_chunks(client):
+            self.requests += data
+            yield data
 
-    async def _respond(self, node: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        with suppress(ConnectionError), closing(writer):
-            while data := await node.read(7 if self.is_bytewise else 1 << 20):
-                await self.passes.wait()
-                writer.write(data)
-                await asyncio.sleep(0.001 if self.is_bytewise else 0)
+    async def _delay(self, server: asyncio.StreamReader) -> Chunks:
+        while data := await server.read(7 if self.is_bytewise else CHUNK_BYTES):
+            await self.passes.wait()
+            yield data
+            await asyncio.sleep(0.001 if self.is_bytewise else 0)
 
 
 class Setup:
@@ -89,14 +79,11 @@ class Setup:
         """Number of calls that have been passed to a client's event loop."""
 
     async def start(self, scheme: str = "http", **settings: Any) -> None:
-        (port,) = free_ports(1)
-        self.url = f"{scheme}://{HOST}:{port}"
+        self.url = f"{scheme}://{HOST}:{self.relay.port}"
         self.node = await self._start_node(http_advertise=self.url, **settings)
         self.relay.node = self.node.config.http
         self.bypass_url = f"{scheme}://{HOST}:{self.relay.node[1]}"
-        server = await asyncio.start_server(self.relay.serve, HOST, port)
-        self._stack.callback(self.relay.cut)
-        self._stack.callback(server.close)
+        await self._stack.enter_async_context(self.relay)
 
     async def client(self, *urls: str, **options: Any) -> Client:
         """Return a client whose next append stays on the calling thread."""

@@ -19,7 +19,7 @@ from cute_logger.common.leases import AWAY_S
 from cute_logger.testing.cluster import ProcessCluster, Site
 from support.builds import RELEASE_0_7, command_of
 from support.extent import beyond_sample
-from support.restarting_proxy import RestartingProxy, SilentAddress
+from support.tcp_proxy import SilentAddress, TcpProxy
 from support.waiting import DEADLINE_S, until
 
 from ...node.conftest import Node
@@ -56,13 +56,13 @@ async def direct(node: Node) -> AsyncIterator[AsyncClient]:
 
 
 @pytest.fixture
-async def proxy(node: Node, direct: AsyncClient) -> AsyncIterator[RestartingProxy]:
-    async with RestartingProxy(node.config.http) as proxy:
+async def proxy(node: Node, direct: AsyncClient) -> AsyncIterator[TcpProxy]:
+    async with TcpProxy(node.config.http) as proxy:
         yield proxy
 
 
 @pytest.fixture
-async def log(proxy: RestartingProxy) -> AsyncIterator[AsyncClient]:
+async def log(proxy: TcpProxy) -> AsyncIterator[AsyncClient]:
     async with AsyncClient(proxy.url, timeout=DEADLINE_S) as log:
         yield log
 
@@ -77,7 +77,7 @@ async def until_paused(consumer: Consumer) -> None:
 
 @pytest.mark.parametrize("method", ["consume", "consume_log"])
 async def test_holder_gets_no_record_once_a_standby_may_have_the_lease(
-    direct: AsyncClient, proxy: RestartingProxy, log: AsyncClient, method: str
+    direct: AsyncClient, proxy: TcpProxy, log: AsyncClient, method: str
 ) -> None:
     orders = await getattr(log, method)("orders", group="mails").__aenter__()
     await anext(orders)
@@ -94,7 +94,7 @@ async def test_holder_gets_no_record_once_a_standby_may_have_the_lease(
 
 @pytest.mark.parametrize("method", ["consume", "consume_log"])
 async def test_blocking_holder_pauses_and_continues_without_a_standby(
-    proxy: RestartingProxy, method: str
+    proxy: TcpProxy, method: str
 ) -> None:
     client = Client(proxy.url, timeout=DEADLINE_S)
     try:
@@ -112,7 +112,7 @@ async def test_blocking_holder_pauses_and_continues_without_a_standby(
 
 
 async def test_holder_continues_under_its_expired_lease(
-    direct: AsyncClient, proxy: RestartingProxy, log: AsyncClient
+    direct: AsyncClient, proxy: TcpProxy, log: AsyncClient
 ) -> None:
     async def has_expired() -> bool:
         return not (await direct.group("mails")).streams[0].lease.expires_in_ms
@@ -128,7 +128,7 @@ async def test_holder_continues_under_its_expired_lease(
 
 
 async def test_holder_that_never_awaits_notices_a_closed_connection(
-    proxy: RestartingProxy, log: AsyncClient, monkeypatch: pytest.MonkeyPatch
+    proxy: TcpProxy, log: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with log.consume("orders", group="mails") as orders:
         await anext(orders)
@@ -146,14 +146,14 @@ async def test_holder_that_never_awaits_notices_a_closed_connection(
 
 @pytest.mark.parametrize("iterations", [0, 1, 2])
 async def test_holder_that_blocks_the_loop_counts_from_before_it_did(
-    node: Node, proxy: RestartingProxy, log: AsyncClient, iterations: int
+    node: Node, proxy: TcpProxy, log: AsyncClient, iterations: int
 ) -> None:
     """The connection closes while the handler runs, so a standby may have the lease already."""
     async with log.consume("orders", group="mails") as orders:
         await orders.batch(2)
         await until(lambda: node.context.polls)
-        proxy._server.close()
-        for writer in proxy._open:
+        proxy.stop_listening()
+        for writer in proxy.open:
             writer.get_extra_info("socket").shutdown(socket.SHUT_RDWR)
         for _ in range(iterations):  # the close is on its way to the renewal's task
             await asyncio.sleep(0)
@@ -219,7 +219,7 @@ async def test_follower_that_stops_pauses_the_holder(
     await leader.create("orders")
     await leader.append("orders", "a", "b")
     async with (
-        RestartingProxy(follower.config.http) as proxy,
+        TcpProxy(follower.config.http) as proxy,
         AsyncClient(proxy.url, timeout=DEADLINE_S) as log,
         log.consume("orders", group="mails") as orders,
     ):
@@ -232,7 +232,7 @@ async def test_follower_that_stops_pauses_the_holder(
 
 
 async def test_held_lease_call_can_report_a_closed_connection(
-    node: Node, proxy: RestartingProxy, log: AsyncClient
+    node: Node, proxy: TcpProxy, log: AsyncClient
 ) -> None:
     held = asyncio.create_task(log.lease("mails", "orders", hold_ms=60_000, resend=False))
     await until(lambda: node.context.polls)
@@ -262,7 +262,7 @@ async def records_of(log: AsyncClient, call: str, stack: AsyncExitStack) -> Asyn
 @pytest.mark.parametrize("down_s", [0, 0.3, beyond_sample(5)])
 async def test_long_lived_call_returns_to_the_proxy_and_waits_for_no_silent_address(
     direct: AsyncClient,
-    proxy: RestartingProxy,
+    proxy: TcpProxy,
     log: AsyncClient,
     advertised: SilentAddress,
     call: str,
@@ -289,10 +289,10 @@ async def test_long_lived_call_returns_to_the_proxy_and_waits_for_no_silent_addr
 async def test_probes_find_a_node_that_came_up_after_the_given_one_failed(
     start_node: Callable[..., Awaitable[Node]],
 ) -> None:
-    own_address = RestartingProxy(("127.0.0.1", 0))
+    own_address = TcpProxy()
     node = await start_node(http_advertise=own_address.url)
     own_address.node = node.config.http
-    async with RestartingProxy(node.config.http) as proxy, AsyncClient(proxy.url) as log:
+    async with TcpProxy(node.config.http) as proxy, AsyncClient(proxy.url) as log:
         await log.cluster()
         await log.create_stream("orders")
         await until(lambda: log._caller._endpoints.by_url[own_address.url].failures)
