@@ -240,7 +240,9 @@ def _hinting_at_letters(stream: str) -> Iterator[None]:
     try:
         yield
     except InvalidRequest as error:
-        if "not a dead letter" not in error.detail:
+        has_reason = error.facts.get("reason") == "not_dead_letter"
+        # Nodes up to 0.9.0 send no `reason`.
+        if not has_reason and "not a dead letter" not in error.detail:
             raise
         raise InvalidRequest(f"{error.detail}{_hint(stream)}") from error
 

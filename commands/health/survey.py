@@ -150,8 +150,12 @@ async def _query_node(url: str) -> ClusterInfo | CuteError:
         shown = await asyncio.to_thread(_certificate_expiry, url)
         return shown if isinstance(shown, TlsFailed) else error
     except CuteError as error:
-        # Nodes have no error code for this.
-        return Fenced(error.detail) if "is fenced" in error.detail else error
+        return Fenced(error.detail) if _is_from_fenced_node(error) else error
+
+
+def _is_from_fenced_node(error: CuteError) -> bool:
+    # Nodes up to 0.9.0 send no `reason`.
+    return error.facts.get("reason") == "fenced" or "is fenced" in error.detail
 
 
 async def survey_cluster(urls: list[str]) -> Survey:

@@ -33,10 +33,13 @@ TABLE: Final[Mapping[str, Row]] = {
         400,
         "Invalid request",
         "`detail` says what was expected and what was received.",
-        ("field", "nearest", "limit", "limit_count"),
+        ("field", "nearest", "limit", "limit_count", "reason"),
     ),
     "unauthenticated": Row(
-        401, "Authentication required", "Send a valid token: `Authorization: Bearer TOKEN`."
+        401,
+        "Authentication required",
+        "Send a valid token: `Authorization: Bearer TOKEN`.",
+        ("reason",),
     ),
     "forbidden": Row(
         403,

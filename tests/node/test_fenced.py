@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from cute_logger.commands.health import survey
 from cute_logger.node.http import forward, request
 from cute_logger.node.requests.reads import freshness
 from cute_logger.replication.errors import NotReady
@@ -45,6 +46,23 @@ async def test_fenced_node_responds_immediately(tmp_path: Path, root_file: str) 
         ):
             asked = node.refused(method, RECORDS, code, headers=headers, **options)
             assert "is fenced" in (await asyncio.wait_for(asked, DEADLINE_S / 2))["detail"]
+
+
+@pytest.mark.parametrize("token", [None, "another"])
+async def test_survey_recognizes_a_fenced_node_whatever_its_wording(
+    tmp_path: Path, root_file: str, monkeypatch: pytest.MonkeyPatch, token: str | None
+) -> None:
+    monkeypatch.setattr(freshness, "_ONLY_ROOT", "reworded")
+    if token:
+        monkeypatch.setenv("CUTE_TOKEN", token)
+    async with leading(node_config(tmp_path, root_token_file=root_file)) as node:
+        members = node.replica._engine.core.members
+        members.fenced_by = Succession(str(members.cluster_id), "new", "n2", "disk", 1, 1)
+        await node.until(lambda: node.replica.status.fenced_by is not None)
+        url = node.config.http_url
+        async with asyncio.timeout(DEADLINE_S):
+            while not isinstance((await survey.query_nodes([url])).failures[url], survey.Fenced):
+                pass  # a busy machine can miss the survey's timeout
 
 
 async def test_unauthenticated_request_does_not_wait_for_startup(

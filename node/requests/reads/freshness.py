@@ -87,7 +87,7 @@ async def authenticate(context: Context, secret: str | None) -> Caller:
         if secret is not None:
             await wait_started(context)
         elif context.fenced_by:
-            raise Problem("unauthenticated", _ONLY_ROOT)
+            raise Problem("unauthenticated", _ONLY_ROOT, reason="fenced")
     try:
         try:
             return access.caller(secret)
@@ -100,7 +100,7 @@ async def authenticate(context: Context, secret: str | None) -> Caller:
     except (NotReady, NoLeader):
         if context.live_replica().status.is_fenced:
             # The usual text names the new cluster. Not 401: the token may be valid there.
-            raise NotReady(_ONLY_ROOT) from None
+            raise NotReady(_ONLY_ROOT, reason="fenced") from None
         raise
 
 

@@ -330,7 +330,8 @@ async def resend_dead_letter(
     letter = record = await _record_at(replica, stream, offset, found.identity)
     origin, source = letter.headers.get(ORIGIN), letter.headers.get(STREAM_ID)
     if origin is None:
-        raise invalid("offset", f"not a dead letter: missing header {ORIGIN}")
+        detail = f"not a dead letter: missing header {ORIGIN}"
+        raise invalid("offset", detail, reason="not_dead_letter")
     caller.check("write", stream=checked_name("cute-stream", origin, writes=True))
     if source is not None:
         record = await _record_at(replica, origin, _offset_in_notice(letter), source)
@@ -368,7 +369,7 @@ async def dismiss_dead_letters(
         for record in records:
             if ORIGIN not in record.headers:
                 detail = f"offset {record.offset} is not a dead letter: missing header {ORIGIN}"
-                raise invalid("offsets", detail)
+                raise invalid("offsets", detail, reason="not_dead_letter")
             letters.append(record.offset)
         left = left[count:]
     calls = replica.dead_letters
