@@ -251,7 +251,8 @@ async def can_stop(node: str, server: str | None, as_json: bool) -> int:
     """Check whether NODE can be stopped now without interrupting appends.
 
     Enough other voters must have disk space, and store a test write within 3 seconds. Whichever
-    of them would lead must reach a majority.
+    of them would lead must reach a majority. With --json, `is_member` is false if the cluster has
+    no such node, and null without a leader.
 
     Exit status: 0 if it can, 1 if not, 2 if there is no leader (appends have already stopped).
     """
@@ -259,7 +260,7 @@ async def can_stop(node: str, server: str | None, as_json: bool) -> int:
         async with responding_client(ProbeCalls, server) as client:
             answer = await check_can_stop(client, node, server_urls(server))
     except (Unavailable, ClusterUnreachable) as error:
-        answer, code = Verdict(False, str(error)), DOWN
+        answer, code = Verdict(False, str(error), is_member=None), DOWN
     else:
         code = FINE if answer.can_stop else ATTENTION
     text = f"{'yes' if answer.can_stop else 'no'}: {answer.reason}"

@@ -40,6 +40,8 @@ class Verdict:
 
     can_stop: bool
     reason: str
+    is_member: bool | None = True
+    """Whether the node belongs to the cluster; None if no leader could be asked."""
 
 
 async def check_can_stop(client: ProbeCalls, node: str, urls: Sequence[str] = ()) -> Verdict:
@@ -106,7 +108,7 @@ def stop_verdict(
     """
     member = member_of(info, node)
     if member is None:
-        return Verdict(False, f"there is no {node}, only {_join_ids(info.nodes)}")
+        return Verdict(False, f"there is no {node}, only {_join_ids(info.nodes)}", is_member=False)
     verdict = _member_verdict(info, member, commit_index, views)
     if not refuses_appends(info):
         return verdict

@@ -29,11 +29,19 @@ certs() {
     run secrets "cmp ca.pem /secrets/ca.pem; cute certs init . --renew $options; mv n*.pem /secrets"
 }
 
+is_not_a_member() {
+    local node=$1 verdict=$2
+    # Images up to 0.9.0 have no field `is_member`.
+    [[ $verdict == *'"is_member": false'* || $verdict == *"\"reason\": \"there is no $node,"* ]]
+}
+
 wait_until_can_stop() {
     local deadline=$((SECONDS + ${WAIT_S:-300})) verdict
-    until verdict=$(run cute cluster can-stop "$1"); do
-        [[ $verdict != "no: there is no $1,"* ]] || return 0  # not a member yet
-        echo "$verdict"
+    until verdict=$(run cute cluster can-stop "$1" --json); do
+        if is_not_a_member "$1" "$verdict"; then
+            return 0
+        fi
+        sed -E 's/.*"reason": "(([^"\\]|\\.)*)".*/no: \1/; s/\\(["\\])/\1/g' <<<"$verdict"
         ((SECONDS < deadline)) || fail "the update ends here, because $1 cannot be stopped"
         sleep 2
     done
@@ -49,6 +57,7 @@ update() {
     done
     # A plain `up` can replace all nodes again, together, because they depend on `secrets`.
     others=$(docker compose config --services | grep -Fvx "$names")
+    # shellcheck disable=SC2086  # a list of names
     docker compose up --detach --no-deps $others
     wait_until_can_stop n1  # the last node has caught up
 }
@@ -59,11 +68,13 @@ restore() {
     # With these options the command would succeed without reading the backup.
     case " $* " in *" -h "* | *" --help "*) fail "$usage" ;; esac
     names=$(nodes)
+    # shellcheck disable=SC2001  # line by line
     members=$(sed 's/.*/&=&:9101/' <<<"$names" | paste -s -d , -)
     project=$(docker compose config | sed -n 's/^name: //p')
 
     # The backup is read only once, so no later change to its location can affect the result.
     echo "Verifying the backup by restoring it into a spare folder. The cluster is not changed."
+    # shellcheck disable=SC2064  # the local variable is gone at the exit
     trap "run --entrypoint rm cute -rf $spare" EXIT
     run --entrypoint cute cute backup restore "$@" --id n1 --data $spare --cluster "$members"
     echo "The backup is verified. This script starts the nodes itself."
@@ -74,6 +85,7 @@ restore() {
     trap - EXIT
 
     # No old volume may remain once the new cluster exists.
+    # shellcheck disable=SC2086  # a list of names
     docker compose rm --stop --force $names
     for node in $names; do
         docker volume rm --force "${project}_$node"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
 import subprocess
@@ -16,7 +17,7 @@ echo "$*" >> "$CALLS"
 case "$*" in
 "compose config --services") printf '%s\\n' secrets n2 n1 n3 n4 backup grafana ;;
 "compose ps"*) echo container ;;
-*"can-stop n4") echo "$VERDICT"; [ "$VERDICT" = yes ] ;;
+*"can-stop n4 --json") echo "$VERDICT"; [ "$VERDICT" = yes ] ;;
 *CUTE_CLUSTER*) echo cute-0=cute-0.cute-nodes:9101 ;;
 *metadata.namespace*) echo logs ;;
 "config current-context") echo production ;;
@@ -68,10 +69,21 @@ def test_an_update_never_lets_compose_replace_several_nodes(tmp_path: Path) -> N
 
 @pytest.mark.parametrize(
     ("verdict", "is_replaced"),
-    [("no: there is no n4, only n1, n2, n3", True), ("no: n2 is down", False)],
+    [
+        ({"reason": "any wording", "is_member": False}, True),
+        ({"reason": 'n2 is "down"', "is_member": True}, False),
+        ({"reason": "nobody leads", "is_member": None}, False),
+        # Images up to 0.9.0:
+        ({"reason": "there is no n4, only n1, n2, n3"}, True),
+        ({"reason": "n2 is down"}, False),
+    ],
 )
-def test_an_update_waits_only_for_members(tmp_path: Path, verdict: str, is_replaced: bool) -> None:
-    result, calls = manage(tmp_path, "docker", "update", VERDICT=verdict)
+def test_an_update_waits_only_for_members(
+    tmp_path: Path, verdict: dict[str, object], is_replaced: bool
+) -> None:
+    printed = json.dumps({"node": "n4", "can_stop": False, **verdict})
+    result, calls = manage(tmp_path, "docker", "update", VERDICT=printed)
+    assert result.stdout == ("" if is_replaced else f"no: {verdict['reason']}\n")
     assert (result.returncode == 0) == is_replaced
     assert ("compose up --detach --no-deps --wait n4" in calls) == is_replaced
 
