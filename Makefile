@@ -28,7 +28,7 @@ export PYTHONDONTWRITEBYTECODE =
 # Loads that compare with other systems, and so run in an environment that has their clients.
 PEER_LOADS := figures paths calls peers small many
 
-.PHONY: help up test test-core test-slow test-fast test-all lint docs site dist load figures \
+.PHONY: help up test test-core test-slow test-fast test-all lint shellcheck docs site dist load figures \
 	peers-installed screenshots hosts hours model chaos mutations \
 	contract fuzz kafka takeover linearizability properties saturation overload senders deployment constraints clean
 
@@ -73,12 +73,22 @@ constraints:  ## pin new dependencies in constraints.txt; UPGRADE=1 raises all v
 		--extra dev --extra pyright --extra spark --no-annotate $(if $(UPGRADE),--upgrade) \
 		--custom-compile-command 'make constraints' --output-file constraints.txt pyproject.toml -
 
-lint: $(STAMP)  ## check style, types, import rules and docstrings
+lint: $(STAMP) shellcheck  ## check style, types, import rules, docstrings and shell scripts
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
 	$(BIN)/mypy
 	$(BIN)/lint-imports
 	$(BIN)/python -m tools.check_docstrings
+
+APT = $(if $(filter 0,$(shell id -u)),,sudo )apt-get
+
+shellcheck:
+ifeq ($(shell command -v shellcheck || true),)
+	@command -v apt-get >/dev/null || { echo 'shellcheck is missing: install it' >&2; exit 1; }
+	$(APT) update
+	$(APT) install -y --no-install-recommends shellcheck
+endif
+	shellcheck .ci/run $$(find deploy tests -name '*.sh')
 
 docs: $(STAMP)  ## regenerate the reference pages from the code
 	$(BIN)/python -m tools.reference

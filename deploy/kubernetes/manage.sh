@@ -78,7 +78,9 @@ claims() {
         kept="$kept $claim"
     done
     [ -n "$kept" ] || return 0
+    # shellcheck disable=SC2086  # a list of names
     protect_from_pruning $kept
+    # shellcheck disable=SC2086  # a list of names
     kubectl label --overwrite $kept cute-keep=true >/dev/null
 }
 
@@ -89,6 +91,7 @@ separate_claims() {
     claims
     grep -q '# - components/separate-claims$' kustomization.yaml || return 0
     listed=$(existing_claims --kustomize .)
+    # shellcheck disable=SC2086  # a list of names
     protect_from_pruning $listed
     enable_options separate-claims
     if listed=$(existing_claims --kustomize .) && [ -z "$listed" ]; then
@@ -107,6 +110,7 @@ cute_in_pod() {
     *" --value "* | *" --value="*) ;;
     *" import "* | *" produce "* | *" ship "*) stdin=--stdin ;;
     esac
+    # shellcheck disable=SC2016,SC2086  # the pod expands its variables; $stdin may be empty
     kubectl exec $stdin statefulset/cute -- sh -c '
         export CUTE_SERVER=$CUTE_HTTP_ADVERTISE CUTE_CA=$CUTE_TLS_CA
         exec cute --token-file "$CUTE_ROOT_TOKEN_FILE" "$@"' sh "$@"
@@ -228,6 +232,7 @@ restore() {
     # The backup is read only once, so no later change to its location can affect the result.
     echo "Verifying the backup by restoring it into a spare volume. The cluster is not changed."
     spare=$(create_data_claim '{ generateName: cute-restored-, labels: { app: cute-restored } }')
+    # shellcheck disable=SC2064  # the local variable is gone at the exit
     trap "kubectl delete pvc $spare --wait=false" EXIT
     restore_job "$spare" |
         run_job backup restore "$@" --data /var/lib/cute --id cute-0 --cluster "$members"
@@ -246,6 +251,7 @@ restore() {
     kubectl delete jobs --selector app=cute-job --cascade=foreground
     kubectl scale statefulset cute --replicas 0
     claims=$(kubectl get pvc --output name | sed -n '/\/data-cute-[0-9][0-9]*$/p')
+    # shellcheck disable=SC2086  # a list of names
     [ -z "$claims" ] || kubectl delete $claims
     claim=$(create_data_claim '{ name: data-cute-0, labels: { app: cute } }')
     copy_data "$spare" "$claim"
