@@ -401,14 +401,6 @@ def can_replace(
     return True
 
 
-def newest_backup(location: BackupLocation, cluster_id: str) -> Backup:
-    """Return the cluster's newest backup. Raises BadBackup, also if there is none."""
-    names = manifest_names(location, cluster_id)
-    if not names:
-        raise BadBackup(f"there is no backup of cluster {cluster_id} at {location.url}")
-    return load_manifest(location, names[-1])
-
-
 class BackupState(NamedTuple):
     """A backup's content without the records."""
 

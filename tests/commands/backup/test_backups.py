@@ -34,6 +34,7 @@ from cute_logger.commands.backup.point_in_time import (
 from cute_logger.commands.backup.progress import NO_PROGRESS
 from cute_logger.commands.backup.restoring import build
 from cute_logger.storage.errors import WrongFormat
+from support.backups import newest_backup
 from support.command import cute_here
 from support.data_folders import flip
 from support.owners import as_root, give_away, of_others
@@ -260,7 +261,7 @@ async def test_every_damage_is_found_and_named(
                 with pytest.raises(BadBackup, match=name.replace("+", ".")):
                     build(
                         place,
-                        catalog.newest_backup(place, owner),
+                        newest_backup(place, owner),
                         str(target),
                         "n1",
                         CLUSTER,
@@ -359,7 +360,7 @@ async def test_old_backups_are_pruned_once_a_later_one_is_old_enough(
     assert len(place.files()) < count
     assert checked(place) == []
     assert len(catalog.prune(place, [owner], DAY_MS, now_ms + DAY_MS)) == 1
-    assert catalog.newest_backup(place, owner) == taken[2]
+    assert newest_backup(place, owner) == taken[2]
 
 
 def make_old(place: Folder) -> None:
@@ -382,7 +383,7 @@ async def test_clusters_sharing_a_location_keep_their_own_backups(
         latest = (await create.take(calls, place, NO_PROGRESS)).backup
         moment = RestorePoint(stream="orders", offset=12)
         assert backups_around(place, first.cluster_id, moment) == (first, latest)
-        assert catalog.newest_backup(place, made[0].cluster_id) == made[1]
+        assert newest_backup(place, made[0].cluster_id) == made[1]
         place.write("notes.txt", b"not ours")
         await check_choices(place, first, made[1], tmp_path / "third")
         make_old(place)
@@ -393,7 +394,7 @@ async def test_clusters_sharing_a_location_keep_their_own_backups(
         assert checked(place) == []
         both = [first.cluster_id, made[0].cluster_id]
         assert len(catalog.prune(place, both, DAY_MS, now_ms)) == 2
-        assert catalog.newest_backup(place, first.cluster_id) == latest
+        assert newest_backup(place, first.cluster_id) == latest
         assert "notes.txt" in place.files()
 
 
@@ -526,7 +527,7 @@ async def test_restore_picks_the_newest_backup_before_a_time(
     await node.append("orders", "new")
     second = (await create.take(calls, place, NO_PROGRESS)).backup
     owner = first.cluster_id
-    assert catalog.newest_backup(place, owner) == second
+    assert newest_backup(place, owner) == second
     assert backups_around(place, owner, RestorePoint(second.timestamp)) == (second, None)
     assert backups_around(place, owner, RestorePoint(second.timestamp - 1)) == (first, second)
     assert backups_around(place, owner, RestorePoint(stream="orders", offset=12)) == (first, second)

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from cute_logger.client.api.backups import BackupCalls
 from cute_logger.commands.backup import archiver, catalog, create
 from cute_logger.commands.backup.progress import NO_PROGRESS
+from support.backups import newest_backup
 from support.command import cute, cute_here
 from support.data_folders import flip
 from support.waiting import until
@@ -172,7 +173,7 @@ async def test_running_archiver_moves_to_a_new_history(
 async def test_pieces_that_an_earlier_release_mixed_are_not_reused(saved: Site) -> None:
     await append(saved, "discarded", 4)
     await saved.cute("create")
-    discarded = catalog.newest_backup(saved.location, saved.archive().cluster_id)
+    discarded = newest_backup(saved.location, saved.archive().cluster_id)
     drop_lineage(saved)
     await roll_back(saved)
     await append(saved, "kept", 4)
@@ -219,7 +220,7 @@ async def test_time_after_a_backup_that_was_dated_ahead_has_all_its_records(save
     for _ in range(2):
         await saved.cute("create")
     drop_lineage(saved, YEAR_MS)
-    ahead = catalog.newest_backup(saved.location, saved.archive().cluster_id)
+    ahead = newest_backup(saved.location, saved.archive().cluster_id)
     await create.record_backup(BackupCalls(saved.client), saved.location, ahead)
     await append(saved, "wanted", 2)
     point = await moment()
@@ -239,7 +240,7 @@ async def test_clusters_clock_that_was_behind_does_not_age_earlier_backups(
         for _ in range(2):
             await append(saved, "later", 1)
             await saved.cute("create")
-    newest = catalog.newest_backup(saved.location, saved.archive().cluster_id)
+    newest = newest_backup(saved.location, saved.archive().cluster_id)
     assert newest.timestamp < first.timestamp
     assert (await saved.cute("create", "--keep=1d", "--json"))["removed"] == 0
     assert await saved.count(f"--until={first.timestamp}") == 3

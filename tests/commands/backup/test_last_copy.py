@@ -12,6 +12,7 @@ from cute_logger.commands.backup import archiver, catalog, create
 from cute_logger.commands.backup.location import Folder
 from cute_logger.commands.backup.progress import NO_PROGRESS
 from cute_logger.storage.errors import StorageError
+from support.backups import newest_backup
 from support.data_folders import flip
 
 from .test_archive import SHORT_LOG, Site, open_site, site  # noqa: F401
@@ -34,7 +35,7 @@ async def test_keep_removes_nothing_before_a_damaged_base(site: Site) -> None:
         removed = catalog.prune(site.location, [archive.cluster_id], 0, now_ms, warnings.append)
         return pieces > 0, len(removed)
 
-    piece = site.path / catalog.newest_backup(site.location, archive.cluster_id).pieces[-1]
+    piece = site.path / newest_backup(site.location, archive.cluster_id).pieces[-1]
     data = piece.read_bytes()
     for harm in (lambda: flip(piece, 20), piece.unlink):
         harm()

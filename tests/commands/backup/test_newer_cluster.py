@@ -18,7 +18,6 @@ from cute_logger.commands.backup.catalog import (
     NewerBackup,
     load_known_state,
     load_state,
-    newest_backup,
     parse_state,
     read_checked,
 )
@@ -31,6 +30,7 @@ from cute_logger.storage.folder import checkpoint
 from cute_logger.testing.cluster import ProcessCluster, Site
 from support.applied import Applied
 from support.archives import following, pieces_in, until_archived
+from support.backups import newest_backup
 from support.builds import (
     LEVEL_7,
     RELEASE_0_5,

@@ -20,6 +20,7 @@ from cute_logger.storage.errors import WrongFormat
 from cute_logger.storage.folder import checkpoint
 from cute_logger.storage.segments.names import store_path
 from cute_logger.testing.sim.engine.world.disk import SimDisk, Stopped
+from support.backups import newest_backup
 from support.installs import CONFIG, THERE, grown, read_all, values
 
 CLUSTER = {name: (name, 1) for name in ("n1", "n2", "n3")}
@@ -47,7 +48,7 @@ def place(tmp_path: Path) -> BackupLocation:
 
 
 def restore(place: BackupLocation, disk: SimDisk) -> None:
-    build(place, catalog.newest_backup(place, OLD), "/data", "n1", CLUSTER, NO_PROGRESS, files=disk)
+    build(place, newest_backup(place, OLD), "/data", "n1", CLUSTER, NO_PROGRESS, files=disk)
 
 
 def is_whole(disk: SimDisk) -> bool:
