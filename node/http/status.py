@@ -67,7 +67,9 @@ def _with_server_facts(status: ClusterInfo, context: Context) -> ClusterInfo:
         replaced_tokens=replaced,
         overload=load.overload(),
         polls=slot_usage(len(context.readers), config.polls_max, context.readers.streams),
-        connections=slot_usage(context.connections, connections_max, load.connections.values()),
+        connections=slot_usage(
+            context.connections.count, connections_max, load.connections.values()
+        ),
         stream_usage=context.live_replica().stream_sizes.usage(),
         dead_letters=context.live_replica().letter_counts.by_stream(),
     )

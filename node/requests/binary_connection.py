@@ -71,14 +71,14 @@ class BinaryConnection(asyncio.Protocol, ABC):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
-        self._context.binary_connections[self] = None
+        self._context.connections.binary[self] = None
         self._transport.set_write_buffer_limits(WRITE_BUFFER_BYTES)
         self._watchdog = asyncio.get_running_loop().call_later(WATCH_S, self._check_progress)
 
     def connection_lost(self, exc: BaseException | None) -> None:
         self._is_closing = True
-        self._context.non_http.discard(self._transport)
-        self._context.binary_connections.pop(self, None)
+        self._context.connections.non_http.discard(self._transport)
+        self._context.connections.binary.pop(self, None)
         self._slot.release()
         self._watchdog.cancel()
 

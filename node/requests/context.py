@@ -10,7 +10,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Final, NamedTuple, Protocol
+from typing import Final, NamedTuple
 
 from cute_logger.common.tls.certificates import Certificates
 from cute_logger.replication.errors import NotReady, ReplicationError, UnknownStream
@@ -35,6 +35,7 @@ from .admission.time_slices import TimeSlices
 from .admission.traffic import RequestStats
 from .admission.turns import Admission
 from .admission.waiting_readers import PollKind, WaitingReaders
+from .connections import Connections
 from .problems import Problem
 
 _REQUEST_ID = re.compile(r"[A-Za-z0-9._-]{1,64}", re.ASCII)
@@ -85,18 +86,6 @@ class Budget:
         assert self.taken >= 0
 
 
-class Evictable(Protocol):
-    """An idle connection that can be closed to make room for a new one."""
-
-    def evict(self) -> None: ...
-
-
-class Dismissible(Protocol):
-    """A connection that an unfit node closes if its client would wait in vain."""
-
-    def close_if_waiting(self) -> None: ...
-
-
 class LongPoll(NamedTuple):
     """A long poll: the task that waits, and the caller it waits for."""
 
@@ -127,15 +116,7 @@ class Context:
         self.stopping = False
         self.fitness = Fitness()
         self.shares = descriptor_shares()
-        self.connections = 0
-        self.idle: dict[Evictable, None] = {}
-        """Connections that are waiting for their client, longest idle first; eviction candidates.
-        """
-        self.non_http: set[asyncio.Transport] = set()
-        """Open connections that use another protocol than HTTP, or whose protocol is not known yet.
-        """
-        self.binary_connections: dict[Dismissible, None] = {}
-        """Open framed and Kafka connections."""
+        self.connections = Connections()
         self.load = LoadTally()
         self.admission = Admission(self.load, clock.now)
         self.bodies = Budget("request bodies", config.bodies_bytes_max, self.admission.overdraft)

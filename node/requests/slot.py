@@ -41,12 +41,13 @@ class ConnectionSlot:
         self.is_released = False
         shares = context.shares
         limit = min(context.config.connections_max, shares.connections)
-        if context.connections >= limit and context.idle:
-            next(iter(context.idle)).evict()
-        context.connections += 1
-        gc_tuning.set_threshold(context.connections)
-        self.is_surplus = context.connections > limit
-        if context.connections > min(2 * limit, shares.connections + shares.refused):
+        connections = context.connections
+        if connections.count >= limit:
+            connections.evict_longest_idle()
+        connections.count += 1
+        gc_tuning.set_threshold(connections.count)
+        self.is_surplus = connections.count > limit
+        if connections.count > min(2 * limit, shares.connections + shares.refused):
             transport.abort()
             return
         loop = asyncio.get_running_loop()
@@ -72,11 +73,11 @@ class ConnectionSlot:
     def mark_idle(self) -> None:
         """Mark the connection as idle: the node waits for the client."""
         if not self.is_released:
-            self._context.idle[self] = None
+            self._context.connections.idle[self] = None
 
     def mark_active(self) -> None:
         """Mark the connection as active, which exempts it from eviction."""
-        self._context.idle.pop(self, None)
+        self._context.connections.idle.pop(self, None)
         if self._silence is not None:
             self._silence.cancel()
             self._silence = None
@@ -89,7 +90,7 @@ class ConnectionSlot:
         """Free the slot of a lost connection."""
         if not self.is_released:
             self.is_released = True
-            self._context.connections -= 1
+            self._context.connections.count -= 1
             self._context.load.connections.pop(self, None)
-            gc_tuning.set_threshold(self._context.connections)
+            gc_tuning.set_threshold(self._context.connections.count)
             self.mark_active()

@@ -284,7 +284,7 @@ async def site(request: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
                 await log.produce("full", LARGE, key="k")
             await log.commit_offset("idle", "full", 1)
             await log.add_member("n3", f"127.0.0.1:{ABSENT_PORT}", role="learner")
-        await until(lambda: not (n1.context.connections or n2.context.connections))
+        await until(lambda: not (n1.context.connections.count or n2.context.connections.count))
         await until(lambda: n1.replica.status.ready and n2.replica.status.ready)
         yield Site(sorted((n1, n2), key=lambda node: not node.replica.status.is_leader), tls)
 
@@ -313,7 +313,9 @@ def leftovers(site: Site, tasks: set[asyncio.Task[Any]], sockets: int) -> dict[s
     for node in site.nodes:
         context, peers = node.context, node.replica._peers
         held = node.held_for_requests() | {
-            "connections": context.connections or context.idle or context.non_http,
+            "connections": context.connections.count
+            or context.connections.idle
+            or context.connections.non_http,
             "peers": peers.strangers or "n3" in peers.inbound,
         }
         found |= {f"{node.config.id}: {name}": value for name, value in held.items()}

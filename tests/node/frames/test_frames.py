@@ -217,7 +217,7 @@ async def test_malformed_frame_closes_the_connection(node, size) -> None:
         assert answer.request_id == 0
         assert answer.problem()["field"] == "frame"
         await end.until_closed()
-    await node.until(lambda: not node.context.non_http)
+    await node.until(lambda: not node.context.connections.non_http)
 
 
 async def test_requests_before_a_malformed_frame_are_executed(node) -> None:
@@ -249,7 +249,7 @@ async def test_a_connection_without_a_frame_is_closed(node, monkeypatch) -> None
     monkeypatch.setattr("cute_logger.node.requests.slot.FIRST_REQUEST_TIMEOUT_S", 0.05)
     async with door(node.config.http) as end:
         await end.until_closed()
-    await node.until(lambda: node.context.connections == 0)
+    await node.until(lambda: node.context.connections.count == 0)
 
 
 async def test_incomplete_frame_times_out(node, monkeypatch) -> None:
@@ -268,7 +268,7 @@ async def test_frame_after_an_idle_period_gets_a_full_timeout(node) -> None:
     sent = append(1, batch(b"a"))
     async with door(node.config.http) as end:
         await end.frame()
-        (transport,) = node.context.non_http
+        (transport,) = node.context.connections.non_http
         protocol = transport.get_protocol()
         for _ in range(3):
             protocol._check_progress()
@@ -344,7 +344,7 @@ async def test_client_that_reads_no_responses_is_paused_and_disconnected(node, m
     async with door(node.config.http) as end:
         with pytest.raises(ConnectionError):
             await _flood(end, 200)
-        await node.until(lambda: node.context.connections == 0)
+        await node.until(lambda: node.context.connections.count == 0)
     assert node.context.in_flight == 0
     assert node.context.bodies.taken == 0
 
@@ -360,7 +360,7 @@ async def test_connections_beyond_the_limit_get_an_error(start_node) -> None:
         async with door(node.config.http) as second:
             assert (await second.frame()).problem()["code"] == "throttled"
             await second.until_closed()
-    await node.until(lambda: node.context.connections == 0)
+    await node.until(lambda: node.context.connections.count == 0)
 
 
 async def test_stopping_node_finishes_in_flight_requests_and_refuses_the_rest(

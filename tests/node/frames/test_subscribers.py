@@ -215,7 +215,7 @@ async def test_client_that_reads_nothing_holds_little_memory(node) -> None:
     async with door(node.config.http) as end:
         await end.frame()
         end.send(follow(1, credit=16 << 20))
-        (transport,) = node.context.non_http
+        (transport,) = node.context.connections.non_http
         for _ in range(12):
             await node.append("orders", "x" * 1_000_000)
         assert transport.get_write_buffer_size() < 3 << 20
@@ -282,7 +282,7 @@ async def test_large_page_is_buffered_only_within_the_response_budget(node) -> N
             end.send(follow(1))
             await end.frame()
             end.writer.transport.pause_reading()
-        transports = [*node.context.non_http]
+        transports = [*node.context.connections.non_http]
 
         def buffered() -> int:
             return sum(transport.get_write_buffer_size() for transport in transports)

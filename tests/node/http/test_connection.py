@@ -295,14 +295,14 @@ async def test_collector_threshold_follows_the_connections_only_in_a_nodes_own_p
 ) -> None:
     end.write(LIVE)
     await end.json()
-    thresholds, count = list[int](), node.context.connections
+    thresholds, count = list[int](), node.context.connections.count
     monkeypatch.setattr(gc, "set_threshold", thresholds.append)
     if is_own_process:
         monkeypatch.setattr(gc, "callbacks", [])
         monkeypatch.setattr(gc_tuning, "_threshold", None)  # undone after the test
         gc_tuning.tune_collector()
     end.close()
-    await node.until(lambda: node.context.connections < count)
+    await node.until(lambda: node.context.connections.count < count)
     expected = gc.get_threshold()[0] + gc_tuning.REQUEST_OBJECTS * (count - 1)
     assert thresholds[:1] == ([expected] if is_own_process else [])
 
@@ -342,7 +342,7 @@ async def test_closed_connection_leaves_nothing_to_the_garbage_collector(
             with contextlib.suppress(ConnectionError):
                 await end.rest()
         end.close()
-        await node.until(lambda: not connections and not node.context.connections)
+        await node.until(lambda: not connections and not node.context.connections.count)
         await asyncio.sleep(0.01)
         assert watched() is None
     finally:

@@ -66,7 +66,7 @@ async def test_small_read_overtakes_reads_of_ten_costly_records(
     monkeypatch.setattr(reads, "read_page", noting)
     streams = ["heavy"] * READERS + ["light"]
     ends = [await asyncio.open_connection(*node.config.http) for _ in streams]
-    await node.until(lambda: len(node.context.idle) >= len(ends))
+    await node.until(lambda: len(node.context.connections.idle) >= len(ends))
     for number, (stream, (_, writer)) in enumerate(zip(streams, ends, strict=True)):
         query = f"offset=0&limit=10&max_bytes={10**6 + number}"  # no two share a page
         head = f"GET /v1/streams/{stream}/records?{query} HTTP/1.1\r\nHost: x\r\nConnection: close"

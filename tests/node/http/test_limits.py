@@ -139,14 +139,14 @@ async def test_connections_beyond_the_limit_get_an_error_and_are_closed(start_no
             writer.write(b"GET /livez HTTP/1.1\r\nHost: x\r\n\r\n")
             assert (await answer(reader))["code"] == "throttled"
             assert await reader.read() == b""
-    await node.until(lambda: node.context.connections == 0)
+    await node.until(lambda: node.context.connections.count == 0)
 
 
 async def test_longest_stalled_connection_is_evicted_at_the_limit(start_node) -> None:
     node = await start_node(connections_max=2)
     async with connection(node) as (silent, _), connection(node) as (slow, writer):
         writer.write(b"GET /livez HTTP/1.1\r\nHost: ")
-        await node.until(lambda: node.context.connections == 2)
+        await node.until(lambda: node.context.connections.count == 2)
         async with connection(node) as (reader, writer):
             writer.write(b"GET /livez HTTP/1.1\r\nHost: x\r\n\r\n")
             await answer(reader)

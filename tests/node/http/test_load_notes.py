@@ -128,7 +128,7 @@ async def test_readers_near_a_limit_are_noted_until_they_leave(node, log, slots:
         await node.until(lambda: len(node.context.polls) == 40)
         assert "by stream: secret (4" in await reported(node, log, f"{slots}_used")
         await log.produce("secret", "done")
-    await node.until(lambda: node.context.connections < 40)
+    await node.until(lambda: node.context.connections.count < 40)
     assert not await found(log, f"{slots}_used")
 
 

@@ -67,14 +67,14 @@ def busy(node) -> Iterator[None]:
 @with_tokens
 async def test_all_tokens_share_two_links_and_read_their_writes(leader, follower) -> None:
     tokens = [await new_token(leader, f"t{number}") for number in range(10)]
-    before = leader.context.connections
+    before = leader.context.connections.count
 
     async def append(value: str, token: dict[str, str]) -> None:
         receipt = await follower.append("orders", value, headers=token)
         assert (await follower.read("orders", limit=1))["high_watermark"] > receipt["last_offset"]
 
     await asyncio.gather(*(append(value, each) for each in tokens for value in ("a", LARGER)))
-    assert leader.context.connections - before <= len(leader.server.relays) == 2
+    assert leader.context.connections.count - before <= len(leader.server.relays) == 2
     assert leader.context.traffic.requests["/v1/streams/{stream}/records", "POST", "2xx"] == 20
 
 

@@ -273,7 +273,7 @@ async def test_large_responses_reach_a_client_that_stalls(
             await end.ask("Produce", 4, acks=-1, timeout_ms=60_000, topics=topics)
         end.writer.transport.pause_reading()
         sent = [end.send("Fetch", 4, **asking({"orders": at}, 4 * MiB)) for at in range(8)]
-        connections = node.context.binary_connections
+        connections = node.context.connections.binary
         await node.until(lambda: any(each._is_write_paused for each in connections))
         end.writer.transport.resume_reading()
         for at, each in enumerate(sent):

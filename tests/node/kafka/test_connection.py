@@ -295,7 +295,7 @@ async def test_half_closed_client_that_never_reads_is_disconnected(
     monkeypatch.setattr(binary_connection, "IDLE_S", float("inf"))
     (listening,) = node.server._listening.sockets
     listening.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4096)
-    client, transports = DepartingClient(), node.context.non_http
+    client, transports = DepartingClient(), node.context.connections.non_http
     with client.socket:
         await client.connect(node.config.http)
         await client.send(request("Fetch", 12, **fetched()))

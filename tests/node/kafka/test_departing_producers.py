@@ -36,7 +36,7 @@ async def node(request: Any, start_node: Any, tmp_path: Path) -> Any:
     node = await start_node(body_bytes_max=1 << 16, **settings)
     async with client_of(node) as log:
         await log.create_stream("orders")
-    await until(lambda: not node.context.connections)
+    await until(lambda: not node.context.connections.count)
     return node
 
 
@@ -55,14 +55,14 @@ async def connected(node: Any) -> DepartingClient:
 
 async def stored(node: Any) -> list[bytes]:
     """Return the stream's values, once the node has finished with all connections."""
-    await until(lambda: not (node.context.connections or node.held_for_requests()))
+    await until(lambda: not (node.context.connections.count or node.held_for_requests()))
     async with client_of(node) as log:
         return [record.value for record in await log.read("orders", limit=1000)]
 
 
 async def leave_while_the_budget_is_full(node: Any, data: bytes, way: str = "close") -> None:
     client = await connected(node)
-    (protocol,) = [transport.get_protocol() for transport in node.context.non_http]
+    (protocol,) = [transport.get_protocol() for transport in node.context.connections.non_http]
     node.context.bodies.take(node.context.bodies.bytes_max)
     await client.send(data)
     await client.leave(way)
@@ -82,7 +82,7 @@ async def test_backlog_is_stored_in_order(node: Any, way: str) -> None:
 async def test_responses_to_a_departed_client_do_not_discard_its_backlog(node: Any) -> None:
     values = [b"%01000d" % number for number in range(250)]
     client = await connected(node)
-    (transport,) = node.context.non_http
+    (transport,) = node.context.connections.non_http
     transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1 << 20)
     node.context.bodies.take(node.context.bodies.bytes_max)
     await client.send(request("Metadata", 1, topics=None).join(map(produce, values)))
@@ -105,7 +105,7 @@ async def test_requests_that_expect_a_response_are_skipped(node: Any, way: str) 
     """Their client retries them on another connection, so executing them would make duplicates."""
     others = produce(b"retried", acks=1) + request("Metadata", 1, topics=None)
     await leave_while_the_budget_is_full(node, produce(b"a") + others + produce(b"b"), way)
-    assert node.context.connections == 1, "its buffer still counts against connections_max"
+    assert node.context.connections.count == 1, "its buffer still counts against connections_max"
     node.context.bodies.give_back(node.context.bodies.bytes_max)
     assert await stored(node) == [b"a", b"b"]
 
@@ -124,7 +124,7 @@ async def test_requests_that_wait_too_long_are_dropped_and_logged(
     caplog.set_level(logging.INFO)
     monkeypatch.setattr(connection, "LINGER_S", 0.01)
     await leave_while_the_budget_is_full(node, produce(b"a"))
-    await until(lambda: not node.context.connections)
+    await until(lambda: not node.context.connections.count)
     node.context.bodies.give_back(node.context.bodies.bytes_max)
     assert await stored(node) == []
     (line,) = [each for each in caplog.records if each.name == connection.__name__]

@@ -45,7 +45,7 @@ async def test_confluent_kafka_commits_offsets_after_it_lost_all_connections(nod
 
     try:
         await copy(b"before")
-        for transport in list(node.context.non_http):
+        for transport in list(node.context.connections.non_http):
             transport.abort()
         await copy(b"after")
     finally:

@@ -439,7 +439,7 @@ async def test_clients_send_their_token(guarded: Any, tokens: dict[str, str]) ->
         assert (await log.produce("orders", "b")).first_offset == 1
         async with aclosing(log.tail("orders", 1)) as records:
             assert (await anext(records)).value == b"b"
-        assert len(guarded.context.non_http) == 1  # it speaks frames
+        assert len(guarded.context.connections.non_http) == 1  # it speaks frames
         with pytest.raises(Forbidden):
             await log.produce("others", "b")
         with pytest.raises(Forbidden):

@@ -48,9 +48,9 @@ async def enqueue(node, sender: Sender, request: Encoded) -> None:
 
 
 async def leave(node, sender: Sender, waited_s: float) -> None:
-    node.context.admission.now, connections = lambda: waited_s, node.context.connections
+    node.context.admission.now, connections = lambda: waited_s, node.context.connections.count
     sender.close()
-    await node.until(lambda: node.context.connections < connections)
+    await node.until(lambda: node.context.connections.count < connections)
 
 
 async def stored(node) -> int:

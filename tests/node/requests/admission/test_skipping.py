@@ -39,7 +39,7 @@ async def full(request, tmp_path):
         reader, writer = await asyncio.open_connection(*config.http, ssl=tls)
         yield node, reader, writer
         writer.transport.abort()
-        await node.until(lambda: not node.context.connections)
+        await node.until(lambda: not node.context.connections.count)
         node.context.bodies.give_back(taken)
 
 
@@ -88,7 +88,7 @@ async def test_connection_ends_if_the_rest_does_not_arrive(full, monkeypatch, cl
     assert await read_status(reader) == 429
     if closes:
         writer.close()
-    await node.until(lambda: not node.context.connections)
+    await node.until(lambda: not node.context.connections.count)
 
 
 async def test_only_a_retry_uses_the_shares_of_throttled_senders(full) -> None:
