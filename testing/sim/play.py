@@ -18,6 +18,7 @@ from .checker import Checker, describe_error, failure_reason
 from .faults import Faults
 from .nodes import Cluster
 from .ownership import watch_clients
+from .patches import repeating_patches
 from .plan import FAULTS, Outcome, Plan, Verdict
 from .programs import ProgramProcess, is_user_code, user_code_line, user_modules
 from .scenario import Check, Sim
@@ -69,7 +70,8 @@ class SeedRun:
         os.environ.pop("CUTE_TOKEN", None)  # a real cluster's; its length alone would alter packets
         os.environ["CUTE_SERVER"] = ",".join(self._cluster.urls)
         watch_clients(self._warn)
-        self._load()
+        with repeating_patches():
+            self._load()
         scheduler = kernel.scheduler
         for node in self._cluster.nodes:
             scheduler.after(kernel.chance.uniform(0.0, 0.3), node.start)

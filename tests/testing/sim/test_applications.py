@@ -24,6 +24,17 @@ def visit(verb):
     log.produce("visits", "a", create=True)
     return "new" if is_new else "old"
 """,
+    "billing.py": """
+import cute_logger
+BANK = "real"
+def charge(): return "real"
+class Mailer:
+    def send(self): return "real"
+""",
+    "bill.py": """
+from billing import BANK, Mailer, charge
+print(BANK, charge(), Mailer().send())
+""",
     "django_site.py": """
 from django.conf import settings
 from django.core.management import execute_from_command_line
@@ -77,6 +88,12 @@ def simulate(sim):
         sim.eventually(lambda: seen == ["new", "new", "old", "old", "new"])
     else:
         sim.run("app", share, copies=2)
+        import billing
+        from unittest import mock
+        billing.BANK = "constant"
+        billing.Mailer.send = lambda mailer: "method"
+        mock.patch("billing.charge", return_value="mock").start()
+        sim.program("bill", "-m", "bill")
         sim.run("fast", use_uvloop)
         sim.eventually(lambda log: log.read("visits", key="missing"))
 """
@@ -109,10 +126,15 @@ def test_shared_client_and_empty_result_are_named(outcomes: Outcomes) -> None:
     assert "returned [], which passes" in empty
 
 
+def test_patches_of_the_scenario_reach_an_installed_application(outcomes: Outcomes) -> None:
+    assert said(outcomes["others"], "bill") == ["starts", "constant mock method", "ends"]
+
+
 def test_uvloop_is_asyncios_loop(outcomes: Outcomes) -> None:
     assert said(outcomes["others"], "fast") == ["starts", "slept", "ends"]
 
 
+@pytest.mark.beyond_sample
 def test_faults_that_reach_no_program_are_reported(tmp_path: Path) -> None:
     (tmp_path / "idle.py").write_text(
         "from cute_logger import Client\n"
