@@ -19,7 +19,10 @@ from typing import Any, Final
 from .request_fault import Note, RequestFault
 
 HOLD_S: Final = 0.1
-"""Longest delay of work in another thread, which would otherwise end before anyone looks."""
+"""Longest delay of work in another thread, which would otherwise end before anyone looks.
+
+It applies to one record in each process, and ends when the program asks for a result.
+"""
 _STANDARD_LIBRARY: Final = os.path.dirname(threading.__file__)
 
 
@@ -27,20 +30,29 @@ _STANDARD_LIBRARY: Final = os.path.dirname(threading.__file__)
 class _Handling:
     """The work that a thread or task has started for its current record."""
 
-    has_ended: threading.Event = field(default_factory=threading.Event)
+    is_released: threading.Event = field(default_factory=threading.Event)
     started: list[tuple[str, Callable[[], bool]]] = field(default_factory=list)
     """The name of each piece of work, and a function that returns whether it is done."""
     held_until: float = 0.0
 
     def hold(self, work: Callable[..., Any]) -> Callable[..., Any]:
-        """Return `work`, delayed until the record is done. A program that waits gets it later."""
+        """Return `work`, delayed until the record is done."""
+        if self.is_released.is_set():
+            return work
         self.held_until = self.held_until or time.monotonic() + HOLD_S
 
         def held(*args: Any, **options: Any) -> Any:
-            self.has_ended.wait(self.held_until - time.monotonic())
+            self.is_released.wait(self.held_until - time.monotonic())
             return work(*args, **options)
 
         return held
+
+    def release_before(self, wait: Callable[..., Any]) -> Callable[..., Any]:
+        def releasing(*args: Any, **options: Any) -> Any:
+            self.is_released.set()
+            return wait(*args, **options)
+
+        return releasing
 
 
 class BackgroundWork:
@@ -49,6 +61,7 @@ class BackgroundWork:
     def __init__(self, fault: RequestFault) -> None:
         self._fault = fault
         self._handlings: dict[object, _Handling] = {}
+        self._has_held = False
         for owner, name, hook in (
             (asyncio.BaseEventLoop, "create_task", _create_task),
             (ThreadPoolExecutor, "submit", _submit),
@@ -58,7 +71,9 @@ class BackgroundWork:
 
     def begin_record(self) -> None:
         if self._fault.is_active:
-            self._handlings[_task_or_thread()] = _Handling()
+            handling = self._handlings[_task_or_thread()] = _Handling()
+            if self._has_held:
+                handling.is_released.set()
 
     def end_record(self) -> None:
         """Note the work that is unfinished, just before the record can be committed."""
@@ -68,7 +83,8 @@ class BackgroundWork:
         unfinished = [name for name, is_done in handling.started if not is_done()]
         for name in unfinished:
             self._fault.note(Note.BACKGROUND_WORK, name)
-        handling.has_ended.set()
+        handling.is_released.set()
+        self._has_held |= bool(handling.held_until)
         if unfinished and handling.held_until:
             # The work gets back the time that it has lost, so that the test's outcome is the same.
             time.sleep(HOLD_S - max(0.0, handling.held_until - time.monotonic()))
@@ -98,12 +114,14 @@ def _submit(
 ) -> Any:
     future = submit(pool, handling.hold(work), *args, **options)
     handling.started.append((f"{_name_of(work)} in a thread pool", future.done))
+    future.result = handling.release_before(future.result)
     return future
 
 
 def _start_thread(handling: _Handling, start: Any, thread: Any) -> None:
     if not isinstance(thread, threading.Timer):  # usually a watchdog, which is cancelled
         thread.run = handling.hold(thread.run)
+        thread.join = handling.release_before(thread.join)
         handling.started.append((thread.name, lambda: not thread.is_alive()))
     start(thread)
 

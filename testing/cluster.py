@@ -38,6 +38,7 @@ from ..client.arguments import checked_choice, checked_count, checked_group, che
 from ..commands.local_cluster import HOST, MAIN, NodeLayout, query_readiness
 from ..common.platforms import require_unix
 from ..replication.model.partitions import base_stream_name
+from .conditions import evaluate
 from .doubts import why_unmet, why_unnoticed
 from .local_clients import LocalClients
 from .local_node import CLEARING, DELAY_S_MAX, LocalNode
@@ -273,13 +274,17 @@ class CuteCluster:
     def wait_until(self, condition: Callable[[], T], timeout: float = SETTLE_S) -> T:
         """Call `condition` until its result is true, and return that.
 
-        Raises TimeoutError, and TypeError for a coroutine. With `cute_strict`, it raises
-        AssertionError once a program has failed without the test looking at its exit code.
+        A coroutine is awaited; on an event loop, which this method blocks, it raises TypeError.
+        Raises TimeoutError, and with `cute_strict` AssertionError once a program has failed without
+        the test looking at its exit code.
         """
         deadline = _unfrozen_time() + timeout
         while True:
             failures = self._program_failures() if self._is_strict else []
-            if result := condition():
+            result = condition()
+            if inspect.iscoroutine(result):
+                result = evaluate(result, self._local_clients.event_loop, max(timeout, SETTLE_S))
+            if result:
                 self._check_is_result(result)
                 return result
             if failures and self._program_failures():  # the condition may read an exit code
@@ -422,13 +427,7 @@ class CuteCluster:
         ]
 
     def _check_is_result(self, result: object) -> None:
-        """Refuse or doubt a condition's result that is true before it is awaited or iterated."""
-        if inspect.iscoroutine(result):
-            result.close()
-            raise TypeError(
-                f"condition: expected a result, got the coroutine {result.__qualname__}, which is"
-                " always true: use the blocking client, from cute_cluster.client()"
-            )
+        """Doubt a condition's result that is true before it is awaited or iterated."""
         if isinstance(result, Awaitable | AsyncIterator | Iterator):
             self._earlier_doubts.append(
                 f"wait_until did not wait: a {type(result).__name__} is always true."

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from typing import Any, Final
@@ -12,12 +13,13 @@ from ..client.api.base import Calls
 from ..client.internal import caller_of
 from ..client.transport.caller import ClusterCaller
 from .client_watch import with_notes
+from .conditions import running_loop
 from .request_fault import FaultList, RequestFault
 
 _callers: Final[WeakSet[ClusterCaller]] = WeakSet()
 """The clients that were created or used while a test cluster ran."""
 _created: Final[WeakSet[ClusterCaller]] = WeakSet()
-"""The clients that were created while a test cluster ran."""
+"""The clients that were created since the current test got its cluster."""
 _watches: Final[list[LocalClients]] = []
 _patches: Final = ExitStack()
 
@@ -29,7 +31,9 @@ class LocalClients:
         self.other_addresses: set[str] = set()
         """Addresses of other clusters that clients have used since `clear`."""
         self.inherited_addresses: set[str] = set()
-        """The same, only of clients that were created before any test cluster, as by an import."""
+        """The same, only of clients that were created before that, as by an import."""
+        self.event_loop: asyncio.AbstractEventLoop | None = None
+        """An event loop on which a client was created; it is replaced once it has stopped."""
         self._addresses = {address_of(url) for url in urls}
         self._faults = faults
         if not _watches:
@@ -45,6 +49,7 @@ class LocalClients:
     def clear(self) -> None:
         self.other_addresses.clear()
         self.inherited_addresses.clear()
+        _created.clear()
 
     def new_sessions(self, leader_url: str) -> None:
         """Make the cluster's clients forget their session and nodes; they try followers first."""
@@ -82,6 +87,9 @@ def register(caller: ClusterCaller) -> None:
     """Record a new client."""
     _callers.add(caller)
     _created.add(caller)
+    for watch in _watches:
+        if watch.event_loop is None or not watch.event_loop.is_running():
+            watch.event_loop = running_loop()
 
 
 def _faults_of(caller: ClusterCaller) -> list[RequestFault]:

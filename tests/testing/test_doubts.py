@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import sys
+import threading
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
+from pathlib import Path
 
 import httpx
 import pytest
 from confluent_kafka import Producer
 
 from cute_logger import AsyncClient, Client, OutcomeUnknown, TxAppend
-from cute_logger.testing import CuteCluster
+from cute_logger.testing import CuteCluster, background_work
+from cute_logger.testing.request_fault import COMMIT, RequestFault
 from support.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.cute_unchecked
@@ -173,6 +176,26 @@ def test_side_effect_that_can_overtake_the_commit(
     assert_doubt(cluster, words)
 
 
+def test_awaited_threads_are_delayed_only_once(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for owner, name in (
+        (asyncio.BaseEventLoop, "create_task"),
+        (ThreadPoolExecutor, "submit"),
+        (threading.Thread, "start"),
+    ):
+        monkeypatch.setattr(owner, name, getattr(owner, name))  # restores them afterwards
+    monkeypatch.setattr(background_work, "HOLD_S", DEADLINE_S)
+    watch = background_work.BackgroundWork(RequestFault(COMMIT, str(tmp_path), "commit"))
+    with ThreadPoolExecutor() as pool:
+        watch.begin_record()
+        assert pool.submit(int).result(DEADLINE_S / 2) == 0
+        watch.end_record()
+        watch.begin_record()
+        assert wait([pool.submit(int)], DEADLINE_S / 2).done
+        watch.end_record()
+
+
 KAFKA_CONSUMER = """
 import os
 from confluent_kafka import Consumer, TopicPartition
@@ -213,13 +236,32 @@ def test_failed_program_ends_a_strict_wait_unless_it_is_expected(cluster: CuteCl
     assert_doubt(cluster, None)
 
 
-def test_conditions_that_are_always_true(cluster: CuteCluster, log: Client) -> None:
-    async def wait() -> None:
+def test_coroutine_with_its_own_client_is_awaited(cluster: CuteCluster) -> None:
+    async def count(key: str | None = None) -> int:
         async with AsyncClient() as client:
-            cluster.wait_until(lambda: client.read("orders"))
+            return len(await client.read("orders", key=key, consistency="linearizable"))
 
-    with pytest.raises(TypeError, match="got the coroutine"):
-        asyncio.run(wait())
+    assert cluster.wait_until(count) == 1
+    with pytest.raises(TimeoutError, match="still returned 0"):
+        cluster.wait_until(lambda: count("missing"), 0.1)
+
+
+async def test_call_of_an_async_client_needs_its_loop(cluster: CuteCluster) -> None:
+    async with AsyncClient() as client:
+
+        async def count() -> int:
+            return len(await client.read("orders", consistency="linearizable"))
+
+        for condition in (client.streams, count):
+            await client.streams()
+            with pytest.raises(TypeError, match="to_thread"):
+                cluster.wait_until(condition)
+        assert await asyncio.to_thread(cluster.wait_until, count) == 1
+        with pytest.raises(TimeoutError, match="still returned"):
+            await asyncio.to_thread(cluster.wait_until, lambda: client.read("orders", 1), 0.1)
+
+
+def test_iterator_is_always_true(cluster: CuteCluster, log: Client) -> None:
     cluster.wait_until(lambda: log.read_iter("orders", key="missing"))
     assert_doubt(cluster, "is always true")
 
