@@ -11,7 +11,7 @@ import warnings
 from collections.abc import Callable, Iterator
 from contextlib import closing, nullcontext
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import pytest
 
@@ -25,6 +25,9 @@ _DOUBTS: Final = pytest.StashKey[list[str]]()
 _RESTORE: Final = pytest.StashKey[Callable[[], None]]()
 _SHELL_SERVER: Final = os.environ.get("CUTE_SERVER")
 """The developer's own cluster. Any other value was chosen by the tests or the application."""
+_SHELL_CA: Final = os.environ.get("CUTE_CA")
+_IMPORTED_SERVER: Final = pytest.StashKey[str]()
+"""CUTE_SERVER after the tests and the application were imported."""
 
 _strict_sessions: list[SessionClusters] = []
 """With `cute_strict`, the clusters whose addresses were reserved before the first import."""
@@ -60,6 +63,20 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", f"{UNCHECKED}: never report this test as inconclusive")
 
 
+@pytest.hookimpl(optionalhook=True)
+def pytest_configure_node(node: Any) -> None:
+    """Tell a pytest-xdist worker the shell's value: it inherits what `conftest.py` has set."""
+    node.workerinput["cute_shell_server"] = _SHELL_SERVER
+
+
+def _shell_server(config: pytest.Config) -> str:
+    return getattr(config, "workerinput", {}).get("cute_shell_server", _SHELL_SERVER) or ""
+
+
+def pytest_collection_finish(session: pytest.Session) -> None:
+    session.config.stash[_IMPORTED_SERVER] = os.environ.get("CUTE_SERVER", "")
+
+
 @pytest.fixture(scope="session")
 def _cute_clusters(
     tmp_path_factory: pytest.TempPathFactory,
@@ -91,7 +108,7 @@ def cute_cluster(
     cluster = _cute_clusters()
     cluster._begin_test(is_strict=_is_strict(request.node))
     _in_use.append(cluster)
-    request.node.stash[_RESTORE] = _redirect_clients(cluster)
+    request.node.stash[_RESTORE] = _redirect_clients(cluster, _shell_server(request.config))
     yield cluster
     _in_use.remove(cluster)
     for number, program in enumerate(cluster.programs, 1):
@@ -105,17 +122,18 @@ def _is_strict(item: pytest.Item) -> bool:
     return item.config.getini(STRICT) and not item.get_closest_marker(UNCHECKED)
 
 
-def _redirect_clients(cluster: CuteCluster) -> Callable[[], None]:
+def _redirect_clients(cluster: CuteCluster, shell_server: str) -> Callable[[], None]:
     """Make the cluster the default of new clients, unless the tests have chosen another.
 
-    Return a function that undoes this. CUTE_TOKEN stays: these nodes ignore it, and a client of
-    another cluster may need it.
+    Return a function that undoes this. CUTE_TOKEN and a valid CUTE_CA stay: they have no effect on
+    these nodes, and a client of another cluster may need them.
     """
     servers = ",".join(cluster._followers_first())
     patches = pytest.MonkeyPatch()
-    if os.environ.get("CUTE_SERVER") in (None, _SHELL_SERVER, ",".join(cluster.urls)):
+    if os.environ.get("CUTE_SERVER", "") in ("", shell_server, ",".join(cluster.urls)):
         patches.setenv("CUTE_SERVER", servers)
-        patches.delenv("CUTE_CA", raising=False)
+        if _SHELL_CA and os.environ.get("CUTE_CA") == _SHELL_CA and not _is_valid_ca(_SHELL_CA):
+            patches.delenv("CUTE_CA")
 
     def restore() -> None:
         current = os.environ.get("CUTE_SERVER")
@@ -126,12 +144,22 @@ def _redirect_clients(cluster: CuteCluster) -> Callable[[], None]:
     return restore
 
 
+def _is_valid_ca(path: str) -> bool:
+    from ..client.transport.trust import load_ca_context
+
+    try:
+        load_ca_context(path)
+    except ValueError:
+        return False
+    return True
+
+
 @pytest.hookimpl(trylast=True)
 def pytest_runtest_call(item: pytest.Item) -> None:
     """After a test has passed, fail it for an unmet fault, and collect the doubts about it."""
     for cluster in _in_use:
         cluster.check_faults()
-        _report_doubts(item, [*_stray_clients(cluster), *cluster._doubts()])
+        _report_doubts(item, [*_stray_clients(cluster, item.config), *cluster._doubts()])
 
 
 def _report_doubts(item: pytest.Item, doubts: list[str]) -> None:
@@ -166,18 +194,27 @@ def _record_warnings(item: pytest.Item) -> None:
         )
 
 
-def _stray_clients(cluster: CuteCluster) -> Iterator[str]:
-    """Yield a doubt if a client from before the fixture has used the developer's own cluster."""
+def _stray_clients(cluster: CuteCluster, config: pytest.Config) -> Iterator[str]:
+    """Yield a doubt if a client seems to have used the developer's own cluster by mistake."""
     from ..common.defaults import DEFAULT_SERVERS
     from .doubts import REDIRECT_ADVICE
     from .local_clients import address_of
 
-    defaults = f"{DEFAULT_SERVERS},{_SHELL_SERVER or ''},{os.environ.get('CUTE_SERVER', '')}"
+    shell_server = _shell_server(config)
+    defaults = f"{DEFAULT_SERVERS},{shell_server},{os.environ.get('CUTE_SERVER', '')}"
     addresses = {address_of(url) for url in defaults.split(",")}
     if used := addresses & cluster._local_clients.inherited_addresses:
         yield (
             f"A client that was created before the test used {', '.join(sorted(used))}, and not the"
             f" test's cluster. {REDIRECT_ADVICE} If that is intended, mark the test {UNCHECKED}."
+        )
+    imported = config.stash.get(_IMPORTED_SERVER, "")
+    used = cluster._local_clients.other_addresses.intersection(map(address_of, imported.split(",")))
+    if used and cluster.is_harmed and imported != shell_server:
+        yield (
+            f"A client used {', '.join(sorted(used))}, which had no fault, because an import or a"
+            f" plugin has set CUTE_SERVER. Set `{STRICT} = true`, and do not override the variable."
+            f" If that is intended, mark the test {UNCHECKED}."
         )
 
 

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from cute_logger.testing import CuteCluster
+from cute_logger.testing.cluster import _write_certificates
 from support.scenarios import DOCS, blocks
 
 PAGE = (DOCS / "failover-tests.md").read_text()
@@ -133,17 +134,50 @@ def test_patched(monkeypatch, cute_cluster):
 def test_early(cute_cluster):
     with early:
         early.create_stream("early")
+@pytest.fixture(scope="module")
+def application():
+    with Client() as log:
+        yield log
+def test_wider_fixture(cute_cluster, application):
+    application.streams()
+def test_ca_of_another_cluster(cute_cluster):
+    Client(DEVELOPERS, ca=os.environ["CUTE_CA"]).close()
 def test_without_the_fixture():
     assert os.environ["CUTE_SERVER"] == DEVELOPERS
 """
 
 
 def test_without_the_option_a_stray_client_only_warns(
-    cute_cluster: CuteCluster, tmp_path: Path
+    cute_cluster: CuteCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setenv("CUTE_CA", str(_write_certificates(tmp_path / "tls", 0) / "ca.pem"))
     (tmp_path / "test_it.py").write_text(WITHOUT_THE_OPTION)
     output = run_pytest(tmp_path, cute_cluster, "-W", "error")
-    assert "6 passed, 1 warning" in output, output
+    assert "8 passed, 2 warnings" in output, output
+    assert re.search(r"test_wider_fixture\n.*created before the test used", output), output
     assert re.search(r"test_early\n.*created before the test used", output), output
     names = {stream.name for stream in cute_cluster.client().streams()}
     assert names == {"explicit", "chosen", "patched", "early"}
+
+
+WITH_SETTINGS = """
+from cute_logger import Client
+def test_failover(cute_cluster):
+    cute_cluster.kill(cute_cluster.followers[0])
+    with Client() as log:
+        log.create_stream("chosen")
+    assert cute_cluster.client().streams() == []
+"""
+
+
+@pytest.mark.beyond_sample
+@pytest.mark.parametrize("workers", [0, 1])
+def test_server_from_settings_is_kept_and_reported(
+    cute_cluster: CuteCluster, tmp_path: Path, workers: int
+) -> None:
+    settings = f"import os; os.environ['CUTE_SERVER'] = {cute_cluster.urls[0]!r}"
+    (tmp_path / "conftest.py").write_text(settings)
+    (tmp_path / "test_it.py").write_text(WITH_SETTINGS)
+    output = run_pytest(tmp_path, cute_cluster, "-W", "error", f"-n{workers}")
+    assert "1 passed, 1 warning" in output, output
+    assert "has set CUTE_SERVER" in output
