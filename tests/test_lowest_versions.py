@@ -5,7 +5,6 @@ It is built from the files that the container image's build gets, so this tests 
 
 from __future__ import annotations
 
-import ast
 import os
 import shutil
 import subprocess
@@ -21,6 +20,7 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 from packaging.version import Version
 
+from support.package_indexes import pip_settings
 from support.ports import free_ports
 
 ROOT = Path(__file__).parents[1]
@@ -37,13 +37,6 @@ DEVELOPMENT_EXTRAS = {
     "test-core",
 }
 NO_WHEELS = {"pysyncobj", "lmdb", "lz4"} if sys.version_info >= (3, 15) else {"pysyncobj"}
-UV_OPTIONS = {
-    "index-url": "--default-index",
-    "extra-index-url": "--index",
-    "find-links": "--find-links",
-    "trusted-host": "--allow-insecure-host",
-}
-UV_VARIABLES = {"cert": "SSL_CERT_FILE", "client-cert": "SSL_CLIENT_CERT", "proxy": "ALL_PROXY"}
 
 
 def run(*command: str | Path, **options: object) -> str:
@@ -61,23 +54,6 @@ def requirements() -> list[Requirement]:
         for each in map(Requirement, PROJECT["dependencies"] + texts)
         if each.name != PROJECT["name"] and (each.marker is None or each.marker.evaluate())
     ]
-
-
-def pip_settings() -> tuple[list[str], dict[str, str]]:
-    """Return options and variables that make uv use the package indexes that pip uses."""
-    lines = run(sys.executable, "-m", "pip", "config", "list").splitlines()
-    listed = dict(line.split("=", 1) for line in lines)
-    settings = {
-        name.removeprefix(section): ast.literal_eval(value)
-        for section in ("global.", "install.", ":env:.")
-        for name, value in listed.items()
-        if name.startswith(section)
-    }
-    options = ["--index-strategy", "unsafe-best-match"]  # as pip: all indexes count alike
-    for name, option in UV_OPTIONS.items():
-        options += [f"{option}={value}" for value in settings.get(name, "").split()]
-    variables = {UV_VARIABLES[name]: settings[name] for name in UV_VARIABLES.keys() & settings}
-    return options, variables
 
 
 def copy_image_context(target: Path) -> None:

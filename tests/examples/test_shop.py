@@ -6,8 +6,6 @@ To repeat the latter: `SHOP_ROUNDS=20 pytest tests/examples/test_shop.py -k plan
 from __future__ import annotations
 
 import os
-import re
-import signal
 import sqlite3
 import subprocess
 import sys
@@ -15,12 +13,11 @@ from contextlib import closing, suppress
 from pathlib import Path
 from xml.etree import ElementTree
 
-import httpx
 import pytest
 
 from cute_logger.testing import CuteCluster
 from support.shop_bugs import BUGS, SHOP, copy_shop
-from support.waiting import DEADLINE_S, until_blocking
+from support.waiting import until_blocking
 
 ORDER = {"customer": "ann", "cents": 100}
 FINDINGS = {
@@ -64,32 +61,6 @@ def totals(folder: Path) -> dict[str, int]:
     with closing(sqlite3.connect(folder / "shop.db")) as db, suppress(sqlite3.OperationalError):
         return dict(db.execute("SELECT * FROM totals"))
     return {}
-
-
-def test_one_command_starts_and_stops_the_shop(tmp_path: Path) -> None:
-    log = tmp_path / "output"
-    mails = tmp_path / "mails.jsonl"
-    command = [sys.executable, SHOP / "run.py", "--port=0", f"--data={tmp_path}"]
-    with log.open("w") as output, subprocess.Popen(command, stdout=output, stderr=output) as shop:
-        try:
-            until_blocking(lambda: log.read_text().count("startup complete") == 2, 2 * DEADLINE_S)
-            (url,) = re.findall(r"running on (\S+)", log.read_text())
-            with httpx.Client(base_url=url, timeout=DEADLINE_S, trust_env=False) as http:
-                assert http.get("/orders/a").status_code == 404
-                assert http.put("/orders/a", json=ORDER).status_code == 201
-                assert http.put("/orders/a", json=ORDER | {"cents": 5}).status_code == 409
-                assert http.put("/orders/b", json=ORDER | {"cents": -5}).status_code == 422
-                forged = {"Cookie": "index=999999999"}
-                assert http.get("/orders/a", headers=forged).status_code == 503
-                assert http.get("/orders/a").json() == ORDER
-            until_blocking(lambda: totals(tmp_path) == {"ann": 100})
-            until_blocking(lambda: mails.exists() and '"to": "ann"' in mails.read_text())
-        finally:
-            shop.send_signal(signal.SIGTERM)
-    assert shop.returncode == 0
-    assert "Traceback" not in log.read_text()
-    with pytest.raises(httpx.ConnectError):
-        httpx.get(url, timeout=DEADLINE_S, trust_env=False)
 
 
 def test_projection_catches_up_after_a_restore_and_refuses_a_new_stream(

@@ -32,6 +32,6 @@ def test_bug_is_found_within_20_seeds(tmp_path: Path, bug: str) -> None:
 
 
 @pytest.mark.timeout(7200)
-@pytest.mark.parametrize("seeds", [beyond_sample(300)])  # `test_shop_readme.py` runs the first two
+@pytest.mark.parametrize("seeds", [beyond_sample(300)])  # `test_shop_readme.py` runs the first
 def test_correct_shop_passes(seeds: int) -> None:
     assert_pass(play(SHOP / "sim_shop.py", range(seeds), FAULT_SETS["recommended"]))
