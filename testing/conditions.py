@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine
+from types import CoroutineType
 from typing import Any, Final
 
 from ..client import ClientUnusable
@@ -22,7 +22,9 @@ def running_loop() -> asyncio.AbstractEventLoop | None:
 
 
 def evaluate(
-    coroutine: Coroutine[Any, Any, Any], loop: asyncio.AbstractEventLoop | None, timeout_s: float
+    coroutine: CoroutineType[Any, Any, Any],
+    loop: asyncio.AbstractEventLoop | None,
+    timeout_s: float,
 ) -> Any:
     """Run the coroutine on `loop` if another thread runs that, else on a new loop.
 
