@@ -10,7 +10,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, KeysView, Sequence
+from collections.abc import Iterable, KeysView, Sequence
 from copy import deepcopy
 from dataclasses import dataclass
 from typing import Literal, TypeAlias, get_args
@@ -150,8 +150,6 @@ class Endpoints:
         self._requires_tls = all(url.startswith("https:") for url in given)
         self.members: dict[str, str] = {}
         """The members' base URLs by their ids."""
-        self.is_single_node = False
-        """True if the leader is known to be the only member."""
         self._members_index = 0
         """Applied Raft index of the node that supplied the current list of members."""
         self.leader_id: str | None = None
@@ -231,7 +229,6 @@ class Endpoints:
     def forget_cluster(self) -> None:
         """Forget members, leader and term, because the cluster was replaced or restored."""
         self.members = {}
-        self.is_single_node = False
         self._members_index = 0
         self.leader_id = None
         self.term = 0
@@ -403,7 +400,7 @@ class Endpoints:
 
     def learn(
         self,
-        nodes: Collection[tuple[str, str | None]],
+        nodes: Iterable[tuple[str, str | None]],
         leader: str | None,
         term: int = 0,
         index: int = 0,
@@ -419,7 +416,6 @@ class Endpoints:
         if index < self._members_index:
             return
         self._members_index = index
-        self.is_single_node = [node for node, _ in nodes] == [leader]
         before, self.members = self.members, {}
         for node, url in nodes:
             try:

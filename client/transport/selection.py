@@ -133,8 +133,6 @@ def has_other_fit_node(endpoints: Endpoints, url: str) -> bool:
 
 
 def may_be_balancer(endpoints: Endpoints, url: str) -> bool:
-    """Return whether `url` may lead to several nodes."""
-    if endpoints.is_single_node:
-        return False
+    """Return whether `url` is not known as the address of exactly one of several members."""
     advertised = [*endpoints.members.values()]
     return len(advertised) < 2 or advertised.count(url) != 1

@@ -23,7 +23,6 @@ from cute_logger.client.transport.selection import (
 )
 from support.routing import (
     BALANCER,
-    N1,
     READ,
     WRITE,
     ScriptedCalls,
@@ -135,20 +134,9 @@ async def test_read_at_the_own_address_of_a_member_is_not_copied() -> None:
     nodes = topology()
     assert await ScriptedCalls(nodes).call(READ, slow, ok("copy")) == "slow"
     assert may_be_balancer(nodes, BALANCER)
-    for second in BALANCER, None:
-        nodes.forget_cluster()
-        nodes.learn([("n1", BALANCER), ("n2", second)], "n1")
+    for names in ["n1"], ["n1", "n2"]:
+        nodes.learn([(name, BALANCER) for name in names], "n1")
         assert may_be_balancer(nodes, BALANCER)
-
-
-@pytest.mark.parametrize("advertised", [BALANCER, N1])
-async def test_read_at_a_cluster_of_one_node_is_not_copied(
-    calls: ScriptedCalls, advertised: str
-) -> None:
-    calls.endpoints.learn([("n1", advertised)], "n1")
-    assert await calls.call(READ, slow, ok("copy")) == "slow"
-    calls.endpoints.forget_cluster()
-    assert await calls.call(READ, frozen, ok("copy")) == "copy"
 
 
 async def test_response_that_is_arriving_is_not_requested_again(calls: ScriptedCalls) -> None:
