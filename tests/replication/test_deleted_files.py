@@ -185,7 +185,7 @@ def streams_thread_held(node: Replica) -> Iterator[None]:
 
 
 async def test_node_stops_if_its_intact_folder_is_replaced(make_cluster: MakeCluster) -> None:
-    """As after a lazy unmount. If the node went on, its disk would return rolled back."""
+    """If a node went on after a lazy unmount, its disk would return rolled back."""
     cluster = await make_cluster(1)
     await cluster.append(b"kept")
     node, folder = cluster.running["n1"], cluster.folder_of("n1")

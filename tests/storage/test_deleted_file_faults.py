@@ -76,7 +76,7 @@ def test_log_that_is_restored_after_a_disk_error_is_durable(step: int) -> None:
 
 
 def test_copy_that_does_not_fit_is_not_begun() -> None:
-    """It would use up the ballast, and the next write to the log could then end the node."""
+    """The copy would use up the ballast, and the next write to the log could then end the node."""
     disk = new_disk()
     wal = deleted_log(disk)
     disk.make_folder(FOLDER)
