@@ -53,6 +53,7 @@ def test_few_error_codes_exist_beyond_the_api_contract() -> None:
         "not_implemented",
         "session_lost",
         "limit_reached",
+        "stale_ticket",
     }
 
 
