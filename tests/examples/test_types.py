@@ -59,6 +59,8 @@ def wrong(log: Client, record: Record) -> None:
     record.json(Order).price  # type: ignore
 """
 """Calls that must pass type checking, and mistakes that must be reported."""
+READERS_SITE = "from flask import Flask\n\napp = Flask(__name__)\n"
+"""The reader's own application, which an example imports."""
 
 
 def examples() -> dict[Path, str]:
@@ -104,6 +106,7 @@ def project(tmp_path: Path) -> Path:
         (tmp_path / path).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / path).write_text(with_package_imports(path, program, [*programs]))
     (tmp_path / "calls.py").write_text(CALLS)
+    (tmp_path / "mysite.py").write_text(READERS_SITE)
     return tmp_path
 
 

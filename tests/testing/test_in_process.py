@@ -98,7 +98,7 @@ def test_clients_from_imports_outlive_a_failover(
     (tmp_path / "conftest.py").write_text("import shop_flask" + BEFORE_AND_AFTER)
     for name, (source, fixture) in APPLICATIONS.items():
         (tmp_path / f"shop_{name}.py").write_text(source)
-        tests = example.replace("from shop", f"from shop_{name}")
+        tests = example.replace("from mysite", f"from shop_{name}")
         tests = tests.replace("yield app.test_client()", fixture)
         (tmp_path / f"test_{name}.py").write_text(tests + STALE_READ)
     (tmp_path / "test_idle.py").write_text(
