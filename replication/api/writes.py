@@ -258,10 +258,13 @@ class Writes:
         self, name: str, stream_id: str | None = None, *, timeout_s: float
     ) -> None:
         """Delete a stream. Raises UnknownStream, also if its id is not `stream_id`."""
-        guard = None
-        if stream_id is not None:
-            guard = SameStream(name, stream_id, self._engine.machine, knows_all=self.knows_all)
+        guard = self._same_stream(name, stream_id)
         await self.call(DeleteStream(name, self.wall_ms()), timeout_s, guard=guard)
+
+    def _same_stream(self, name: str, stream_id: str | None) -> SameStream | None:
+        if stream_id is None:
+            return None
+        return SameStream(name, stream_id, self._engine.machine, knows_all=self.knows_all)
 
     async def alter_stream(
         self, name: str, changes: StreamConfig, *, timeout_s: float
@@ -283,17 +286,25 @@ class Writes:
         return dict(config)
 
     async def trim(
-        self, name: str, before: int, stream_id: str | None = None, *, timeout_s: float
+        self,
+        name: str,
+        before: int,
+        stream_id: str | None = None,
+        *,
+        if_stream_id: str | None = None,
+        timeout_s: float,
     ) -> int:
         """Permanently remove the records below `before`; return the new log start offset.
 
         That offset may exceed `before`. Raises BeyondHighWatermark; UnknownStream, also if the
-        stream's id is not `stream_id`.
+        stream's id is not `stream_id` or `if_stream_id`. Only the former enters the log, where a
+        restore takes it for the sign of a routine trim.
         """
         cluster_id = self._engine.machine.cluster_id
         number = None if stream_id is None else stream_number(stream_id, cluster_id)
         command = TrimStream(name, before, self.wall_ms(), number)
-        return cast("int", await self.call(command, timeout_s))
+        guard = self._same_stream(name, if_stream_id)
+        return cast("int", await self.call(command, timeout_s, guard=guard))
 
     async def append_system_record(
         self,

@@ -286,7 +286,7 @@ class UnlessDuplicate:
 
 
 class SameStream:
-    """A guard that lets a deletion pass only if its name still belongs to the intended stream."""
+    """A guard that lets a deletion or trim pass only if its name belongs to the intended stream."""
 
     cleared = 0
     leadership: LeadershipCheck | None = None
@@ -313,7 +313,7 @@ class SameStream:
             detail = f"stream {self._name}: expected id {self._stream_id}, got {stream.identity}"
             return UnknownStream(detail, stream=self._name)
         for _, command in ahead:
-            if isinstance(command, DeleteStream) and command.name == self._name:
+            if isinstance(command, DeleteStream) and command.name == base_stream_name(self._name):
                 return Verdict.WAIT
         return Verdict.HOLDS
 
