@@ -18,8 +18,8 @@ from pathlib import Path
 from support.machines import ROOT
 
 from .compose import Compose
-from .containers import compile_image
 from .control_plane import PROGRAMS
+from .images import can_build, image_of
 from .kubernetes import Kubernetes
 from .life import OUTAGES, STEPS, Deployment
 from .network import isolate
@@ -29,7 +29,7 @@ def parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="campaigns.deployment", description=__doc__)
     parser.add_argument("platform", choices=("kubernetes", "trial", "compose"))
     parser.add_argument(
-        "--release", type=Path, help="start from this checkout of 0.8.0, with its .venv"
+        "--release", type=Path, help="start from this checkout of the previous release"
     )
     parser.add_argument(
         "--steps", nargs="*", choices=STEPS, help="default: all; for a trial, connect"
@@ -66,7 +66,6 @@ def steps_of(options: argparse.Namespace) -> list[str]:
 
 
 def install(options: argparse.Namespace, folder: Path) -> Deployment:
-    compile_image(ROOT)
     deployment: Deployment
     if options.platform == "compose":
         deployment = Compose(folder)
@@ -76,7 +75,6 @@ def install(options: argparse.Namespace, folder: Path) -> Deployment:
             folder, has_gate=options.gate, dns_cache_s=options.dns_cache_s, schemas=schemas
         )
     if options.release:
-        compile_image(options.release)
         deployment.install_release(options.release.resolve())
     elif options.platform == "trial":
         deployment.install_trial()
@@ -112,11 +110,15 @@ def exit_on_thread_error(error: threading.ExceptHookArgs) -> None:
 
 def main() -> None:
     options = parse_options()
+    image_of(ROOT).prepare()
+    if options.release:
+        image_of(options.release.resolve()).prepare()
     isolate()
     threading.excepthook = exit_on_thread_error
     sys.stdout.reconfigure(line_buffering=True)
     folder = Path(tempfile.mkdtemp(prefix="cute-deployment-"))
     print(f"files and logs are in {folder}")
+    print("containers run", "the built image" if can_build() else "the checkout: missing buildah")
     if not take_steps(install(options, folder), steps_of(options)):
         sys.exit(1)
     print("passed")

@@ -12,20 +12,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
-from support.pods import image_environment
+from .images import USER, Image, InstalledCheckout, image_of
 
-USER: Final = 10001
 _AS_USER: Final = ("setpriv", f"--reuid={USER}", f"--regid={USER}", "--clear-groups", "--nnp")
 Result = subprocess.CompletedProcess[str]
-
-
-def compile_image(checkout: Path) -> None:
-    """Write the bytecode that the real image has. A container cannot, and would start slowly."""
-    script = (
-        "import compileall, cute_logger.node.node, rich.progress\n"
-        "compileall.compile_dir(cute_logger.__path__[0], quiet=1)"
-    )
-    subprocess.run([checkout / ".venv/bin/python", "-Pc", script], check=True)
 
 
 def volume(path: Path, owner: int = USER) -> Path:
@@ -53,15 +43,17 @@ def replace_file(path: Path, content: bytes) -> None:
 @dataclass
 class Container:
     image: Path
-    """A checkout that is installed in its `.venv`."""
+    """The checkout whose image it runs."""
     address: str | None
     """Its network namespace; None for the host's."""
     log: Path
     environment: Mapping[str, str]
     mounts: Sequence[tuple[Path, str, bool]]
-    """Each with its source, its target, and whether it is read-only."""
+    """Each with its source, its target, and whether it is read-only. One must be at /etc."""
     working_folder: str = "/"
     has_init: bool = False
+    needs_tests: bool = False
+    """Whether it runs the checkout itself, for the tests' files and libraries."""
     process: subprocess.Popen[bytes] = field(init=False)
 
     def start(self, command: Sequence[str]) -> None:
@@ -111,14 +103,11 @@ class Container:
     def _pid(self) -> int:
         return _child_of(self.process.pid)
 
+    def _file_system(self) -> Image:
+        return InstalledCheckout(self.image) if self.needs_tests else image_of(self.image)
+
     def _variables(self) -> dict[str, str]:
-        path = f"{self.image}/.venv/bin:/usr/bin:/bin"
-        return {
-            "PATH": path,
-            "LANG": "C.UTF-8",
-            **image_environment(self.image),
-            **self.environment,
-        }
+        return {**self._file_system().environment(), **self.environment}
 
     def _capture(self, command: Sequence[str]) -> Result:
         return subprocess.run(
@@ -130,12 +119,13 @@ class Container:
         words += ["bwrap", "--unshare-pid", "--dev", "/dev", "--proc", "/proc"]
         if not self.has_init:
             words.append("--as-pid-1")
+        (etc,) = (source for source, target, _ in self.mounts if target == "/etc")
+        volumes = []
         for source, target, is_read_only in self.mounts:
-            words += ["--dir", str(Path(target).parent)]  # else only root can enter it
-            words += ["--ro-bind" if is_read_only else "--bind", str(source), target]
-        python = (self.image / ".venv/bin/python").resolve().parents[1]
-        for path in map(Path, ("/usr", "/bin", "/lib", "/lib64", python, self.image)):
-            words += ["--dir", str(path.parent), "--ro-bind-try", str(path), str(path)]
+            if target != "/etc":
+                volumes += ["--dir", str(Path(target).parent)]  # else only root can enter it
+                volumes += ["--ro-bind" if is_read_only else "--bind", str(source), target]
+        words += self._file_system().mount_options(etc, volumes)
         return [*words, "--remount-ro", "/", "--chdir", self.working_folder, *_AS_USER, *command]
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 import shutil
 import subprocess
 from collections.abc import Iterable
@@ -11,7 +10,8 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-from .containers import USER, Container, Result, replace_file, scratch, volume
+from .containers import Container, Result, replace_file, scratch
+from .images import image_of
 from .network import Network
 from .terminal import wait_for
 
@@ -127,12 +127,12 @@ class Engine:
 
     def _create(self, name: str, spec: dict[str, Any]) -> Container:
         own = scratch(self._folder, name)
-        dockerfile = (self._image / "deploy/docker/Dockerfile").read_text()
-        writable = ["/tmp", *re.findall(r"RUN install (.*)", dockerfile)[0].split()]
         mounts = [(self._etc, "/etc", True)]
         for mount in spec["volumes"]:
-            owner = USER if mount["target"] in writable else 0  # as in the image
-            source = volume(self.volumes / f"cute_{mount['source']}", owner)
+            source = self.volumes / f"cute_{mount['source']}"
+            if not source.exists():
+                source.mkdir(parents=True)
+                image_of(self._image).initialize_volume(source, mount["target"])
             mounts.append((source, mount["target"], mount.get("read_only", False)))
         for mount in spec.get("tmpfs", ()):
             target, _, _ = mount.partition(":")

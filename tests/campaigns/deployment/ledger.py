@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import time
 from collections import Counter
+from dataclasses import replace
 from itertools import pairwise
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -25,9 +26,9 @@ class Outcome(NamedTuple):
 class Ledger:
     def __init__(self, application: Container) -> None:
         """Start the writers in the container `application`."""
-        self.application = application
+        self.application = replace(application, needs_tests=True)
         self._excused: set[str] = set()
-        application.start(["python", "-P", str(Path(__file__).with_name("writer.py"))])
+        self.application.start(["python", "-P", str(Path(__file__).with_name("writer.py"))])
         self.wait_for_writes()
 
     def wait_for_writes(self) -> None:
