@@ -71,7 +71,7 @@ class LogWriter:
         """Moving average of the time that a write and its fdatasync take."""
         self._marked_lsn = 0
 
-    def is_quick(self, size: int) -> bool:
+    def _is_quick(self, size: int) -> bool:
         """Return whether the event loop should block on a flush of `size` bytes."""
         return (
             size <= SMALL_BYTES
@@ -90,7 +90,7 @@ class LogWriter:
         self.is_flushing = True
         self._latencies.flushes.running_since = clock.now()
         ended_later = partial(self._guard, self._on_async_flush, flush)
-        if not self.is_quick(flush.size_bytes):
+        if not self._is_quick(flush.size_bytes):
             self._runtime.run(WorkerThread.WAL, flush.run, ended_later)
             return False
         # Still on the worker thread, with a time limit: a disk that hangs must not hang the loop.
