@@ -22,6 +22,11 @@ from .responses import problem_response
 SAVED_BYTES_MAX: Final = 2 * KiB
 """Largest response that is saved. A call with a larger one is executed for each attempt."""
 
+_ROUTES_WITH_STREAM_ID: Final = {
+    ("DELETE", "/v1/streams/{stream}"),
+    ("POST", "/v1/streams/{stream}/trim"),
+}
+
 
 async def serve_attempt(
     request: Request,
@@ -36,9 +41,12 @@ async def serve_attempt(
     except ValueError as error:
         raise invalid(ATTEMPT_HEADER, str(error)) from None
     execution = _Execution(attempt, handler, saves_response=saves_response)
+    takes_id = (request.method, request.address) in _ROUTES_WITH_STREAM_ID
+    has_read_id = takes_id and IF_STREAM_ID_HEADER in request.headers
+    if has_read_id:
+        request.caller.refund_request()
     response = await serve_on_leader(request, query, execution.run)
-    has_read_id = IF_STREAM_ID_HEADER in request.headers and request.caller.may("admin")
-    if has_read_id or response.status == TABLE[STALE_TICKET].status:
+    if response.status == TABLE[STALE_TICKET].status and not has_read_id:
         request.caller.refund_request()
     return response
 

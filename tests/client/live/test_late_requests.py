@@ -182,4 +182,7 @@ async def test_each_call_counts_once_toward_the_quota(cluster, monkeypatch) -> N
         await log.create_stream("orders")
         await log.trim("orders", 0)
         await log.delete_stream("orders")
-    assert sum(used) == 3
+        assert sum(used) == 3
+        with pytest.raises(UnknownStream):
+            await log.delete_stream("orders")
+        assert sum(used) == 4

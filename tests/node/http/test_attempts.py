@@ -8,6 +8,7 @@ import pytest
 
 from cute_logger.common.attempts import Ticket
 from cute_logger.node.http import calls
+from cute_logger.node.requests.admission.access import Caller
 from cute_logger.replication.api.permits import Permit
 from cute_logger.replication.errors import NoLeader, OutcomeUnknown, UnknownStream
 from cute_logger.replication.raft.messages import AppendReply
@@ -172,3 +173,11 @@ def test_memory_is_bounded_and_keeps_what_valid_tickets_need(monkeypatch) -> Non
         assert all(each in kept for each, ticket in issued if recent.covers(ticket, 4))
     assert recent.remember(b"running", 0) is running
     assert not recent.covers(recent.ticket(4), 5)
+
+
+async def test_stream_id_earns_no_refund_on_a_route_that_ignores_it(node, monkeypatch) -> None:
+    refunds = []
+    monkeypatch.setattr(Caller, "refund_request", lambda caller: refunds.append(caller))
+    headers = attempt(node, 1) | {"Cute-If-Stream-Id": "any"}
+    await node.call("PUT", ORDERS, status=201, headers=headers)
+    assert not refunds
