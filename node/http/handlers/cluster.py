@@ -14,7 +14,7 @@ from ...requests.queries import Query, WriteQuery
 from ...setting_values import NODE_ID
 from ...suggestions import unknown_name_message
 from ..request import Request
-from ..responses import respond
+from ..responses import encode_part, respond, send_encoded
 
 
 class StatusQuery(Query, frozen=True, kw_only=True):
@@ -57,10 +57,11 @@ class Removed(msgspec.Struct):
 
 async def get_cluster(request: Request, query: StatusQuery) -> web.Response:
     """Describe the cluster, as this node sees it."""
+    await request.probe_pacing.pace(request.slot)
     status = await request.status_rounds.status_for(request.caller)
     if query.probe:
         request.context.live_replica().probe.send()
-    return respond(request, status)
+    return send_encoded(request, bytes(encode_part(request, status)))
 
 
 async def transfer_leadership(

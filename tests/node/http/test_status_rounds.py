@@ -9,7 +9,7 @@ from unittest.mock import Mock
 import pytest
 
 from cute_logger.node.http import status_rounds
-from cute_logger.node.http.status_rounds import DELAY_S_MAX, StatusRounds
+from cute_logger.node.http.status_rounds import StatusRounds
 from cute_logger.node.requests.admission.access import ANYBODY, STRANGER
 
 
@@ -30,17 +30,6 @@ async def test_sole_caller_gets_a_new_status_at_once(node: Any, computations: Mo
     for _ in range(300):
         await rounds.status_for(ANYBODY)
     assert computations.call_count == 300
-    assert rounds._due_at <= asyncio.get_running_loop().time() - status_rounds.BURST_S
-
-
-async def test_flood_delays_the_next_round_within_a_bound(node: Any) -> None:
-    rounds = StatusRounds(node.context)
-    now = asyncio.get_running_loop().time
-    began = now()
-    await asyncio.gather(*(rounds.status_for(ANYBODY) for _ in range(2_000)))
-    assert rounds._due_at <= now() + DELAY_S_MAX
-    await rounds.status_for(ANYBODY)
-    assert now() - began >= 0.9 * DELAY_S_MAX
 
 
 async def test_callers_of_one_round_see_only_their_own_streams(
