@@ -26,7 +26,7 @@ CONSTRAINTS = constraints.txt
 export PYTHONDONTWRITEBYTECODE =
 
 # Loads that compare with other systems, and so run in an environment that has their clients.
-PEER_LOADS := figures paths calls peers small many
+PEER_LOADS := figures deployed paths calls peers small many
 
 .PHONY: help up test test-core test-slow test-fast test-all lint shellcheck docs site dist load figures \
 	peers-installed screenshots hosts hours model chaos mutations \

@@ -38,6 +38,7 @@ class Load(NamedTuple):
 
 LOADS = {
     "figures": Load("benchmarks.figures", "--rounds 1 --seconds 0.5 --failovers 1 --write 0"),
+    "deployed": Load("benchmarks.deployed.overview", "--rounds 1 --samples 20 --write 0"),
     "memory": Load("benchmarks.loads.volume", "--mib 72"),
     "catchup": Load("benchmarks.loads.volume", "--mib 8 --rate 20 --quiet-s 1"),
     "backup": Load("benchmarks.loads.volume", "--mib 8 --rate 20 --quiet-s 1"),

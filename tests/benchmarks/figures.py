@@ -23,7 +23,6 @@ from benchmarks.loads.order import order
 from benchmarks.peers.installed import Workers, installed
 from benchmarks.tools import machine, report
 from benchmarks.tools.figures import Measured, fail_over, run_case, started
-from benchmarks.tools.processes import rss_mib_of
 from benchmarks.tools.systems import CuteSystem
 from benchmarks.tools.trial import Trial
 from cute_logger.commands.bench.case import Case, Kind
@@ -240,13 +239,7 @@ async def _beside_peers(trial: Trial, clients: Workers, cases: Cases, rounds: in
         for system in clients:
             (folder := trial.folder / f"peer-{len(admins)}").mkdir()
             stack.callback(shutil.rmtree, folder)
-            admins[system], start_s = await stack.enter_async_context(started(system, folder))
-            count = "three" if len(system.servers) == 3 else len(system.servers)
-            for row, result in (
-                ("start to the first acknowledgement, s", start_s),
-                (f"memory of {count} idle nodes, MiB", rss_mib_of(system.pids)),
-            ):
-                table.setdefault(row, {})[system.name] = [result]
+            admins[system], _ = await stack.enter_async_context(started(system, folder))
         workers = {(system.name, case): clients[system] for system in clients for case in cases}
         for case, rows in rounds * [*cases.items()]:
             for system, admin in random.sample([*admins.items()], len(admins)):

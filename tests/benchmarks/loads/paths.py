@@ -448,12 +448,8 @@ class Nats(Subject):
             del self._consumers[:AT_A_TIME]
 
     async def fill(self) -> None:
-        context = await self._admin.stream_context()
         for stream in "single", *SMALL_STREAMS:
             await self._admin.create(stream)
-        for stream in "orders", *SMALL_STREAMS:
-            config = (await context.stream_info(stream)).config
-            await context.update_stream(config, allow_direct=True)
         await self.prepare()
         parts = [(stream, self.values[:SMALL_RECORDS]) for stream in SMALL_STREAMS]
         if not self.tls:

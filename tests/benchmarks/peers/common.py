@@ -102,6 +102,10 @@ class ThreeNodes:
     def pids(self) -> list[int]:
         return self._processes.pids()
 
+    def pid_of(self, i: int) -> int:
+        [pid] = self._processes.pids(f"n{i}")
+        return pid
+
     async def start(self, folder: Path) -> None:
         self._ports = free_ports(self.ports_count)
         self._folder = folder

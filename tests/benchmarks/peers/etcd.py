@@ -29,6 +29,7 @@ SERVER = shutil.which("etcd", path=str(Path(sys.executable).parent)) or shutil.w
 
 RangeRequest, RequestOp, TxnRequest = map(message, ("RangeRequest", "RequestOp", "TxnRequest"))
 DeleteRangeRequest, WatchRequest = map(message, ("DeleteRangeRequest", "WatchRequest"))
+PutRequest, Empty = map(message, ("PutRequest", "Empty"))
 
 
 def why_not() -> str | None:
@@ -79,6 +80,7 @@ class Target:
         self._case = case
         self._servers = servers
         self._channel: grpc.aio.Channel | None = None
+        self._methods: dict[str, Any] = {}
         self._mine = secrets.token_hex(4)
         self._numbers = itertools.count()
 
@@ -95,9 +97,13 @@ class Target:
                     ("grpc.initial_reconnect_backoff_ms", 50),
                     ("grpc.max_reconnect_backoff_ms", 200),
                     ("grpc.lb_policy_name", "round_robin"),
+                    ("grpc.use_local_subchannel_pool", 1),  # clients share no connection
+                    ("grpc.enable_http_proxy", 0),
                 ],
             )
-        return _call(self._channel, method, answer)
+        if method not in self._methods:
+            self._methods[method] = _call(self._channel, method, answer)
+        return self._methods[method]
 
     async def create(self, stream: str) -> None:
         """Do nothing: a key prefix does not need to be created."""
@@ -107,13 +113,30 @@ class Target:
         await self._method("KV/DeleteRange", "Empty")(request, timeout=ANSWER_S)
 
     async def append(self, stream: str, value: bytes) -> None:
-        await self.append_many(stream, [value])
+        await self.put(self._next_key(stream), value)
+
+    def _next_key(self, stream: str) -> bytes:
+        return b"%s/%s/%012d" % (stream.encode(), self._mine.encode(), next(self._numbers))
+
+    async def put(self, key: bytes, value: bytes) -> None:
+        await self._method("KV/Put", "Empty")(PutRequest(key=key, value=value), timeout=ANSWER_S)
+
+    async def get(self, key: bytes, *, linearizable: bool) -> bytes:
+        request = RangeRequest(key=key, serializable=not linearizable)
+        response = await self._method("KV/Range", "RangeResponse")(request, timeout=ANSWER_S)
+        return response.kvs[0].value
+
+    async def is_leader(self) -> bool:
+        """Return whether the node that responds is the leader."""
+        get_status = self._method("Maintenance/Status", "StatusResponse")
+        status = await get_status(Empty(), timeout=ANSWER_S)
+        return status.leader == status.header.member_id
 
     async def append_many(self, stream: str, values: Sequence[bytes]) -> None:
         request = TxnRequest()
         for value in values:
             put = request.success.add().request_put
-            put.key = b"%s/%s/%012d" % (stream.encode(), self._mine.encode(), next(self._numbers))
+            put.key = self._next_key(stream)
             put.value = value
         await self._method("KV/Txn", "TxnResponse")(request, timeout=ANSWER_S)
 

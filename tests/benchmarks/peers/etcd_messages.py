@@ -40,6 +40,8 @@ _MESSAGES: dict[str, dict[str, tuple[int, str]]] = {
     "WatchRequest": {"create_request": (1, "WatchCreateRequest")},
     "Event": {"kv": (2, "KeyValue")},
     "WatchResponse": {"events": (11, "*Event")},
+    "ResponseHeader": {"member_id": (2, "uint64")},
+    "StatusResponse": {"header": (1, "ResponseHeader"), "leader": (4, "uint64")},
     "Empty": {},
 }
 

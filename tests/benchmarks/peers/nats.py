@@ -123,6 +123,7 @@ class Target:
             num_replicas=3,
             storage=StorageType.FILE,
             allow_atomic=True,
+            allow_direct=True,
         )
         await (await self.stream_context()).add_stream(config)
 

@@ -7,9 +7,10 @@ import itertools
 import time
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import aclosing, asynccontextmanager, suppress
+from contextlib import aclosing, asynccontextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import TypeVar
 
 from benchmarks.tools.processes import cpu_s_of
 from benchmarks.tools.systems import CuteSystem, System
@@ -18,7 +19,10 @@ from cute_logger.commands.bench.results import Outcome
 from cute_logger.commands.bench.runner import measure
 from cute_logger.commands.bench.target import Target
 
+T = TypeVar("T")
+
 START_TIMEOUT_S = 120.0
+START_PERIOD_S = 0.1
 TICK_S = 0.005
 TICK_TIMEOUT_S = 30.0
 TICKS_UNDER_WAY_MAX = 2000
@@ -64,9 +68,8 @@ async def started(system: System, folder: Path) -> AsyncIterator[tuple[Target, f
         await system.start(folder)
         admin = system.target()
         try:
-            async with asyncio.timeout(START_TIMEOUT_S):
-                await _until_done(lambda: admin.create("first"))
-                await _until_done(lambda: admin.append("first", b"first"))
+            await first_success(lambda: admin.create("first"), START_PERIOD_S)
+            await first_success(lambda: admin.append("first", b"first"), START_PERIOD_S)
             yield admin, time.monotonic() - begun
         finally:
             await admin.close()
@@ -74,12 +77,35 @@ async def started(system: System, folder: Path) -> AsyncIterator[tuple[Target, f
         await system.stop()
 
 
-async def _until_done(work: Callable[[], Awaitable[None]]) -> None:
-    while True:
-        with suppress(Exception):  # whatever a client says of a cluster that is not there yet
-            await asyncio.wait_for(work(), 10)
-            return
-        await asyncio.sleep(0.02)
+async def first_success(call: Callable[[], Awaitable[T]], period_s: float = 0.02) -> T:
+    """Start `call` every `period_s`; return the first result, and cancel the other attempts.
+
+    Attempts overlap, so a request that gets no response does not add its client's timeout.
+    """
+    result: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+    last_error = None
+
+    async def attempt() -> None:
+        nonlocal last_error
+        try:
+            value = await call()
+        except Exception as error:  # each client has its own errors
+            last_error = error
+        else:
+            if not result.done():
+                result.set_result(value)
+
+    deadline = time.monotonic() + START_TIMEOUT_S
+    async with asyncio.TaskGroup() as group:
+        attempts = []
+        while not result.done() and time.monotonic() < deadline:
+            attempts.append(group.create_task(attempt()))
+            await asyncio.wait([result], timeout=period_s)
+        for task in attempts:
+            task.cancel()
+    if not result.done():
+        raise TimeoutError(f"no attempt succeeded in {START_TIMEOUT_S:g} s") from last_error
+    return result.result()
 
 
 @dataclass

@@ -7,7 +7,7 @@ from collections.abc import AsyncGenerator, Sequence
 from dataclasses import dataclass, field
 from typing import cast
 
-from benchmarks.tools.figures import fail_over
+from benchmarks.tools.figures import fail_over, first_success
 from benchmarks.tools.systems import CuteSystem
 
 STALL_S = 0.3
@@ -76,3 +76,12 @@ async def test_missing_acknowledged_record_counts_as_lost() -> None:
 async def test_repeated_record_counts_as_a_duplicate() -> None:
     system = MemorySystem(repeats=True)
     assert (await fail_over(cast(CuteSystem, system), system.lose_leader, 1)).doubled == 1
+
+
+async def test_first_success_outlasts_a_lost_request_and_a_refusal() -> None:
+    lost, refused, served = (asyncio.Future[str]() for _ in range(3))
+    refused.set_exception(ConnectionRefusedError())
+    served.set_result("receipt")
+    responses = iter([lost, refused, served])
+    assert await first_success(lambda: next(responses)) == "receipt"
+    assert lost.cancelled()
