@@ -7,7 +7,7 @@ from enum import StrEnum
 
 
 class LossReason(StrEnum):
-    """The ways to lose a transaction. The values label a metric, and `docs/kafka.md` lists them."""
+    """The ways to lose a transaction. The values label a metric; see `docs/reference/kafka.md`."""
 
     TIMEOUT = "timeout"
     TOPIC_DELETED = "topic_deleted"
