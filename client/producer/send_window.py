@@ -3,7 +3,8 @@
     queue ──> flights (at most `in_flight`, sequences k, k+1, …) ──> resolved, oldest first
 
 - The cluster appends sequence k+1 of a producer only after k. A batch that overtakes another
-  is refused with out_of_order_sequence, waits until it is the oldest, and is sent again.
+  is refused with out_of_order_sequence, waits until it is the oldest, and is sent again. No
+  new batch is sent during that wait: it would be refused too, and so would each one after it.
 - A flight is resolved when it is the oldest and its outcome is final.
 - Permanently refused: its sequence stays unused, so nothing after it can have been appended, nor
   can a late copy be. The later batches go back into the queue, in order, and are sent by a newly
@@ -53,6 +54,8 @@ class _InFlightBatch:
     attempts: Attempts
     is_oldest: asyncio.Event = field(default_factory=asyncio.Event)
     task: asyncio.Task[Receipt] | None = None
+    is_held: bool = False
+    """True while the batch waits to be resent, because it has overtaken an earlier one."""
 
     def receipt(self) -> Receipt | None:
         """Return the receipt if one has arrived."""
@@ -133,6 +136,8 @@ class SendWindow:
     async def _fill_window(self) -> None:
         if self._producer is not None and self._producer.is_inherited and not self._flights:
             self._producer = None
+        if self._queue and any(flight.is_held for flight in self._flights):
+            return
         while self._queue and len(self._flights) < self._in_flight:
             if self._producer is None and not await self._register_producer():
                 continue
@@ -177,7 +182,9 @@ class SendWindow:
             except OutOfOrderSequence:
                 if was_oldest:
                     raise
+                flight.is_held = True
                 await flight.is_oldest.wait()
+                flight.is_held = False
                 flight.attempts.deadline = monotonic() + self._timeout_s
 
     async def _resolve_oldest(self) -> None:
