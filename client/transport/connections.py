@@ -38,6 +38,8 @@ idempotent call is abandoned sooner if probes show that waiting is pointless (`l
 BODY_BYTES_PER_S = 2 * 1024 * 1024
 SERVER_SHARE = 0.8
 """Fraction of an attempt's time that the node may use, so that its response still arrives."""
+FIRST_BYTES_MAX = 64 * 1024
+"""Largest first batch that is sent over HTTP. A follower would have to forward all of its bytes."""
 
 T = TypeVar("T")
 Response: TypeAlias = HttpResponse | FramedResponse
@@ -68,6 +70,7 @@ class Connections:
         self._direct = DirectPool(trust, token, DirectConnection)
         self._direct_reads = DirectReads(trust)
         self._hedging = Hedging(self._responds)
+        self._has_appended = False
 
     def send(self, call: Call, node: str, attempts: Attempts) -> Awaitable[Response]:
         """Send one attempt to `node`, and return its response.
@@ -276,25 +279,39 @@ class Connections:
         finally:
             self._direct.release(connection)
 
-    async def _request(self, call: Call, node: str, attempts: Attempts) -> Response:
-        """Send an append as a frame if the node may be the leader, else over HTTP.
+    def _request(self, call: Call, node: str, attempts: Attempts) -> Awaitable[Response]:
+        """Send an append as a frame if the node may be the leader, and all else over HTTP.
 
-        Raises NotSent, NoResponse.
+        A small first append opens no framed connection: that costs up to four round trips, and
+        many programs make no second append. Raises NotSent, NoResponse.
         """
-        if call.framed is not None and self._endpoints.may_lead(node):
-            assert call.body is not None
-            timeout_s = self._timeout_s(call, attempts)
-            response = await self.framed.append(
-                node,
-                call.framed,
-                call.body,
-                cluster=attempts.cluster or self._session.cluster,
-                timeout_s=timeout_s,
-                timeout_ms=_server_timeout_ms(timeout_s),
-            )
-            if response is not None and not self._must_forward(response.failure()):
-                return response
-            # Over HTTP the node waits for a leader, and forwards the append.
+        if call.framed is None:
+            return self.send_http(call, node, attempts)
+        if not self._has_appended:
+            self._has_appended = True
+            is_small = len(call.body or b"") <= FIRST_BYTES_MAX
+            if is_small and not self.framed.is_open(node, self._session.cluster):
+                return self.send_http(call, node, attempts)
+        if self._endpoints.may_lead(node):
+            return self._send_frame(call, node, attempts)
+        return self.send_http(call, node, attempts)
+
+    async def _send_frame(self, call: Call, node: str, attempts: Attempts) -> Response:
+        """Send an append as a frame, and over HTTP if the node cannot take it that way."""
+        assert call.framed is not None
+        assert call.body is not None
+        timeout_s = self._timeout_s(call, attempts)
+        response = await self.framed.append(
+            node,
+            call.framed,
+            call.body,
+            cluster=attempts.cluster or self._session.cluster,
+            timeout_s=timeout_s,
+            timeout_ms=_server_timeout_ms(timeout_s),
+        )
+        if response is not None and not self._must_forward(response.failure()):
+            return response
+        # Over HTTP the node waits for a leader, and forwards the append.
         return await self.send_http(call, node, attempts)
 
     def _must_forward(self, failure: CuteError | None) -> bool:

@@ -137,6 +137,7 @@ async def test_advice_for_an_unknown_ca_is_given_once_and_fits_the_caller(node, 
     assert "retrying" not in caplog.text
 
 
+@pytest.mark.usefixtures("frames_at_once")
 async def test_client_trusts_a_ca_added_while_it_runs(node, folder, tmp_path) -> None:
     """Long-running clients must survive a change of CA."""
     certified(tmp_path / "new", "n1")
@@ -165,6 +166,7 @@ async def certificate_of(node: Any, folder: Path) -> str:
         writer.transport.abort()
 
 
+@pytest.mark.usefixtures("frames_at_once")
 async def test_new_files_are_used_for_new_connections(node, folder, monkeypatch, caplog) -> None:
     before = await certificate_of(node, folder)
     async with AsyncClient(node.config.http_url, ca=folder / "ca.pem") as log:

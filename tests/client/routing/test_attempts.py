@@ -163,6 +163,7 @@ async def test_write_follows_a_hint_to_the_leader() -> None:
     assert calls.nodes == [N1, N3]
 
 
+@pytest.mark.usefixtures("frames_at_once")
 async def test_append_is_forwarded_over_http_while_the_leader_is_unavailable() -> None:
     calls = ScriptedCalls(topology())
     connections = calls.caller._connections

@@ -433,6 +433,7 @@ async def test_a_body_that_comes_after_its_token_was_revoked_is_refused(
             assert (await log.stream("orders")).high_watermark == 1
 
 
+@pytest.mark.usefixtures("frames_at_once")
 async def test_clients_send_their_token(guarded: Any, tokens: dict[str, str]) -> None:
     url = [guarded.config.http_url]
     async with AsyncClient(url, token=tokens["write"]) as log:

@@ -136,6 +136,7 @@ async def test_full_data_copy_is_audited_once_on_any_node(
     assert (await notes(leader))[-1]["request"] == "GET /v1/backup/segment"
 
 
+@pytest.mark.usefixtures("frames_at_once")
 async def test_audit_stream_is_immutable_and_admin_only(node: Any) -> None:
     guard(node)
     async with root(node) as log:
