@@ -7,6 +7,7 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Iterable, Mapping
+from math import inf
 from typing import TypeVar
 
 from .protocol.batches import CODECS
@@ -95,9 +96,9 @@ def checked_config(config: object) -> dict[str, int | str | bool]:
 
 
 def checked_timeout(seconds: object) -> float:
-    if not isinstance(seconds, int | float) or isinstance(seconds, bool):
+    if not isinstance(seconds, (int, float)) or isinstance(seconds, bool):
         raise TypeError(f"timeout: expected a number of seconds, got {type(seconds).__name__}")
-    if not 0 < seconds < float("inf"):
+    if not 0 < seconds < inf:
         raise ValueError(f"timeout: expected a positive number of seconds, got {seconds}")
     return float(seconds)
 

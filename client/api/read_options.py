@@ -60,10 +60,14 @@ class ReadOptions:
             checked_offset("offset", self.offset)
         checked_count("limit", self.limit, least=1)
         checked_count("wait_ms", self.wait_ms)
-        for name in ("max_bytes", "until", "max_lag_ms", "after"):
-            value = getattr(self, name)
-            if value is not None:
-                checked_count(name, value)
+        if self.max_bytes is not None:
+            checked_count("max_bytes", self.max_bytes)
+        if self.until is not None:
+            checked_count("until", self.until)
+        if self.max_lag_ms is not None:
+            checked_count("max_lag_ms", self.max_lag_ms)
+        if self.after is not None:
+            checked_count("after", self.after)
         if self.timestamp is not None:
             timestamp = moment_ms("timestamp", self.timestamp, parse_position)
             checked_count("timestamp", timestamp)
@@ -98,6 +102,8 @@ class ReadOptions:
     @property
     def fits_in_url(self) -> bool:
         """True if the key filter can be sent in the URL: older nodes decode it there as UTF-8."""
+        if self.key is None:
+            return True
         try:
             (self.key_bytes or b"").decode()
         except UnicodeDecodeError:
@@ -115,28 +121,40 @@ class ReadOptions:
         return is_whole and self.order == "asc"
 
     def query(self) -> Mapping[str, wire.Parameter]:
-        """Return the options as query parameters for a `Call`; None means the API's default."""
-        timestamp = self.timestamp
-        return {
-            "offset": self.offset,
-            "timestamp": None
-            if timestamp is None
-            else moment_ms("timestamp", timestamp, parse_position),
-            "limit": self.limit,
-            "max_bytes": self.max_bytes,
-            "until": self.until,
-            "from_time": self.from_time,
-            "to_time": self.to_time,
-            "key": self.key,
-            "wait_ms": self.wait_ms or None,
-            "consistency": None if self.consistency == "local" else self.consistency,
-            "max_lag_ms": self.max_lag_ms,
-            "after": self.after,
-            "order": None if self.order == "asc" else self.order,
-            # Stored batches have the time anyway, also from nodes that lack this parameter.
-            "append_time": 1 if self.append_time and not self.takes_batches else None,
-            **({} if self.wanted is None else self.wanted.query()),
-        }
+        """Return the query parameters of a `Call`, without those that have the API's default."""
+        query: dict[str, wire.Parameter] = {"offset": self.offset}
+        if self.timestamp is not None:
+            query["timestamp"] = moment_ms("timestamp", self.timestamp, parse_position)
+        query["limit"] = self.limit
+        if self.max_bytes is not None:
+            query["max_bytes"] = self.max_bytes
+        if self.until is not None:
+            query["until"] = self.until
+        if self.wait_ms:
+            query["wait_ms"] = self.wait_ms
+        if self.consistency != "local":
+            query["consistency"] = self.consistency
+        if self.max_lag_ms is not None:
+            query["max_lag_ms"] = self.max_lag_ms
+        if self.after is not None:
+            query["after"] = self.after
+        if self.order != "asc":
+            query["order"] = self.order
+        # Stored batches have the time anyway, also from nodes that lack this parameter.
+        if self.append_time and not self.takes_batches:
+            query["append_time"] = 1
+        self._add_filters(query)
+        return query
+
+    def _add_filters(self, query: dict[str, wire.Parameter]) -> None:
+        if self.from_time is not None:
+            query["from_time"] = self.from_time
+        if self.to_time is not None:
+            query["to_time"] = self.to_time
+        if self.key is not None:
+            query["key"] = self.key
+        if self.wanted is not None:
+            query.update(self.wanted.query())
 
 
 def to_epoch_ms(name: str, moment: int | str | datetime | None) -> int | None:

@@ -9,8 +9,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
 from time import monotonic
+
+import msgspec
 
 from .http import HttpResponse
 from .lifetime import BackgroundLoop
@@ -83,8 +84,7 @@ class HedgeBudget:
         return HEDGE_S * 2.0 ** (copies - 1)
 
 
-@dataclass(slots=True, eq=False)
-class HedgedRead:
+class HedgedRead(msgspec.Struct, eq=False):
     """One attempt of a read, and its copies."""
 
     node: str
