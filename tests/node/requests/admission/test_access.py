@@ -474,6 +474,7 @@ async def test_single_pattern_is_not_split_into_characters(guarded: Any) -> None
         assert (one.streams, one.groups) == (["orders*"], ["billing*"])
 
 
+@pytest.mark.usefixtures("frames_at_once")
 async def test_exceeding_a_quota_delays_requests(guarded: Any) -> None:
     async with root(guarded) as log:
         token = await log.create_token("few", "read", requests_per_s=2)
