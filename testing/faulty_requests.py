@@ -252,6 +252,8 @@ async def _deliver_loss(request: Request, error_text: str) -> None:
     fault = causes[-1]
     if not is_from_python_client(request):
         fault.note(Note.NOTICED)
+    elif request.content_type == BATCHES:
+        return  # the same symptom as for a frame: the client chooses the protocol
     if fault.http == STATUS_504:
         return
     while fault.http == SILENCE and fault.is_active and request.transport:

@@ -184,6 +184,16 @@ def test_http_gets_no_response_at_any_node(
     assert values(log, name) == 3 * copies * [b"a"]
 
 
+def test_first_append_of_python_is_retried_despite_http_silence(
+    cluster: CuteCluster, log: Client, name: str
+) -> None:
+    cluster.lose_responses(name, http="silence")
+    with Client(cluster.url(cluster.leader)) as new, pytest.raises(OutcomeUnknown) as caught:
+        new.produce(name, "a", timeout=3 * TIMEOUT_S)
+    assert "because of the test's lose_responses" in str(caught.value)
+    assert values(log, name) == [b"a"]
+
+
 # ---- stale reads
 
 
