@@ -81,6 +81,7 @@ async def test_a_tail_yields_batches_as_they_come(node, log) -> None:
     assert [(r.offset, r.value) for r in seen] == [(1, b"b"), (2, b"c"), (3, b"d")]
 
 
+@pytest.mark.usefixtures("frames_at_once")
 async def test_refusals_are_the_same_for_batches(node, log) -> None:
     await log.produce("orders", [b"a", b"b"])
     await log.trim("orders", 1)

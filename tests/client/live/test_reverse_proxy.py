@@ -256,6 +256,7 @@ async def test_password_stays_out_of_errors_and_logs(caplog: pytest.LogCaptureFi
             AsyncClient(invalid)
 
 
+@pytest.mark.usefixtures("frames_at_once")
 async def test_documented_settings_serve_a_cluster(
     cluster: list[Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
