@@ -6,7 +6,8 @@ arrives after the end.
 
 In the log, a transaction begins with its first write or the refusal of one. Until then, the next
 leader would treat its end as a duplicate of the previous commit, and refuse an abort. So a begin
-that follows a commit gets its own entry if no write arrives within `BEGIN_S`.
+that follows a commit gets its own entry if no write arrives within `BEGIN_S`. While a write is in
+flight, that entry is postponed but not cancelled: the write may fail, or be a duplicate.
 
 A refusal is written to the Raft log before the client is told, so that no later leader commits
 without the refused write. If that fails, the leader writes the refusal before the commit.
@@ -15,6 +16,7 @@ without the refused write. If that fails, the leader writes the refusal before t
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import Final, cast
@@ -71,6 +73,8 @@ class ReplicatedTransactions:
         """
         self._begins: dict[Holder, asyncio.TimerHandle] = {}
         """Timers, by producer, that log the begin of a transaction if no write arrives first."""
+        self._writes_in_flight = Counter[Holder]()
+        """The number of writes that await their result, for each producer that has any."""
         self._unlogged: dict[Holder, set[WriteId]] = {}
         """Refused writes that may be missing from the log, and that were not retried."""
         self._term = 0
@@ -104,10 +108,7 @@ class ReplicatedTransactions:
         if step is _ABORTING or (connection is not None and step is connection):
             await self.abort(holder, timeout_s)
         elif state is TransactionState.COMMITTED and holder not in self._begins:
-            later = asyncio.get_running_loop().call_later
-            self._begins[holder] = later(
-                BEGIN_S, lambda: self._start(self._begin(holder, timeout_s))
-            )
+            self._schedule_begin(holder, timeout_s)
         if self._open_transactions.is_lost(holder):
             # A client whose first AddPartitions is refused sends no abort, and just adds again; so
             # its next one on this connection counts as the abort. That is safe only if it had sent
@@ -120,6 +121,10 @@ class ReplicatedTransactions:
                 raise TransactionEnded("the transaction was lost: begin it again")
         self._record_step(holder, _BEGUN)
 
+    def _schedule_begin(self, holder: Holder, timeout_s: float) -> None:
+        later = asyncio.get_running_loop().call_later
+        self._begins[holder] = later(BEGIN_S, lambda: self._start(self._begin(holder, timeout_s)))
+
     async def _begin(self, holder: Holder, timeout_s: float) -> None:
         """Log the transaction's begin, unless a write, commit or abort has arrived meanwhile.
 
@@ -128,7 +133,11 @@ class ReplicatedTransactions:
         self._begins.pop(holder, None)
         with suppress(Problem, ReplicationError):
             state = self._context.live_replica().producers.state(holder)
-            if state is TransactionState.COMMITTED and self._last_step(holder) is _BEGUN:
+            if state is not TransactionState.COMMITTED or self._last_step(holder) is not _BEGUN:
+                return
+            if holder in self._writes_in_flight:
+                self._schedule_begin(holder, timeout_s)
+            else:
                 await self._open_transactions.begin(holder, timeout_s=timeout_s)
 
     async def hold(self, holder: Holder, sequence: int, append: Append, timeout_s: float) -> None:
@@ -158,10 +167,15 @@ class ReplicatedTransactions:
         if self._has_ended(holder):
             self._context.live_replica().producers.state(holder)
             raise ProducerExpired("the transaction has ended: begin a new one")
+        self._writes_in_flight[holder] += 1
         try:
             yield
         except TransactionEnded as failed:
             raise Refusal(cast("int", failed.facts["error"]), failed.detail) from None
+        finally:
+            self._writes_in_flight[holder] -= 1
+            if not self._writes_in_flight[holder]:
+                del self._writes_in_flight[holder]
         self._forget_unrecorded_refusals(holder, parts)
 
     def _track_unrecorded_refusals(self, holder: Holder, parts: list[WriteId]) -> None:

@@ -23,6 +23,7 @@ from cute_logger.replication.state.commands import (
     Tick,
 )
 from support.group_feed import GroupFeed
+from support.waiting import until
 
 AGAIN, OUT_OF_ORDER = 7, 45
 TIMEOUT_MS = 5000
@@ -37,6 +38,8 @@ class Leader:
         self.status = SimpleNamespace(term=1, is_leader=True)
         self._throttled: tuple[type, ...] = ()
         self.logged: list[str] = []
+        self.batch_delay: asyncio.Future[None] | None = None
+        """A future that batches await before they are applied."""
         log: Any = SimpleNamespace(call=self._call, wall_ms=lambda: feed.now)
         held = OpenTransactions(log, None)
         full = SimpleNamespace(room_bytes=-1, capacity=SimpleNamespace(free_bytes=0))
@@ -48,6 +51,8 @@ class Leader:
         self.producer = feed(RegisterProducer("p", 0, transaction_ms=TIMEOUT_MS))
 
     async def _call(self, command: Any, timeout_s: float, body_bytes: int = 0) -> Any:
+        if self.batch_delay is not None and isinstance(command, HoldBatch):
+            await self.batch_delay
         outcome = Throttled("busy") if isinstance(command, self._throttled) else self.feed(command)
         self.logged.append(type(command).__name__)
         await asyncio.sleep(0)
@@ -180,6 +185,64 @@ async def test_a_small_transaction_takes_two_entries(committed: Leader) -> None:
     assert await committed.send(1) == 0
     await committed.commit()
     assert (committed.logged, committed.records) == (["HoldBatch", "EndTransaction"], 2)
+
+
+async def start_slow_write(
+    leader: Leader, monkeypatch: pytest.MonkeyPatch, sequence: int = 1
+) -> asyncio.Task[int]:
+    """Begin the next transaction with a write that is still in flight when the begin is due."""
+    monkeypatch.setattr(replicated_transactions, "BEGIN_S", 0)
+    await leader.commit()
+    leader.logged.clear()
+    leader.batch_delay = asyncio.Future()
+    await leader.open()
+    write = asyncio.create_task(leader.send(sequence))
+    await run_due_timers()
+    return write
+
+
+async def run_due_timers() -> None:
+    for _ in range(10):
+        await asyncio.sleep(0)
+
+
+async def test_slow_first_write_needs_no_begin(leader: Leader, monkeypatch) -> None:
+    write = await start_slow_write(leader, monkeypatch)
+    await leader.open()  # the client adds another partition
+    await run_due_timers()
+    leader.batch_delay.set_result(None)
+    assert await write == 0
+    await run_due_timers()
+    await leader.commit()
+    assert (leader.logged, leader.records) == (["HoldBatch", "EndTransaction"], 2)
+    assert not leader.transactions._writes_in_flight
+
+
+@pytest.mark.parametrize("outcome", ["failed", "cancelled", "duplicate"])
+async def test_begin_is_logged_after_a_write_that_began_nothing(
+    leader: Leader, monkeypatch, outcome: str
+) -> None:
+    write = await start_slow_write(leader, monkeypatch, 0 if outcome == "duplicate" else 1)
+    if outcome == "failed":
+        leader.batch_delay.set_exception(TimeoutError())
+    elif outcome == "cancelled":
+        write.cancel()
+    else:
+        leader.batch_delay.set_result(None)
+    await asyncio.gather(write, return_exceptions=True)
+    await until(lambda: leader.feed.machine.open_transactions.by_producer, "the begin")
+    leader.status.term += 1
+    await leader.transactions.abort(leader.producer, 1)
+    assert leader.feed.machine.producers.transaction(leader.producer).name == "ABORTED"
+
+
+async def test_postponed_begin_is_not_logged_after_an_abort(leader: Leader, monkeypatch) -> None:
+    write = await start_slow_write(leader, monkeypatch)
+    await leader.transactions.abort(leader.producer, 1)
+    write.cancel()
+    await run_due_timers()
+    assert leader.logged == ["EndTransaction"]
+    assert not leader.transactions._begins
 
 
 async def test_no_begin_is_logged_after_the_end(leader: Leader, monkeypatch) -> None:
