@@ -156,6 +156,26 @@ def test_many_small_requests_are_in_flight(folder: DataFolder, times: list[float
     assert (sorted(written), round_trips) == ([*range(1000)], 4)
 
 
+def test_responses_for_one_file_share_a_write_that_recovery_covers(
+    folder: DataFolder, times: list[float]
+) -> None:
+    fetch = Fetch(folder, 1 << 80)
+    fetch.asked.clear()
+    written: dict[int, list[tuple[int, bytes]]] = {0: [], 50: []}
+    ranges = (
+        (lambda *write, base_offset=base_offset: written[base_offset].append(write), byte_range)
+        for base_offset, size in [(0, 5 * PIECE_BYTES + 1), (50, 2 * PIECE_BYTES)]
+        for byte_range in catchup._byte_ranges(1, base_offset, 0, size)
+    )
+    fetch.catchup._fetcher.begin(fetch.catchup._receive(ranges))
+    for request in fetch.asked[::-1]:
+        fetch.answer(request)
+    content = b"".join(bytes([number]) * PIECE_BYTES for number in range(5)) + b"\5"
+    rewritten = 1 << 20  # by every release, when it resumes a fetch
+    assert written[0] == [(0, content[:rewritten]), (rewritten, content[rewritten:])]
+    assert written[50] == [(0, content[: 2 * PIECE_BYTES])]
+
+
 def test_all_requests_move_to_the_leader_when_a_neighbour_fails(
     folder: DataFolder, times: list[float]
 ) -> None:

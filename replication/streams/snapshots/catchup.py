@@ -32,11 +32,14 @@ PIECES_IN_FLIGHT = 8
 REQUESTS_IN_FLIGHT = 256
 """Limit of the requests in flight; a small stream's request is far below a full piece."""
 STEP_WRITES = 64
-"""Maximum number of responses that one job writes; together they are at most a full piece."""
+"""Maximum number of files that one job writes to."""
 KEEP_ALIVE_S = 5.0
 """Interval at which a fetch that needs nothing from the leader tells it to keep the snapshot."""
 UNSYNCED_BYTES_MAX = 1 << 20
-"""Largest snapshot write of any version, and so the most that a crash can leave unsynced."""
+"""The most bytes that one job writes, and so the most that a crash can leave unsynced.
+
+Every version rewrites this much of a piece when it resumes a fetch, so it must not grow.
+"""
 PACE_SLACK_S = 0.02
 """Maximum time by which a fetch may fall behind its rate limit and still make up for it."""
 WAIT_S = 0.1
@@ -70,6 +73,18 @@ class _Request:
         """The range's bytes, if all of them have arrived."""
         data = self.asked.response.data if self.asked.response is not None else None
         return data if data is not None and len(data) == self.ask.length else None
+
+
+@dataclass(slots=True)
+class _JoinedWrite:
+    """Consecutive responses for one file, which share a write and its fsync."""
+
+    write: Write
+    position: int
+    parts: list[bytes]
+
+    def __call__(self) -> None:
+        self.write(self.position, b"".join(self.parts))
 
 
 class Catchup:
@@ -212,7 +227,7 @@ class Catchup:
         return self._leader
 
     def _write_oldest(self, in_flight: deque[_Request]) -> Generator[Any, Any, int]:
-        """Wait for the oldest request, and write it together with small ones that have arrived
+        """Wait for the oldest request, and write it together with those that have arrived
         after it. Return the bytes written.
         """
         yield (asked := in_flight[0].asked)
@@ -226,19 +241,28 @@ class Catchup:
                     self._fetcher.forget(each.asked)
                     each.asked = self._request_range(each.ask, self._leader)
             return 0
-        writes, size = list[Callable[[], None]](), 0
-        # Only a file's last range is short, so no two of these writes are to the same file.
-        while in_flight and (data := in_flight[0].data) and size + len(data) <= PIECE_BYTES:
-            request = in_flight.popleft()
-            self._fetcher.forget(request.asked)
-            writes.append(partial(request.write, request.ask.position, data))
-            size += len(data)
-            if len(writes) == STEP_WRITES:
-                break
+        writes, size = self._take_arrived(in_flight)
         yield from self._wait_for_space(size)
         yield partial(self._staging.write_pieces, writes)
         self.fetched_bytes += size
         return size
+
+    def _take_arrived(self, in_flight: deque[_Request]) -> tuple[list[_JoinedWrite], int]:
+        """Take the oldest responses for one job; return a write for each file, and their bytes."""
+        writes: dict[tuple[int | None, int], _JoinedWrite] = {}
+        size = 0
+        while in_flight and len(writes) < STEP_WRITES:
+            data = in_flight[0].data
+            if data is None or size + len(data) > UNSYNCED_BYTES_MAX:
+                break
+            request = in_flight.popleft()
+            self._fetcher.forget(request.asked)
+            file = request.ask.stream_id, request.ask.base_offset
+            if file not in writes:
+                writes[file] = _JoinedWrite(request.write, request.ask.position, [])
+            writes[file].parts.append(data)  # a file's ranges are requested in order
+            size += len(data)
+        return list(writes.values()), size
 
     def _compare_with_local(self) -> tuple[list[Piece], dict[int, LocalExtent]]:
         """Compare the fetched checkpoint with the local files. Raises BadSnapshot.

@@ -25,7 +25,7 @@ from functools import partial
 
 from cute_logger.storage.batches.batch import CHAIN_START
 from cute_logger.storage.errors import CorruptBatch, Damaged, StorageError
-from cute_logger.storage.filesystem import FileSystem, rewrite_file
+from cute_logger.storage.filesystem import FileSystem, file_size, rewrite_file
 from cute_logger.storage.folder import checkpoint
 from cute_logger.storage.folder.data_folder import DataFolder
 from cute_logger.storage.log.log import LogState
@@ -46,6 +46,8 @@ from ..disk.stream_files import sync_threads
 FETCHING = ".fetching"
 FETCHED = ".fetched"
 PIECE_SUFFIX = ".piece"
+SMALL_PIECE_BYTES = 1 << 20
+"""The size up to which pieces are installed concurrently."""
 _COPY_BYTES = 1 << 20
 
 
@@ -309,13 +311,28 @@ def finish_install(files: FileSystem, folder: DataFolder) -> None:
     fetched = checkpoint.path_in(folder.path) + FETCHED
     if not files.exists(fetched):
         return
-    for path in _pieces(files, folder):
-        _install_piece(files, path)
+    _install_pieces(files, folder)
     # All streams' folders: an interrupted start may have installed pieces already.
     streams = filter(str.isdecimal, files.listdir(folder.streams_folder))
     _sync_folders(files, (f"{folder.streams_folder}/{stream}" for stream in streams))
     files.rename(fetched, checkpoint.path_in(folder.path))
     files.sync_folder(folder.path)
+
+
+def _install_pieces(files: FileSystem, folder: DataFolder) -> None:
+    """Install large pieces one by one, and small ones concurrently, so that their fsyncs overlap.
+
+    Each piece belongs to another segment, so their order does not matter.
+    """
+    small_installs = []
+    for path in _pieces(files, folder):
+        if file_size(files, path) <= SMALL_PIECE_BYTES:
+            small_installs.append(partial(_install_piece, files, path))
+        else:
+            _install_piece(files, path)
+    # The fetch has ensured space for only one copy. More may take half of what is free.
+    copies_max = max(1, files.free_bytes(folder.streams_folder) // 2 // SMALL_PIECE_BYTES)
+    call_all(small_installs, min(sync_threads(files), copies_max))
 
 
 def _sync_folders(files: FileSystem, paths: Iterable[str]) -> None:
@@ -351,13 +368,9 @@ def _install_piece(files: FileSystem, path: str) -> None:
 
 
 def _append(files: FileSystem, piece: str, target: str, start: int) -> None:
-    source, file = files.open(piece), files.open(target)
-    try:
+    with closing(files.open(piece)) as source, closing(files.open(target)) as file:
         position = 0
         while data := source.read_at(position, _COPY_BYTES):
             file.write_at(start + position, [data])
             position += len(data)
         file.sync()
-    finally:
-        source.close()
-        file.close()

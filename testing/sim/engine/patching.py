@@ -33,7 +33,7 @@ BOUNDS: list[tuple[Any, str, Any]] = [
     (link_load, "ASSUMED_BYTES_PER_S", 1 << 10),
     (link_load, "PROBE_BYTES_MIN", 2 << 10),
     (catchup, "PIECE_BYTES", 3 << 10),
-    (catchup, "UNSYNCED_BYTES_MAX", 3 << 10),
+    (catchup, "UNSYNCED_BYTES_MAX", 12 << 10),
     (snapshot_source, "IDLE_S", 4.0),
     (open_transactions, "MEMORY_BYTES", 1_000),
     (descriptors, "STORES_MAX", 2),
