@@ -17,11 +17,11 @@ import os
 import shutil
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
-from typing import Protocol, TypeAlias
+from typing import Protocol, TypeAlias, runtime_checkable
 
 from ..common.platforms import descriptor_path
 from .errors import FolderLocked
-from .platforms import BUFFERS_MAX, lock_file, sync_data, sync_names
+from .platforms import BUFFERS_MAX, lock_file, start_writeback, sync_data, sync_names
 
 Buffer: TypeAlias = bytes | bytearray | memoryview
 
@@ -66,6 +66,18 @@ class File(Protocol):
         ...
 
     def close(self) -> None: ...
+
+
+@runtime_checkable
+class SupportsWriteback(Protocol):
+    """The optional ability of a `File` to send written bytes to the disk before their sync."""
+
+    def start_writeback(self, position: int, length: int) -> None:
+        """Begin to write a range to the disk. This may block, and makes nothing durable.
+
+        Treat an OSError like that of `File.sync`, which may not report it again.
+        """
+        ...
 
 
 class Lock(Protocol):
@@ -207,6 +219,12 @@ class OsFile:
     def sync(self) -> None:
         try:
             _sync(self._fd)
+        except OSError as error:
+            raise self._with_file_name(error) from None
+
+    def start_writeback(self, position: int, length: int) -> None:
+        try:
+            start_writeback(self._fd, position, length)
         except OSError as error:
             raise self._with_file_name(error) from None
 

@@ -9,6 +9,8 @@ import errno
 import os
 import struct
 import sys
+from collections.abc import Callable
+from functools import cache
 from typing import BinaryIO, Final
 
 if sys.platform != "win32":
@@ -23,6 +25,9 @@ _F_OFD_GETLK: Final = 36
 _F_OFD_SETLK: Final = 37
 _BYTE_LOCK: Final = struct.Struct("hhqqi4x")
 """Linux's `struct flock`: type, whence, start, length, pid."""
+_SYNC_FILE_RANGE_WRITE: Final = 2
+"""The only flag that is safe: those that wait consume the error that the next fsync must report."""
+_WRITE_ERRORS: Final = (errno.EIO, errno.ENOSPC, errno.EDQUOT)
 
 
 def sync_data(fd: int) -> None:
@@ -51,6 +56,33 @@ if sys.platform == "darwin":
             if error.errno != errno.ENOTSUP:
                 raise
             os.fsync(fd)  # a network share offers no more
+
+
+def start_writeback(fd: int, position: int, length: int) -> None:
+    """Have Linux begin to write a range of a file to the disk. This makes nothing durable.
+
+    Blocks while the disk's queue is full. Raises OSError if the disk fails, but does nothing where
+    the system lacks or forbids the call.
+    """
+    sync_file_range = _load_sync_file_range()
+    if sync_file_range is None:
+        return
+    error_number = sync_file_range(fd, position, length, _SYNC_FILE_RANGE_WRITE)
+    if error_number in _WRITE_ERRORS:
+        raise OSError(error_number, os.strerror(error_number))
+
+
+@cache
+def _load_sync_file_range() -> Callable[[int, int, int, int], int] | None:
+    """Return `sync_file_range` as a function that returns 0 or an errno; None if it is missing."""
+    try:
+        import ctypes  # here, because the library works in a Python without it
+
+        function = ctypes.CDLL(None, use_errno=True).sync_file_range
+    except (ImportError, OSError, AttributeError):
+        return None
+    function.argtypes = (ctypes.c_int, ctypes.c_int64, ctypes.c_int64, ctypes.c_uint)
+    return lambda *arguments: ctypes.get_errno() if function(*arguments) else 0
 
 
 def lock_file(fd: int, *, is_shared: bool) -> None:

@@ -16,7 +16,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Final, TypeVar
 
-from ..filesystem import OS_FILES, Buffer, File, FileSystemWrapper
+from ..filesystem import OS_FILES, Buffer, File, FileSystemWrapper, SupportsWriteback
 from ..platforms import allocate
 from . import checkpoint
 from .data_folder import BALLAST_NAME
@@ -133,16 +133,20 @@ class _BallastFile:
 
     def __init__(self, files: BallastFiles, file: File) -> None:
         self._files = files
-        self._write_at = file.write_at
+        self._file = file
         self.size, self.read_at, self.truncate = file.size, file.read_at, file.truncate
         self.sync, self.map, self.close = file.sync, file.map, file.close
 
     def write_at(self, position: int, buffers: Sequence[Buffer]) -> None:
         while True:
             try:
-                return self._write_at(position, buffers)
+                return self._file.write_at(position, buffers)
             except OSError as error:
                 self._files.make_room(error)
+
+    def start_writeback(self, position: int, length: int) -> None:
+        if isinstance(self._file, SupportsWriteback):
+            self._file.start_writeback(position, length)
 
 
 def _size(path: str) -> int:

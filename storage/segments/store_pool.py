@@ -10,10 +10,14 @@ each stream therefore costs one fsync per checkpoint, not one per append.
 
 Within `batched_syncs`, the fsyncs of many files run at the same time, so that the file system
 can cover them with one commit of its journal.
+
+The write-ahead log shares the disk, and its fsync waits behind all that the disk has queued. So
+`start_writeback` sends bulk data to the disk as it arrives, and the rest is synced in small groups.
 """
 
 from __future__ import annotations
 
+import mmap
 import posixpath
 import sys
 import threading
@@ -24,7 +28,7 @@ from functools import partial
 from itertools import islice
 
 from ..deleted_files import copy_to_name
-from ..filesystem import Buffer, File, FileSystem, FileSystemWrapper
+from ..filesystem import Buffer, File, FileSystem, FileSystemWrapper, SupportsWriteback
 from .names import STORE_SUFFIX
 
 DEFERRED_BYTES_MAX = 32 * 1024 * 1024
@@ -36,6 +40,14 @@ STORE_DEFERRED_BYTES_MAX = 256 * 1024
 """The most bytes of appends buffered in memory for one segment file."""
 COST_BYTES = 128 * 1024
 """The number of unsynced bytes that take about as long to write as one more fsync."""
+UNSENT_BYTES = 4 * 1024 * 1024
+"""The bytes that may wait in the page cache. A store's writeback is due at its share of them."""
+WRITEBACK_BYTES_MIN = 32 * 1024
+"""The smallest share of `UNSENT_BYTES`: smaller writes would use up a cloud disk's IOPS."""
+WRITEBACK_BYTES_MAX = 256 * 1024
+"""The largest share of `UNSENT_BYTES`."""
+SYNC_GROUP_BYTES = 1024 * 1024
+"""The number of bytes not yet sent to the disk at which a group of concurrent fsyncs is full."""
 _BLOCK_SLACK_BYTES = 2 * 4096
 """The extra disk space allowed per file with buffered appends, for whole blocks and its index."""
 
@@ -66,7 +78,13 @@ class StorePool(FileSystemWrapper):
         self._sync_threads = sync_threads
         self._postponed: dict[_PooledFile, File] = {}
         """Descriptors whose fsync is postponed; at most a quarter of all."""
+        self._postponed_bytes = 0
+        """The number of bytes that the postponed fsyncs have to send to the disk."""
         self._postponed_folders: dict[str, None] = {}
+        self._writeback_due: OrderedDict[_PooledFile, None] = OrderedDict()
+        """The stores of `_unsynced` whose writeback is due, longest waiting first."""
+        self._writeback_credit = 0
+        """The number of bytes that `start_writeback` may send; negative if it is ahead."""
         self._failure: BaseException | None = None
 
     @property
@@ -79,6 +97,7 @@ class StorePool(FileSystemWrapper):
             return self._files.open(path, create=create)
         store = _PooledFile(self, path)
         store.disk_size = self.descriptor(store, create=create).size()
+        store.sent_size = store.disk_size
         return store
 
     def descriptor(self, store: _PooledFile, *, create: bool = False) -> File:
@@ -118,7 +137,26 @@ class StorePool(FileSystemWrapper):
             for store in oldest:
                 store.sync()
 
+    def record_write(self, store: _PooledFile, length: int) -> None:
+        """Count `length` bytes that were written to the descriptor from `writable`."""
+        self._writeback_credit += length
+        share = min(UNSENT_BYTES // len(self._unsynced), WRITEBACK_BYTES_MAX)
+        if store.unsent_bytes >= max(share, WRITEBACK_BYTES_MIN):
+            self._writeback_due[store] = None
+
+    def start_writeback(self) -> None:
+        """Send about as many bytes to the disk as were written since the last call; may block.
+
+        Equally busy stores become due together, and sending them all would fill the disk's queue.
+        A failure is raised by the store's next `sync`.
+        """
+        while self._writeback_due and self._writeback_credit > 0:
+            store, _ = self._writeback_due.popitem(last=False)
+            self._writeback_credit -= store.send_full_pages(self._unsynced[store])
+        self._writeback_credit = min(self._writeback_credit, 0)
+
     def mark_synced(self, store: _PooledFile) -> None:
+        self._writeback_due.pop(store, None)
         if (file := self._unsynced.pop(store, None)) is not None:
             self._synced[store] = file
 
@@ -181,11 +219,13 @@ class StorePool(FileSystemWrapper):
         """Keep the store's open descriptor until `batched_syncs` has synced it."""
         self.mark_synced(store)
         self._postponed[store] = self._synced.pop(store)
-        if len(self._postponed) >= self._open_max // 4:
+        self._postponed_bytes += store.unsent_bytes
+        if len(self._postponed) >= self._open_max // 4 or self._postponed_bytes >= SYNC_GROUP_BYTES:
             self._sync_postponed()
 
     def _sync_postponed(self) -> None:
         stores, self._postponed = self._postponed, {}
+        self._postponed_bytes = 0
         folders, self._postponed_folders = self._postponed_folders, {}
         syncs: list[Callable[[], None]] = [file.sync for file in stores.values()]
         syncs += [partial(self._files.sync_folder, path) for path in folders]
@@ -232,19 +272,33 @@ def call_all(calls: Sequence[Callable[[], None]], threads_max: int) -> None:
 class _PooledFile:
     """A `File` that borrows its descriptor from the pool."""
 
-    __slots__ = ("_deferred", "_failure", "_pool", "_unsynced_from", "disk_size", "path")
+    __slots__ = (
+        "_deferred",
+        "_failure",
+        "_pool",
+        "_unsynced_from",
+        "disk_size",
+        "path",
+        "sent_size",
+    )
 
     def __init__(self, pool: StorePool, path: str) -> None:
         self.path = path
         self.disk_size = 0
         """The size of the file on disk, excluding the appends buffered in memory."""
+        self.sent_size = 0
+        """The length of the file's prefix that a sync or a writeback has sent to the disk."""
         self._pool = pool
         self._deferred = bytearray()
         self._unsynced_from: int | None = sys.maxsize
         """The lowest position changed since it was opened or synced; None just after a sync."""
         self._failure: OSError | None = None
-        """The error of a failed sync, kept because a write to another file may have triggered it.
-        """
+        """The error of a failed sync or writeback, which another file's write may have begun."""
+
+    @property
+    def unsent_bytes(self) -> int:
+        """The number of appended bytes that wait in the page cache."""
+        return self.disk_size - self.sent_size
 
     def size(self) -> int:
         return self.disk_size + len(self._deferred)
@@ -275,12 +329,30 @@ class _PooledFile:
             return
         self._flush_deferred(pool.writable(self)).write_at(position, buffers)
         self.disk_size = max(self.disk_size, position + length)
+        pool.record_write(self, length)
+
+    def send_full_pages(self, file: File) -> int:
+        """Start the writeback of the unsent bytes through `file`, and return their number.
+
+        A partly filled last page is left out: the next append might have to wait for its write.
+        """
+        start = self.sent_size
+        end = self.disk_size - self.disk_size % mmap.PAGESIZE
+        if end <= start or not isinstance(file, SupportsWriteback):
+            return 0
+        try:
+            file.start_writeback(start, end - start)
+        except OSError as error:
+            self._failure = error
+        self.sent_size = end
+        return end - start
 
     def truncate(self, size: int) -> None:
         if self._unsynced_from is None:
             self._unsynced_from = size
         self._flush_deferred(self._pool.writable(self)).truncate(size)
         self.disk_size = size
+        self.sent_size = min(self.sent_size, size)
 
     def sync(self) -> None:
         if self._failure is not None:
@@ -297,6 +369,7 @@ class _PooledFile:
                 pool.postpone_sync(self)
             else:
                 file.sync()
+            self.sent_size = self.disk_size
         except OSError as error:
             self._failure = error
             raise

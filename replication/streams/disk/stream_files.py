@@ -175,6 +175,8 @@ class StreamFiles:
                 self._empty.discard(stream_id)
             else:
                 self._empty.add(stream_id)
+        if not self._is_capture_queued:  # or the fsyncs follow at once
+            self._files.start_writeback()
 
     def read(self, stream_id: int, offset: int, bytes_max: int) -> list[Batch]:
         """Return whole batches from the one that holds `offset`.
