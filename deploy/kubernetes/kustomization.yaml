@@ -13,6 +13,7 @@ resources:
 components:
   # - components/full-names
   # - components/separate-claims
+  # - components/job-resources
   # - components/one-machine
   # - components/five-nodes
   # - components/ipv6

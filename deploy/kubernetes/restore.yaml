@@ -1,6 +1,8 @@
 # Restores a backup as the data of cute-0. Do not apply this file: with their old volumes, the other
 # pods would remain a second cluster. `./manage.sh restore` runs it on a spare volume, with the
 # nodes' image and members, and copies the result to cute-0 once the old volumes are gone.
+# It takes placement, resources and access to the backups from the installed objects, unless you set
+# them here. Keep the names and the order of the first two volumes and mounts.
 apiVersion: batch/v1
 kind: Job
 metadata:

@@ -1,0 +1,59 @@
+# shellcheck shell=bash
+# Reading and issuing certificates. Arguments that are certificates are PEM text.
+
+# Print the names and addresses of the certificate $1, one on each line.
+hosts_of() {
+    openssl x509 -noout -text <<<"$1" | tr , '\n' | sed -n -E 's/^ *(DNS|IP Address)://p'
+}
+
+# Print the public key of each certificate in $1, one on each line.
+public_keys() {
+    local rest=$1 end='-----END CERTIFICATE-----'
+    while [[ $rest == *"$end"* ]]; do
+        openssl x509 -noout -pubkey <<<"${rest%%"$end"*}$end" | tr -d '\n'
+        echo
+        rest=${rest#*"$end"}
+    done
+}
+
+share_a_line() {
+    [ -n "$1" ] && grep -Fxq -e "$1" <<<"$2"
+}
+
+# A CA is identified by its key, so its certificate may be extended.
+share_a_ca() {
+    [ "$1" = "$2" ] || share_a_line "$(public_keys "$1")" "$(public_keys "$2")"
+}
+
+# Succeed if no CA in $2 has signed the certificate $1. Its expiry does not matter.
+has_other_issuer() {
+    local result
+    result=$(openssl verify -CAfile <(echo "$2") -untrusted <(echo "$1") <<<"$1" 2>&1) || true
+    [[ $result == *"unable to get local issuer"* || $result == *"signature failure"* ]]
+}
+
+# Succeed if the hosts $1 name pods in some namespace, but none in the namespace $2.
+are_for_other_namespace() {
+    [[ $1 == *.cute-nodes.*.svc* && $1 != *".cute-nodes.$2.svc"* ]]
+}
+
+# Issue certificates in the folder $1 for the namespace $2, the further hosts $3, and the pods that
+# follow. Each keeps its earlier hosts, unless those were for another namespace.
+issue_certificates() {
+    local folder=$1 ns=$2 pod kept hosts options=()
+    local shared="cute,cute.$ns,cute.$ns.svc,cute.$ns.svc.${CLUSTER_DOMAIN:-cluster.local},localhost"
+    for pod in "${@:4}"; do
+        kept=
+        if [ -s "$folder/$pod.pem" ]; then
+            kept=$(hosts_of "$(<"$folder/$pod.pem")") || true  # a damaged file is replaced
+        fi
+        if are_for_other_namespace "$kept" "$ns"; then
+            kept=
+        fi
+        # `localhost` implies the loopback addresses, and cute issues no wildcard.
+        hosts=$(printf '%s\n' "$pod.cute-nodes,$pod.cute-nodes.$ns.svc,$shared" "$3" "$kept" |
+            grep -Ev '^$|^0:0:0:0:0:0:0:1$|^\*' | paste -s -d , -)
+        options+=(--node "$pod=$hosts")
+    done
+    cute certs init "$folder" --renew "${options[@]}"
+}
