@@ -8,9 +8,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import yaml
 
 from support.machines import ROOT
+from support.manifests import build, copy_manifests
 from support.pods import environment_of
 
 pytestmark = pytest.mark.skipif(shutil.which("kubectl") is None, reason="there is no kubectl")
@@ -25,23 +25,11 @@ OPTIONS = [
 
 @pytest.fixture
 def folder(tmp_path: Path) -> Path:
-    copy = shutil.copytree(MANIFESTS, tmp_path / "copy", ignore=shutil.ignore_patterns("secrets"))
-    (copy / "secrets").mkdir()
-    (copy / "secrets/root-token").write_text("old")
-    for name in ("ca", *(f"cute-{number}" for number in range(5))):
-        (copy / f"secrets/{name}.pem").write_text("old")
-        (copy / f"secrets/{name}-key.pem").write_text("old")
-    return copy
+    return copy_manifests(tmp_path)
 
 
 def manage(folder: Path, *arguments: str) -> None:
     subprocess.run([folder / "manage.sh", *arguments], check=True)
-
-
-def build(folder: Path) -> dict[str, Any]:
-    """Return the objects by `KIND/NAME`."""
-    objects = yaml.safe_load_all(subprocess.check_output(["kubectl", "kustomize", folder]))
-    return {f"{each['kind']}/{each['metadata']['name']}": each for each in objects}
 
 
 def node_settings(built: dict[str, Any]) -> dict[str, str]:

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from .alert_rules import RULES, prometheus_rule
+from .alert_rules import CHART_ALERTS, RULES, chart_alerts, prometheus_rule
 from .pages import PAGES
 
 for path, make in PAGES.items():
     path.write_text(make())
 RULES.write_text(prometheus_rule())
+CHART_ALERTS.write_text(chart_alerts())

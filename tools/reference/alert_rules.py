@@ -1,4 +1,7 @@
-"""The alerts as a PrometheusRule: Kustomize cannot include a plain rule file in an object."""
+"""Copies of the alerts for Kubernetes.
+
+Kustomize cannot include a plain rule file in an object, and a chart reads only its own files.
+"""
 
 from __future__ import annotations
 
@@ -8,8 +11,10 @@ from typing import Final
 
 _DEPLOY: Final = Path(__file__).parents[2] / "deploy"
 RULES: Final = _DEPLOY / "kubernetes/components/monitoring/rules.yaml"
+CHART_ALERTS: Final = _DEPLOY / "helm/files/alerts.yaml"
+_ALERTS: Final = _DEPLOY / "monitoring/alerts.yaml"
+_NOTE: Final = "# Generated from deploy/monitoring/alerts.yaml by `make docs`.\n"
 _HEAD: Final = """\
-# Generated from deploy/monitoring/alerts.yaml by `make docs`.
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:
@@ -20,4 +25,9 @@ spec:
 
 def prometheus_rule() -> str:
     """Return the content of the file `RULES`."""
-    return _HEAD + textwrap.indent((_DEPLOY / "monitoring/alerts.yaml").read_text(), "  ")
+    return _NOTE + _HEAD + textwrap.indent(_ALERTS.read_text(), "  ")
+
+
+def chart_alerts() -> str:
+    """Return the content of the file `CHART_ALERTS`."""
+    return _NOTE + _ALERTS.read_text()

@@ -1,0 +1,126 @@
+"""Refuse a revision of the chart that does not fit the running cluster.
+
+A cluster that is down is no reason to refuse, because the revision may repair it. A rollback runs
+this script with an older image against newer nodes, so it uses only the HTTP API.
+"""
+
+# ruff: noqa: T201
+from __future__ import annotations
+
+import argparse
+import json
+import ssl
+import sys
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from dataclasses import dataclass
+from http import HTTPStatus
+from http.client import HTTPException, HTTPSConnection
+from pathlib import Path
+from typing import Any, Final
+
+from cryptography import x509
+
+PODS: Final = tuple(f"cute-{number}" for number in range(5))
+TIMEOUT_S: Final = 10
+UNTRUSTED_ISSUER: Final = (7, 18, 19, 20, 21)
+"""OpenSSL's codes for a certificate of another CA. An expired one has a different code."""
+
+
+class Mismatch(Exception):
+    """The revision would harm the cluster."""
+
+
+@dataclass(frozen=True)
+class Revision:
+    pods: Sequence[str]
+    namespace: str
+    has_cert_manager: bool
+    token_file: Path = Path("/secrets/root-token")
+    certificates: Path = Path("/certificates")
+
+
+@dataclass(frozen=True)
+class Response:
+    status: dict[str, Any] | None = None
+    has_other_ca: bool = False
+
+
+def query(revision: Revision, address: str) -> Response:
+    """Request a node's status with the revision's CA and each of its tokens."""
+    try:
+        context = ssl.create_default_context(cafile=revision.certificates / "ca.pem")
+        for token in revision.token_file.read_text().split():
+            with closing(HTTPSConnection(address, timeout=TIMEOUT_S, context=context)) as node:
+                node.request("GET", "/v1/cluster", headers={"Authorization": f"Bearer {token}"})
+                response = node.getresponse()
+                if response.status == HTTPStatus.OK:
+                    return Response(json.load(response))
+                print(f"{address}: {response.status} {response.reason}")
+    except ssl.SSLCertVerificationError as error:
+        print(f"{address}: {error.verify_message}")
+        return Response(has_other_ca=error.verify_code in UNTRUSTED_ISSUER)
+    except (OSError, HTTPException) as error:
+        print(f"{address}: {error}")
+    return Response()
+
+
+def check_secrets(revision: Revision) -> None:
+    """Raise Mismatch unless every pod would get a token, and a certificate for its name."""
+    pods = () if revision.has_cert_manager else revision.pods
+    certificates = [revision.certificates / f"{pod}.pem" for pod in pods]
+    for path in (revision.token_file, revision.certificates / "ca.pem", *certificates):
+        if not path.exists():
+            raise Mismatch(f"the Secrets of this revision have no {path.name}")
+    domain = f"cute-nodes.{revision.namespace}.svc"
+    for path in certificates:
+        extensions = x509.load_pem_x509_certificate(path.read_bytes()).extensions
+        names = extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+        hosts = names.get_values_for_type(x509.DNSName)
+        if f"{path.stem}.{domain}" not in hosts and f"*.{domain}" not in hosts:
+            raise Mismatch(f"expected {path.stem}.{domain} in {path.name}, got {', '.join(hosts)}")
+
+
+def check(revision: Revision, addresses: Sequence[str], installed_pods: int) -> None:
+    """Raise Mismatch if the revision does not fit the nodes at these addresses."""
+    with ThreadPoolExecutor() as pool:
+        responses = list(pool.map(lambda address: query(revision, address), addresses))
+    statuses = [response.status for response in responses if response.status]
+    if installed_pods or statuses:
+        check_secrets(revision)
+    if statuses:
+        newest = max(statuses, key=lambda status: (bool(status["leader"]), status["commit_index"]))
+        members = {node["id"] for node in newest["nodes"]}
+        if dropped := [pod for pod in PODS if pod in members and pod not in revision.pods]:
+            raise Mismatch(
+                f"these members would have no pod: {', '.join(dropped)}."
+                ' Keep nodes=5, or follow "Shrink to three nodes"'
+            )
+    elif any(response.has_other_ca for response in responses):
+        raise Mismatch("the nodes' certificates are from a CA that this revision does not trust")
+    elif len(revision.pods) < installed_pods:
+        raise Mismatch(
+            f"this revision has {len(revision.pods)} of {installed_pods} pods, and no node confirms"
+            " that the other members were removed. Keep nodes=5 for the repair"
+        )
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--nodes", type=int, required=True)
+    parser.add_argument("--namespace", required=True)
+    parser.add_argument("--cert-manager", action="store_true")
+    options = parser.parse_args()
+    revision = Revision(PODS[: options.nodes], options.namespace, options.cert_manager)
+    installed = Path("/installed/nodes")
+    installed_pods = int(installed.read_text()) if installed.exists() else 0
+    addresses = [f"{pod}.cute-nodes:8101" for pod in PODS[: installed_pods or len(PODS)]]
+    try:
+        check(revision, addresses, installed_pods)
+    except Mismatch as error:
+        sys.exit(f'Nothing was changed: {error}. See "If Helm refuses" in deploy/helm.md.')
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,128 @@
+{{/* The namespace and labels of every object. Selectors are immutable, and use none of these. */}}
+{{- define "cute.metadata" -}}
+namespace: {{ .Release.Namespace | quote }}
+labels:
+  app.kubernetes.io/name: cute-logger
+  app.kubernetes.io/instance: {{ .Release.Name | quote }}
+  app.kubernetes.io/managed-by: {{ .Release.Service }}
+{{- end }}
+
+{{/* A value as a string. `toString` would print a large number with an exponent. */}}
+{{- define "cute.string" -}}
+{{ kindIs "string" . | ternary . (toJson .) }}
+{{- end }}
+
+{{/* The immutable values of the nodes' volumes. */}}
+{{- define "cute.storage" -}}
+size={{ .Values.storage.size }},className={{ .Values.storage.className | default "" }}
+{{- end }}
+
+{{/* The fields that all pods share. */}}
+{{- define "cute.pod" -}}
+enableServiceLinks: false
+automountServiceAccountToken: false
+{{- with .Values.image.pullSecrets }}
+imagePullSecrets: {{ toJson . }}
+{{- end }}
+{{- with .Values.nodeSelector }}
+nodeSelector: {{ toJson . }}
+{{- end }}
+{{- with .Values.tolerations }}
+tolerations: {{ toJson . }}
+{{- end }}
+{{- with .Values.priorityClassName }}
+priorityClassName: {{ quote . }}
+{{- end }}
+{{- end }}
+
+{{/* The fields that all containers share. */}}
+{{- define "cute.container" -}}
+image: "{{ .Values.image.repository }}:{{ include "cute.string" (.Values.image.tag | default .Chart.AppVersion) }}"
+{{- with .Values.image.pullPolicy }}
+imagePullPolicy: {{ . }}
+{{- end }}
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: { drop: [ALL] }
+{{- end }}
+
+{{/* The fields of a pod that is not a node. */}}
+{{- define "cute.jobPod" -}}
+{{ include "cute.pod" . }}
+securityContext: {{ toJson .Values.podSecurityContext }}
+affinity:
+  {{- with .Values.nodeAffinity }}
+  nodeAffinity: {{ toJson . }}
+  {{- end }}
+  {{- /* The backups' volume can be attached to one machine only, and the archiver may have it. */}}
+  podAffinity:
+    preferredDuringSchedulingIgnoredDuringExecution:
+      - weight: 100
+        podAffinityTerm:
+          topologyKey: kubernetes.io/hostname
+          labelSelector: { matchLabels: { app: cute-archive } }
+{{- end }}
+
+{{/* The volumes with which a client reaches the nodes. */}}
+{{- define "cute.clientVolumes" -}}
+- name: secrets
+  secret:
+    secretName: {{ quote .Values.rootToken.secretName }}
+    defaultMode: 0440
+    items: [{ key: root-token, path: root-token }]
+- name: certificates
+  secret:
+    secretName: {{ quote .Values.certificates.secretName }}
+    defaultMode: 0440
+    items: [{ key: ca.pem, path: ca.pem }]
+{{- end }}
+
+{{/*
+The template of a pod that runs `cute` with a claim or a bucket. Takes a dictionary:
+  root            the chart's context
+  name, args      the container's name, and the arguments of `cute`
+  restartPolicy
+  volume          "backups" or "history"
+  location        the values that have `bucket` and `claim`
+*/}}
+{{- define "cute.commandPod" -}}
+{{- $values := .root.Values -}}
+metadata:
+  labels: { app: cute-{{ .name }} }
+  {{- with $values.podAnnotations }}
+  annotations: {{ toJson . }}
+  {{- end }}
+spec:
+  restartPolicy: {{ .restartPolicy }}
+  {{- include "cute.jobPod" .root | nindent 2 }}
+  {{- with $values.bucketAccess.serviceAccountName }}
+  serviceAccountName: {{ quote . }}
+  {{- end }}
+  containers:
+    - name: {{ .name }}
+      {{- include "cute.container" .root | nindent 6 }}
+      args: {{ concat (list "--token-file" "/secrets/root-token") .args | toJson }}
+      envFrom:
+        - secretRef: { name: {{ quote $values.bucketAccess.secretName }}, optional: true }
+      env:
+        - { name: CUTE_SERVER, value: "https://cute:8101" }
+        - { name: CUTE_CA, value: /certificates/ca.pem }
+      resources: {{ toJson $values.jobResources }}
+      volumeMounts:
+        {{- if not .location.bucket }}
+        - { name: {{ .volume }}, mountPath: /{{ .volume }} }
+        {{- end }}
+        - { name: tmp, mountPath: /tmp }
+        - { name: secrets, mountPath: /secrets, readOnly: true }
+        - { name: certificates, mountPath: /certificates, readOnly: true }
+  volumes:
+    {{- if not .location.bucket }}
+    - name: {{ .volume }}
+      persistentVolumeClaim:
+        claimName: {{ .location.claim.existingName | default (print "cute-" .volume) | quote }}
+    {{- end }}
+    - name: tmp
+      emptyDir: {{ eq .volume "history" | ternary "{ sizeLimit: 1Gi }" "{}" }}
+    {{- include "cute.clientVolumes" .root | nindent 4 }}
+{{- end }}

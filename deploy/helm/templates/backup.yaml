@@ -1,0 +1,17 @@
+{{- $args := list "backup" "create" (.Values.backup.bucket | default "/backups") "--keep" .Values.backup.keep -}}
+apiVersion: batch/v1
+kind: CronJob
+metadata:
+  name: cute-backup
+  {{- include "cute.metadata" . | nindent 2 }}
+spec:
+  schedule: {{ quote .Values.backup.schedule }}
+  {{- if .Values.backup.suspend }}
+  suspend: true
+  {{- end }}
+  concurrencyPolicy: Forbid
+  jobTemplate:
+    spec:
+      backoffLimit: 2
+      template:
+        {{- include "cute.commandPod" (dict "root" . "name" "backup" "args" $args "restartPolicy" "Never" "volume" "backups" "location" .Values.backup) | nindent 8 }}

@@ -1,0 +1,71 @@
+# A hook runs before this object changes, so it reads the installed revision's number here.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: cute-installed
+  {{- include "cute.metadata" . | nindent 2 }}
+data:
+  nodes: {{ quote .Values.nodes }}
+---
+# A rollback renders nothing, and runs the hook that was stored with its target. So every revision
+# has this Job, which compares that revision with the running cluster.
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: cute-check
+  {{- include "cute.metadata" . | nindent 2 }}
+  annotations:
+    helm.sh/hook: pre-upgrade,pre-rollback
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+    helm.sh/hook-output-log-policy: hook-failed
+spec:
+  backoffLimit: 0
+  activeDeadlineSeconds: 600
+  template:
+    metadata:
+      labels: { app: cute-check }
+      {{- with .Values.podAnnotations }}
+      annotations: {{ toJson . }}
+      {{- end }}
+    spec:
+      restartPolicy: Never
+      {{- include "cute.jobPod" . | nindent 6 }}
+      containers:
+        - name: check
+          {{- include "cute.container" . | nindent 10 }}
+          command:
+            - python
+            - -c
+            - |
+              {{- .Files.Get "files/check.py" | nindent 14 }}
+          args:
+            - --nodes={{ .Values.nodes }}
+            - --namespace={{ .Release.Namespace }}
+            {{- if .Values.certManager.enabled }}
+            - --cert-manager
+            {{- end }}
+          resources: {{ toJson .Values.jobResources }}
+          volumeMounts:
+            - { name: installed, mountPath: /installed, readOnly: true }
+            - { name: secrets, mountPath: /secrets, readOnly: true }
+            - { name: certificates, mountPath: /certificates, readOnly: true }
+      # All are optional: Argo CD also runs the hook before the first installation.
+      volumes:
+        - name: installed
+          configMap: { name: cute-installed, optional: true }
+        - name: secrets
+          secret:
+            secretName: {{ quote .Values.rootToken.secretName }}
+            optional: true
+            defaultMode: 0440
+            items: [{ key: root-token, path: root-token }]
+        - name: certificates
+          secret:
+            secretName: {{ quote .Values.certificates.secretName }}
+            optional: true
+            defaultMode: 0440
+            items:
+              - { key: ca.pem, path: ca.pem }
+              {{- range until (int .Values.nodes) }}
+              - { key: cute-{{ . }}.pem, path: cute-{{ . }}.pem }
+              {{- end }}

@@ -1,0 +1,19 @@
+{{- if .Values.history.enabled }}
+{{- $args := list "history" "copy" .Values.history.streams (.Values.history.bucket | default "/history") }}
+{{- with .Values.history.trimOlderThan }}
+{{- $args = concat $args (list "--trim-older-than" .) }}
+{{- end }}
+apiVersion: batch/v1
+kind: CronJob
+metadata:
+  name: cute-history
+  {{- include "cute.metadata" . | nindent 2 }}
+spec:
+  schedule: {{ quote .Values.history.schedule }}
+  concurrencyPolicy: Forbid
+  jobTemplate:
+    spec:
+      backoffLimit: 0  # a retry would succeed after a gap, and hide it
+      template:
+        {{- include "cute.commandPod" (dict "root" . "name" "history" "args" $args "restartPolicy" "Never" "volume" "history" "location" .Values.history) | nindent 8 }}
+{{- end }}

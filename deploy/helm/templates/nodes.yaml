@@ -1,0 +1,141 @@
+{{- $host := .Values.ipv6 | ternary "[::]" "0.0.0.0" }}
+{{- $members := list }}
+{{- range until (int .Values.nodes) }}
+{{- $members = append $members (printf "cute-%d=cute-%d.cute-nodes:9101" . .) }}
+{{- end -}}
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: cute
+  {{- include "cute.metadata" . | nindent 2 }}
+  annotations:
+    cute-logger/storage: {{ include "cute.storage" . | quote }}
+spec:
+  serviceName: cute-nodes
+  selector: { matchLabels: { app: cute } }
+  replicas: {{ .Values.nodes }}
+  # A new cluster begins when all are there; one after the other would wait for ever.
+  podManagementPolicy: Parallel
+  # Longer than the 30 s for which DNS caches keep a replaced pod's old address.
+  minReadySeconds: 40
+  template:
+    metadata:
+      labels: { app: cute }
+      {{- with .Values.podAnnotations }}
+      annotations: {{ toJson . }}
+      {{- end }}
+    spec:
+      terminationGracePeriodSeconds: 150
+      {{- include "cute.pod" . | nindent 6 }}
+      securityContext: {{ merge (dict) (.Values.podSecurityContext | default dict) (dict "fsGroupChangePolicy" "OnRootMismatch") | toJson }}
+      {{- with .Values.topologySpreadConstraints }}
+      topologySpreadConstraints: {{ toJson . }}
+      {{- end }}
+      {{- if or .Values.nodeAffinity (not .Values.oneMachine) }}
+      affinity:
+        {{- with .Values.nodeAffinity }}
+        nodeAffinity: {{ toJson . }}
+        {{- end }}
+        {{- if not .Values.oneMachine }}
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector: { matchLabels: { app: cute } }
+        {{- end }}
+      {{- end }}
+      containers:
+        - name: node
+          {{- include "cute.container" . | nindent 10 }}
+          ports:
+            - { name: clients, containerPort: 8101 }
+            - { name: raft, containerPort: 9101 }
+          env:
+            - name: CUTE_ID
+              valueFrom: { fieldRef: { fieldPath: metadata.name } }
+            - name: POD_NAMESPACE
+              valueFrom: { fieldRef: { fieldPath: metadata.namespace } }
+            - name: CUTE_CLUSTER
+              value: {{ join "," $members }}
+            - { name: CUTE_RAFT, value: "{{ $host }}:9101" }
+            - { name: CUTE_HTTP, value: "{{ $host }}:8101" }
+            - { name: CUTE_HTTP_ADVERTISE, value: "https://$(CUTE_ID).cute-nodes.$(POD_NAMESPACE).svc:8101" }
+            - { name: CUTE_TLS_CA, value: /certificates/ca.pem }
+            - { name: CUTE_TLS_CERT, value: "/certificates/$(CUTE_ID).pem" }
+            - { name: CUTE_TLS_KEY, value: "/certificates/$(CUTE_ID)-key.pem" }
+            - { name: CUTE_ROOT_TOKEN_FILE, value: /secrets/root-token }
+            # For commands that run in this container.
+            - { name: CUTE_SERVER, value: "https://$(CUTE_ID).cute-nodes:8101" }
+            - { name: CUTE_CA, value: /certificates/ca.pem }
+            {{- range $key, $value := .Values.settings }}
+            {{- if not (kindIs "invalid" $value) }}
+            - { name: CUTE_{{ upper $key }}, value: {{ include "cute.string" $value | quote }} }
+            {{- end }}
+            {{- end }}
+          resources: {{ toJson .Values.resources }}
+          # Alive also while it reads its log, however long that takes; ready once it has caught up.
+          startupProbe:
+            httpGet: { path: /livez, port: clients, scheme: HTTPS }
+            periodSeconds: 2
+            failureThreshold: 60
+          livenessProbe:
+            httpGet: { path: /livez, port: clients, scheme: HTTPS }
+            periodSeconds: 10
+            timeoutSeconds: 5
+            failureThreshold: 6
+          readinessProbe:
+            httpGet: { path: /readyz, port: clients, scheme: HTTPS }
+            periodSeconds: 2
+            timeoutSeconds: 2
+          # Wait until the Service has forgotten this node, and for up to 45 s until the others can do
+          # without it. Many versions of Kubernetes ignore minReadySeconds for parallel pods.
+          lifecycle:
+            preStop:
+              exec:
+                command:
+                  - sh
+                  - -c
+                  - |
+                    sleep 3
+                    timeout 45 sh -c '
+                      until cute --token-file /secrets/root-token cluster can-stop "$CUTE_ID"; do
+                        [ $? = 1 ] || break  # no leader: appends have stopped already
+                        sleep 2
+                      done'
+          volumeMounts:
+            - { name: data, mountPath: /var/lib/cute }
+            - { name: secrets, mountPath: /secrets, readOnly: true }
+            - { name: certificates, mountPath: /certificates, readOnly: true }
+            - { name: tmp, mountPath: /tmp }
+      volumes:
+        - name: secrets
+          secret: { secretName: {{ quote .Values.rootToken.secretName }}, defaultMode: 0440 }
+        - name: certificates
+          {{- if .Values.certManager.enabled }}
+          projected:
+            defaultMode: 0440
+            sources:
+              - secret:
+                  name: {{ quote .Values.certificates.secretName }}
+                  items: [{ key: ca.pem, path: ca.pem }]
+              {{- range until (int .Values.nodes) }}
+              - secret:
+                  name: cute-{{ . }}-tls
+                  items: [{ key: tls.crt, path: cute-{{ . }}.pem }, { key: tls.key, path: cute-{{ . }}-key.pem }]
+              {{- end }}
+          {{- else }}
+          secret: { secretName: {{ quote .Values.certificates.secretName }}, defaultMode: 0440 }
+          {{- end }}
+        - name: tmp
+          emptyDir: {}
+  volumeClaimTemplates:
+    # The API server adds the first two fields, and Argo CD would report that as a difference.
+    - apiVersion: v1
+      kind: PersistentVolumeClaim
+      metadata:
+        name: data
+      spec:
+        accessModes: [ReadWriteOnce]
+        resources: { requests: { storage: {{ .Values.storage.size }} } }
+        {{- with .Values.storage.className }}
+        storageClassName: {{ quote . }}
+        {{- end }}

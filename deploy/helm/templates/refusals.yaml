@@ -1,0 +1,24 @@
+{{- /* This file renders no object. Without a cluster, `lookup` finds nothing. */}}
+
+{{- range list "id" "data" "cluster" "raft" "http" "http_advertise" "tls_ca" "tls_cert" "tls_key" "root_token_file" }}
+{{- if hasKey ($.Values.settings | default dict) . }}
+{{- fail (printf "settings.%s is set by the chart" .) }}
+{{- end }}
+{{- end }}
+
+{{- /* Kubernetes would refuse this too, but only after Helm has changed other objects. */}}
+{{- $statefulSet := lookup "apps/v1" "StatefulSet" .Release.Namespace "cute" }}
+{{- $storage := include "cute.storage" . }}
+{{- $installed := dig "metadata" "annotations" "cute-logger/storage" $storage $statefulSet }}
+{{- if ne $installed $storage }}
+{{- fail (printf "an upgrade cannot change storage from %q to %q: see \"Enlarge the volumes\" in deploy/helm.md" $installed $storage) }}
+{{- end }}
+
+{{- /* After an uninstallation, only the volumes show how many members there are. */}}
+{{- if .Release.IsInstall }}
+{{- range untilStep (int .Values.nodes) 5 1 }}
+{{- if lookup "v1" "PersistentVolumeClaim" $.Release.Namespace (printf "data-cute-%d" .) }}
+{{- fail (printf "the claim data-cute-%d would have no pod: set nodes=5, or delete the claim if its member was removed" .) }}
+{{- end }}
+{{- end }}
+{{- end }}

@@ -1,0 +1,121 @@
+# See deploy/helm.md. Objects have fixed names, so a namespace holds one release.
+
+image:
+  repository: cute-logger
+  # Default: the chart's appVersion.
+  tag: ""
+  # Default: that of Kubernetes.
+  pullPolicy: ""
+  # Such as [{ name: registry }].
+  pullSecrets: []
+
+# 3 or 5. To change it, follow "Grow to five nodes" or "Shrink to three nodes".
+nodes: 3
+
+# Each node's volume. To change it, follow "Enlarge the volumes".
+storage:
+  size: 20Gi
+  # Default: the cluster's default class.
+  className: ""
+
+# Keys of docs/reference/node-settings.md, such as { cache_bytes: 64MiB }.
+settings: {}
+
+# For each node.
+resources:
+  requests: { cpu: 500m, memory: 512Mi }
+  limits: { memory: 1Gi }
+# For every other pod. Verifying and restoring load a node's state, so raise both limits together.
+jobResources:
+  requests: { cpu: 100m, memory: 384Mi }
+  limits: { memory: 1Gi }
+
+# For all pods, including those of manage.sh.
+nodeSelector: {}
+nodeAffinity: {}
+tolerations: []
+priorityClassName: ""
+podAnnotations: {}
+# Set the three ids to null if the platform assigns them.
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 10001
+  runAsGroup: 10001
+  fsGroup: 10001
+  seccompProfile: { type: RuntimeDefault }
+
+# For the nodes, which have the label `app: cute`.
+topologySpreadConstraints: []
+# For a trial: all nodes may run on one machine, and are lost with it.
+oneMachine: false
+# For pods whose primary address is IPv6.
+ipv6: false
+
+# The chart creates no Secret. `manage.sh secrets` creates the next three under these names.
+rootToken:
+  # Has the key root-token.
+  secretName: cute-secrets
+certificates:
+  # Has the key ca.pem. Without cert-manager, it also has cute-0.pem, cute-0-key.pem, and so on.
+  secretName: cute-certificates
+certManager:
+  # Let cert-manager issue and renew the nodes' certificates.
+  enabled: false
+  # The CA that signs them, with the keys tls.crt and tls.key.
+  caSecretName: cute-ca
+  # Or an issuer of your own, such as { kind: ClusterIssuer, name: internal }.
+  issuerRef: {}
+  clusterDomain: cluster.local
+  # Further host names for every node.
+  dnsNames: []
+
+# How backups, the archive and history get access to a bucket.
+bucketAccess:
+  # Has the AWS_… variables. It need not exist.
+  secretName: cute-s3
+  # An existing service account, for a cloud's workload identity.
+  serviceAccountName: ""
+
+backup:
+  schedule: "0 2 * * *"
+  verifySchedule: "0 4 * * 0"
+  # Pause both schedules. `manage.sh job` still works.
+  suspend: false
+  keep: 30d
+  # Such as s3://backups/cute. Without one, backups go to the claim.
+  bucket: ""
+  # Choose a class that outlives the nodes' disks. Helm never deletes the claim.
+  claim:
+    size: 20Gi
+    className: ""
+    accessMode: ReadWriteOnce
+    # Use this claim instead of creating cute-backups.
+    existingName: ""
+
+# Continuous archiving to the backups' location, which gets every byte appended within `keep`.
+archive:
+  enabled: false
+  keep: 7d
+
+# A copy of streams to Parquet files: see docs/history.md.
+history:
+  enabled: false
+  schedule: "17 * * * *"
+  streams: "logs*"
+  # Such as 7d: remove copied records of that age from the nodes.
+  trimOlderThan: ""
+  # As for backups.
+  bucket: ""
+  claim:
+    size: 20Gi
+    className: ""
+    accessMode: ReadWriteOnce
+    existingName: ""
+
+# A PodMonitor and a PrometheusRule for the Prometheus Operator.
+monitoring:
+  enabled: false
+  # Has the key token, with the role `read`.
+  secretName: cute-metrics
+  # The labels by which your Prometheus selects both objects.
+  labels: {}

@@ -1,0 +1,190 @@
+"""The output of the Helm chart. Needs helm and kubectl, but no cluster."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import subprocess
+import tomllib
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+
+from support.machines import ROOT
+from support.manifests import build, by_name, copy_manifests, pod_of
+from support.pods import environment_of
+from tools.reference.alert_rules import CHART_ALERTS, chart_alerts
+
+CHART = ROOT / "deploy/helm"
+INSTALL_OPTIONS = ("version-tag", "full-names", "job-resources")
+VALUES_OF_OPTIONS: dict[str, dict[str, Any]] = {
+    "archive": {"archive": {"enabled": True}},
+    "history": {"history": {"enabled": True}},
+    "five-nodes": {"nodes": 5},
+    "ipv6": {"ipv6": True},
+    "monitoring": {"monitoring": {"enabled": True}},
+    "cert-manager": {"certManager": {"enabled": True}},
+    "one-machine": {
+        "oneMachine": True,
+        "resources": {"requests": {"cpu": "100m", "memory": "256Mi"}},
+    },
+}
+ALL_VALUES = {key: value for values in VALUES_OF_OPTIONS.values() for key, value in values.items()}
+ONLY_IN_CHART = ("Job/cute-check", "ConfigMap/cute-installed", "Job/cute-bind-", "Pod/cute-test")
+
+
+def helm(command: str, values: dict[str, Any]) -> subprocess.CompletedProcess[str]:
+    if not (shutil.which("helm") and shutil.which("kubectl")):
+        pytest.skip("helm or kubectl is missing")
+    words = ["helm", *command.split(), CHART, "--namespace=default", "--values=-"]
+    return subprocess.run(words, input=json.dumps(values), capture_output=True, text=True)
+
+
+def render(**values: Any) -> dict[str, Any]:
+    result = helm("template cute", values)
+    assert result.returncode == 0, result.stderr
+    return by_name(result.stdout)
+
+
+def without_known_differences(objects: dict[str, Any]) -> dict[str, Any]:
+    """Return the objects' specifications, without what differs on purpose."""
+    specs = {}
+    for name, manifest in objects.items():
+        # The chart has no Secrets, and Kustomize no hooks. Only the chart has Helm's metadata.
+        if name.startswith(("Secret/", *ONLY_IN_CHART)):
+            continue
+        spec = specs[name] = manifest["spec"]
+        if name == "StatefulSet/cute":
+            # Argo CD would see a difference wherever the API server drops or adds a field.
+            spec.pop("updateStrategy", None)
+            spec["volumeClaimTemplates"][0] |= {"apiVersion": "v1", "kind": "PersistentVolumeClaim"}
+        if name == "PrometheusRule/cute":
+            for rule in spec["groups"][0]["rules"]:
+                rule["expr"] = rule["expr"].split()  # Kustomize adds empty lines
+        if name.startswith("CronJob/"):
+            spec["jobTemplate"]["spec"]["template"].pop("metadata", None)  # the chart adds a label
+        if name in ("Deployment/cute-archive", "CronJob/cute-history"):
+            pod_of(manifest).pop("affinity", None)  # the chart's Jobs share one preference
+        if pod := pod_of(manifest):
+            normalize_pod(pod, is_node=name == "StatefulSet/cute")
+    return specs
+
+
+def normalize_pod(pod: dict[str, Any], *, is_node: bool) -> None:
+    pod.setdefault("restartPolicy", "Always")
+    (container,) = pod["containers"]
+    # Kustomize's patches reorder lists, and it appends a hash to the token's Secret.
+    container["env"] = environment_of(container, "cute-0", "default")
+    container["volumeMounts"] = {mount["name"]: mount for mount in container["volumeMounts"]}
+    pod["volumes"] = {volume["name"]: volume for volume in pod["volumes"]}
+    secret = pod["volumes"]["secrets"]["secret"]
+    secret["secretName"] = secret["secretName"][: len("cute-secrets")]
+    # The chart's clients take the CA from the certificates' Secret, so that it is stored once.
+    if not is_node and "certificates" in pod["volumes"]:
+        secret["items"] = pod["volumes"].pop("certificates")["secret"]["items"] + secret["items"]
+        folder = container["volumeMounts"].pop("certificates")["mountPath"]
+        container["env"]["CUTE_CA"] = container["env"]["CUTE_CA"].replace(folder, "/secrets")
+
+
+@pytest.mark.parametrize("has_options", [False, True])
+def test_objects_equal_those_of_kustomize(tmp_path: Path, has_options: bool) -> None:
+    rendered = render(**ALL_VALUES) if has_options else render()
+    folder = copy_manifests(tmp_path)
+    options = [*INSTALL_OPTIONS, *(VALUES_OF_OPTIONS if has_options else ())]
+    subprocess.run([folder / "manage.sh", "enable", *options], check=True)
+    assert without_known_differences(rendered) == without_known_differences(build(folder))
+
+
+def test_every_component_is_compared() -> None:
+    components = {path.name for path in (ROOT / "deploy/kubernetes/components").iterdir()}
+    assert components <= {*INSTALL_OPTIONS, *VALUES_OF_OPTIONS, "separate-claims"}
+
+
+def test_version_and_alerts_are_current() -> None:
+    version = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
+    chart = yaml.safe_load((CHART / "Chart.yaml").read_text())
+    assert chart["version"] == chart["appVersion"] == version
+    assert CHART_ALERTS.read_text() == chart_alerts(), "run `make docs`"
+
+
+@pytest.mark.parametrize("values", [{}, ALL_VALUES])
+def test_strict_lint_passes(values: dict[str, Any]) -> None:
+    result = helm("lint --strict", values)
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
+def test_output_is_repeatable_has_no_secret_and_keeps_claims() -> None:
+    objects = render(**ALL_VALUES)
+    assert objects == render(**ALL_VALUES)
+    assert not any(name.startswith("Secret/") for name in objects)
+    for name in ("cute-backups", "cute-history"):
+        annotations = objects[f"PersistentVolumeClaim/{name}"]["metadata"]["annotations"]
+        assert annotations["helm.sh/resource-policy"] == "keep"
+
+
+def test_placement_and_resources_reach_every_pod() -> None:
+    placement = {
+        "nodeSelector": {"pool": "logs"},
+        "tolerations": [{"operator": "Exists"}],
+        "priorityClassName": "high",
+    }
+    affinity = {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": []}}
+    objects = render(
+        **placement,
+        nodeAffinity=affinity,
+        archive={"enabled": True},
+        history={"enabled": True},
+        image={"pullSecrets": [{"name": "registry"}]},
+        jobResources={"limits": {"memory": "3Gi"}},
+    )
+    pods = {name: pod for name, manifest in objects.items() if (pod := pod_of(manifest))}
+    assert len(pods) == 8
+    for name, pod in pods.items():
+        is_node = name == "StatefulSet/cute"
+        assert {key: pod[key] for key in placement} == placement
+        assert pod["affinity"]["nodeAffinity"] == affinity
+        assert ("podAntiAffinity" in pod["affinity"]) == is_node
+        assert pod["imagePullSecrets"] == [{"name": "registry"}]
+        assert pod["containers"][0]["resources"]["limits"]["memory"] == (
+            "1Gi" if is_node else "3Gi"
+        )
+
+
+def test_buckets_need_no_claim() -> None:
+    objects = render(
+        backup={"bucket": "s3://logs/backups"},
+        archive={"enabled": True},
+        history={"enabled": True, "bucket": "s3://logs/history"},
+    )
+    del objects["StatefulSet/cute"]
+    assert "persistentvolumeclaim" not in json.dumps(objects).lower()
+    for name in ("CronJob/cute-backup", "CronJob/cute-verify", "Deployment/cute-archive"):
+        assert "s3://logs/backups" in pod_of(objects[name])["containers"][0]["args"]
+
+
+def test_numbers_keep_their_digits() -> None:
+    settings = {"cache_bytes": 67108864, "scrub_bytes_per_s": 0, "join": False, "rack": None}
+    objects = render(settings=settings, image={"tag": 20260131})
+    (container,) = pod_of(objects["StatefulSet/cute"])["containers"]
+    variables = environment_of(container, "cute-0", "default")
+    found = [variables.get(f"CUTE_{key.upper()}") for key in settings]
+    assert found == ["67108864", "0", "false", None]
+    assert container["image"] == "cute-logger:20260131"
+
+
+@pytest.mark.parametrize(
+    ("values", "cause"),
+    [
+        ({"nodes": 4}, "nodes"),
+        ({"replicas": 5}, "replicas"),
+        ({"storage": {"size": "20GB"}}, "size"),
+        ({"backup": {"bucket": "/tmp/backups"}}, "bucket"),
+        ({"settings": {"data": "/tmp"}}, "settings.data"),
+    ],
+)
+def test_invalid_values_are_refused(values: dict[str, Any], cause: str) -> None:
+    result = helm("template cute", values)
+    assert result.returncode != 0
+    assert cause in result.stderr

@@ -1,0 +1,83 @@
+"""The script that the chart runs before an upgrade or a rollback, against a real node."""
+
+from __future__ import annotations
+
+import runpy
+import subprocess
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from cute_logger.commands.certs.authority import Authority, write_files
+from cute_logger.testing.cluster import CUTE
+from support.machines import ROOT
+from support.ports import free_ports
+from support.waiting import until_blocking
+
+hook = SimpleNamespace(**runpy.run_path(str(ROOT / "deploy/helm/files/check.py")))
+THREE_PODS = hook.PODS[:3]
+
+
+def new_revision(folder: Path) -> Any:
+    """Return a revision with five pods and a CA of its own."""
+    authority = Authority.new()
+    files = authority.files | {"root-token": b"7" * 64}
+    for pod in hook.PODS:
+        files |= authority.issue_certificate(pod, [f"{pod}.cute-nodes.logs.svc", "localhost"], 1)
+    write_files(folder, files)
+    return hook.Revision(hook.PODS, "logs", False, folder / "root-token", folder)
+
+
+@pytest.fixture(scope="module")
+def installed(tmp_path_factory: pytest.TempPathFactory) -> Any:
+    return new_revision(tmp_path_factory.mktemp("installed"))
+
+
+@pytest.fixture(scope="module")
+def addresses(installed: Any) -> Iterator[list[str]]:
+    """The addresses of a node that is down, and of the only member, cute-3."""
+    down, http, raft = (f"127.0.0.1:{port}" for port in free_ports(3))
+    options = f"""node --id cute-3 --data data --http {http} --cluster cute-3={raft}
+        --tls-ca ca.pem --tls-cert cute-3.pem --tls-key cute-3-key.pem
+        --root-token-file root-token --bootstrap-wait 0s"""
+    with subprocess.Popen([*CUTE, *options.split()], cwd=installed.certificates) as node:
+        try:
+            until_blocking(lambda: (hook.query(installed, http).status or {}).get("leader"))
+            yield [down, http]
+        finally:
+            node.kill()
+
+
+def test_only_pods_without_a_member_may_go(installed: Any, addresses: list[str]) -> None:
+    hook.check(replace(installed, pods=hook.PODS[:4]), addresses, 5)
+    with pytest.raises(hook.Mismatch, match="no pod: cute-3"):
+        hook.check(replace(installed, pods=THREE_PODS), addresses, 5)
+
+
+def test_without_a_response_no_pod_may_go(installed: Any, addresses: list[str]) -> None:
+    hook.check(installed, addresses[:1], 5)
+    with pytest.raises(hook.Mismatch, match="3 of 5 pods"):
+        hook.check(replace(installed, pods=THREE_PODS), addresses[:1], 5)
+
+
+def test_another_ca_is_refused(tmp_path: Path, addresses: list[str]) -> None:
+    with pytest.raises(hook.Mismatch, match="does not trust"):
+        hook.check(new_revision(tmp_path), addresses, 5)
+
+
+def test_names_of_another_namespace_are_refused(installed: Any, addresses: list[str]) -> None:
+    with pytest.raises(hook.Mismatch, match=r"expected cute-0\.cute-nodes\.shop\.svc"):
+        hook.check(replace(installed, namespace="shop"), addresses, 5)
+
+
+def test_secrets_may_be_missing_only_before_the_installation(
+    tmp_path: Path, installed: Any, addresses: list[str]
+) -> None:
+    revision = replace(installed, certificates=tmp_path)
+    hook.check(revision, addresses[:1], 0)
+    with pytest.raises(hook.Mismatch, match=r"no ca\.pem"):
+        hook.check(revision, addresses, 5)
