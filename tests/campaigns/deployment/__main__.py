@@ -19,20 +19,22 @@ from support.machines import ROOT
 
 from .compose import Compose
 from .control_plane import PROGRAMS
+from .helm import Helm
 from .images import can_build, image_of
-from .kubernetes import Kubernetes
+from .kubernetes import KUBERNETES_STEPS
+from .kustomize import Kustomize
 from .life import OUTAGES, STEPS, Deployment
 from .network import isolate
 
 
 def parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="campaigns.deployment", description=__doc__)
-    parser.add_argument("platform", choices=("kubernetes", "trial", "compose"))
+    parser.add_argument("platform", choices=("helm", "kubernetes", "trial", "compose"))
     parser.add_argument(
         "--release", type=Path, help="start from this checkout of the previous release"
     )
     parser.add_argument(
-        "--steps", nargs="*", choices=STEPS, help="default: all; for a trial, connect"
+        "--steps", nargs="*", choices=KUBERNETES_STEPS, help="default: all; for a trial, connect"
     )
     parser.add_argument("--gate", action="store_true", help="turn on MaxUnavailableStatefulSet")
     parser.add_argument(
@@ -43,12 +45,18 @@ def parse_options() -> argparse.Namespace:
     options = parser.parse_args()
     needed = ["bwrap", "ip", "iptables", "nsenter", "openssl", "setpriv", "unshare"]
     needed += ["docker-compose"] if options.platform == "compose" else ["kubectl", *PROGRAMS]
+    if options.platform == "helm":
+        needed.append("helm")
     if missing := [program for program in needed if shutil.which(program) is None]:
         parser.error(f"missing programs: {', '.join(missing)}")
     if os.geteuid() != 0:
         parser.error("network namespaces need root")
     if options.platform == "compose" and (options.gate or options.schemas):
         parser.error("--gate and --schemas are for Kubernetes")
+    if options.platform == "compose" and (unknown := {*(options.steps or ())} - {*STEPS}):
+        parser.error(f"these steps are for Kubernetes: {', '.join(sorted(unknown))}")
+    if options.platform == "helm" and options.release:
+        parser.error("the previous release has no chart")
     return options
 
 
@@ -58,8 +66,10 @@ def steps_of(options: argparse.Namespace) -> list[str]:
         steps += ["upgrade"] if options.platform == "compose" else ["upgrade", "adopt_options"]
     if options.steps is not None:
         steps += options.steps
+    elif options.platform == "trial":
+        steps.append("connect")
     else:
-        steps += ["connect"] if options.platform == "trial" else STEPS
+        steps += STEPS if options.platform == "compose" else KUBERNETES_STEPS
     if options.schemas:
         steps.append("components")
     return steps
@@ -71,7 +81,8 @@ def install(options: argparse.Namespace, folder: Path) -> Deployment:
         deployment = Compose(folder)
     else:
         schemas = options.schemas and options.schemas.resolve()
-        deployment = Kubernetes(
+        kind = Helm if options.platform == "helm" else Kustomize
+        deployment = kind(
             folder, has_gate=options.gate, dns_cache_s=options.dns_cache_s, schemas=schemas
         )
     if options.release:
@@ -90,7 +101,7 @@ def take_steps(deployment: Deployment, steps: list[str]) -> bool:
     has_passed = True
     for step in steps:
         began = time.monotonic()
-        getattr(deployment, step)()
+        deployment.take_step(step)
         ledger.wait_for_writes()
         summary = ledger.check()
         errors = ledger.errors(began)

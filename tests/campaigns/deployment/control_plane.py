@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import secrets
 import ssl
 import subprocess
@@ -11,18 +10,19 @@ from typing import Any, Final
 
 import httpx
 
-from cute_logger.commands.certs.authority import Authority, write_files
+from support.api_server import write_credentials
 
 from .network import HOST, SERVICES
 from .terminal import NICE, in_background, wait_for
 
 PROGRAMS: Final = ("etcd", "kube-apiserver", "kube-controller-manager", "kube-scheduler", "coredns")
 NAMESPACE: Final = "logs"
-_URL: Final = f"https://{HOST}:6443"
+_PORT: Final = 6443
+_URL: Final = f"https://{HOST}:{_PORT}"
 _COREFILE: Final = """\
 . {
     kubernetes cluster.local {
-        kubeconfig %(config)s campaign
+        kubeconfig %(config)s test
         ttl %(cache_s)d
     }
     cache %(cache_s)d
@@ -40,7 +40,7 @@ class ControlPlane:
         tls = ssl.create_default_context(cafile=self._folder / "ca.pem")
         self._client = httpx.Client(base_url=_URL, verify=tls, timeout=120)
         gates = f"--feature-gates={feature_gates}"
-        self._start("etcd --data-dir etcd")
+        self._start("etcd --data-dir etcd --unsafe-no-fsync")
         self._start(f"""
             kube-apiserver {gates} --etcd-servers http://127.0.0.1:2379 --advertise-address {HOST}
             --tls-cert-file api.pem --tls-private-key-file api-key.pem --token-auth-file tokens
@@ -77,18 +77,7 @@ class ControlPlane:
             return False
 
     def _write_files(self, dns_cache_s: int) -> None:
-        authority = Authority.new()
-        write_files(self._folder, authority.files | authority.issue_certificate("api", [HOST], 1))
-        cluster = {"server": _URL, "certificate-authority": "ca.pem"}
-        context = {"cluster": "campaign", "user": "campaign", "namespace": NAMESPACE}
-        config = {
-            "clusters": [{"name": "campaign", "cluster": cluster}],
-            "users": [{"name": "campaign", "user": {"token": self._token}}],
-            "contexts": [{"name": "campaign", "context": context}],
-            "current-context": "campaign",
-        }
-        (self._folder / "config").write_text(json.dumps(config))
-        (self._folder / "tokens").write_text(f"{self._token},admin,admin,system:masters\n")
+        write_credentials(self._folder, HOST, _PORT, self._token, NAMESPACE)
         corefile = _COREFILE % {"config": self._folder / "config", "cache_s": dns_cache_s}
         (self._folder / "Corefile").write_text(corefile)
 

@@ -1,4 +1,4 @@
-"""Stand-ins for the kubelets of five machines, the service proxy and the storage class."""
+"""Stand-ins for the kubelets of five machines, and for the service proxy."""
 
 from __future__ import annotations
 
@@ -17,9 +17,11 @@ from .containers import Container, Result, replace_file, scratch, volume
 from .control_plane import NAMESPACE, ControlPlane
 from .network import HOST, Network
 from .terminal import in_background
+from .volumes import folder_of_claim
 
 MACHINES: Final = ("m1", "m2", "m3", "m4", "m5")
 PERIOD_S: Final = 1.0
+RESTART_DELAY_S: Final = 5.0
 
 
 def etc_folder(parent: Path, namespace: str) -> Path:
@@ -60,18 +62,23 @@ class Kubelet:
             case ["exec", "--stdin", *rest]:  # the campaign's input is always empty
                 return self.kubectl(folder, ["exec", *rest])
             case ["exec", "statefulset/cute", "--", *command]:
-                return (ready or [self.pods["cute-0"]])[0].container.execute(command)
+                return self._execute(ready[0] if ready else self.pods.get("cute-0"), command)
             case ["exec", name, "--", *command]:
-                return self.pods[name].container.execute(command)
+                return self._execute(self.pods.get(name), command)
             case ["logs", job]:
                 prefix = f"{job.partition('/')[2]}-"
-                (pod,) = (pod for name, pod in [*self.pods.items()] if name.startswith(prefix))
+                *_, pod = (pod for name, pod in [*self.pods.items()] if name.startswith(prefix))
                 return Result(arguments, 0, pod.container.log.read_text(), "")
             case ["port-forward", "service/cute", port]:
                 target = f"{ready[0].container.address}:{port}"
                 self.network.forward("kubectl", {("127.0.0.1", int(port)): [target]})
                 return Result(arguments, 0, "", "")
         raise NotImplementedError(arguments)
+
+    def _execute(self, pod: Pod | None, command: list[str]) -> Result:
+        if pod is None or not pod.container.address or not pod.container.is_running:
+            return Result(command, 1, "", "error: the pod is not running\n")
+        return pod.container.execute(command)
 
     def _run(self) -> None:
         started = set()
@@ -83,24 +90,8 @@ class Kubelet:
                     started.add(uid)
                     pod = self.pods[manifest["metadata"]["name"]] = Pod(self, manifest)
                     in_background(pod.run)
-            self._provide_volumes()
             self._route_service()
             time.sleep(PERIOD_S)
-
-    def _provide_volumes(self) -> None:
-        for name, claim in self.api.objects("persistentvolumeclaims").items():
-            uid = claim["metadata"]["uid"]
-            path = self.folder / "volumes" / uid
-            if not path.exists():
-                (volume(path) / "lost+found").mkdir(0o700)
-                spec = {
-                    "accessModes": claim["spec"]["accessModes"],
-                    "capacity": claim["spec"]["resources"]["requests"],
-                    "claimRef": {"namespace": NAMESPACE, "name": name, "uid": uid},
-                    "hostPath": {"path": str(path)},
-                }
-                body = {"metadata": {"name": uid}, "spec": spec}
-                self.api.call("POST", "api/v1/persistentvolumes", body)
 
     def _route_service(self) -> None:
         if service := self.api.objects("services").get("cute"):
@@ -185,6 +176,7 @@ class Pod:
             self._report("Running", is_ready=self._probe(container.address))
         elif self._spec["restartPolicy"] == "Always":
             self._report("Running", is_ready=False)
+            time.sleep(RESTART_DELAY_S)
             container.start(command)
         else:
             self._report("Failed" if container.process.returncode else "Succeeded", is_ready=False)
@@ -219,19 +211,26 @@ class Pod:
     def _folder_of(self, source: dict[str, Any]) -> Path:
         if reference := source.get("persistentVolumeClaim"):
             claim = self._kubelet.api.objects("persistentvolumeclaims")[reference["claimName"]]
-            return Path(self._kubelet.folder, "volumes", claim["metadata"]["uid"])
-        return volume(self._folder / source["name"])
+            return folder_of_claim(self._kubelet.folder, claim)
+        folder = volume(self._folder / source["name"])
+        if reference := source.get("configMap"):
+            found = self._kubelet.api.objects("configmaps").get(reference["name"], {"data": {}})
+            for key, text in found["data"].items():
+                (folder / key).write_text(text)
+        return folder
 
     def _write_secrets(self) -> bool:
-        """Update the files of mounted Secrets; return False if a Secret is missing."""
+        """Update the files of mounted Secrets; return False if a required one is missing."""
         for source in self._spec["volumes"]:
             parts = source["projected"]["sources"] if "projected" in source else [source]
             for reference in (part["secret"] for part in parts if "secret" in part):
                 secret = self._kubelet.secrets.get(reference.get("secretName") or reference["name"])
-                if secret is None:
-                    return False
+                data = secret["data"] if secret else {}
                 paths = {item["key"]: item["path"] for item in reference.get("items", ())}
-                for key in paths or secret["data"]:
+                is_complete = secret is not None and paths.keys() <= data.keys()
+                if not is_complete and not reference.get("optional"):
+                    return False
+                for key in data.keys() & (paths or data).keys():
                     path = self._folder / source["name"] / paths.get(key, key)
-                    replace_file(path, base64.b64decode(secret["data"][key]))
+                    replace_file(path, base64.b64decode(data[key]))
         return True

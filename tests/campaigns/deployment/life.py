@@ -1,4 +1,4 @@
-"""The steps of a deployment's life, as far as they are the same on both platforms."""
+"""The steps of a deployment's life, as far as they are the same on all platforms."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from support.machines import ROOT
 from .containers import Container, replace_file
 from .ledger import Ledger
 from .network import Network
-from .terminal import Terminal, blocks_of, in_background, wait_for
+from .terminal import Terminal, in_background, wait_for
 
 STEPS: Final = (
     "connect",
@@ -48,6 +48,8 @@ EXPECTED_NOTES: Final = re.compile("proven|do not resolve on this machine")
 
 class Deployment(ABC):
     page: str
+    shared_page: str | None = None
+    """Has the procedures that `page` lacks."""
     cute: str
     """The page's way to run `cute`."""
     cute_with_backups: str
@@ -58,7 +60,7 @@ class Deployment(ABC):
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self.network = Network()
-        self.terminal = Terminal(folder, self.page)
+        self.terminal = Terminal(folder, self.page, self.shared_page)
 
     @abstractmethod
     def nodes(self) -> list[Container]:
@@ -75,13 +77,12 @@ class Deployment(ABC):
     @abstractmethod
     def install_short_certificates(self) -> None: ...
 
-    @abstractmethod
-    def install_release(self, checkout: Path) -> None:
-        """Install 0.8.0 by its own manual."""
-
     def install(self) -> None:
         self.terminal.check_out(ROOT)
         self.terminal.follow("Install")
+
+    def take_step(self, name: str) -> None:
+        getattr(self, name)()
 
     def start_writers(self) -> None:
         root = self.application(self.root_token())
@@ -108,7 +109,7 @@ class Deployment(ABC):
         wait_for(are_present, f"{count} voters")
 
     def connect(self) -> None:
-        for block in blocks_of(self.terminal.page, "Connect"):
+        for block in self.terminal.blocks("Connect"):
             if "doctor" not in block:
                 self.terminal.run(block)
                 continue
@@ -191,7 +192,7 @@ class Deployment(ABC):
     def _check_refused_restores(self) -> None:
         """Neither a damaged backup nor a missing confirmation may stop a node."""
         processes = [node.process for node in self.nodes()]
-        (restore,) = blocks_of(self.terminal.page, "Restore everything")
+        (restore,) = self.terminal.blocks("Restore everything")
         with self._damaged_backups():
             assert "is damaged" in self._refusal(restore, typed="yes\n")
         assert "nothing was changed" in self._refusal(restore)

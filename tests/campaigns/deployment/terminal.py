@@ -51,9 +51,10 @@ def in_background(work: Callable[[], object]) -> None:
 
 
 class Terminal:
-    def __init__(self, folder: Path, page: str) -> None:
+    def __init__(self, folder: Path, page: str, shared_page: str | None = None) -> None:
         self.clone = folder / "clone"
         self.page = ROOT / "deploy" / page
+        self._shared_page = ROOT / "deploy" / (shared_page or page)
         self._log = folder / "terminal.log"
         self._programs = folder / "bin"
         self._programs.mkdir()
@@ -66,9 +67,19 @@ class Terminal:
             checkout / "deploy", self.clone / "deploy", ignore=private, dirs_exist_ok=True
         )
 
+    def clone_again(self) -> None:
+        """Replace the clone by one without any edit or secret."""
+        shutil.rmtree(self.clone)
+        self.check_out(ROOT)
+
+    def blocks(self, heading: str) -> list[str]:
+        """Return the commands of the page's section, or else of the shared page's."""
+        has_section = f"# {heading}\n" in self.page.read_text()
+        return blocks_of(self.page if has_section else self._shared_page, heading)
+
     def follow(self, heading: str, block: int | None = None, typed: str = "") -> None:
         """Run one block of the page's section, or all."""
-        blocks = blocks_of(self.page, heading)
+        blocks = self.blocks(heading)
         for script in blocks if block is None else [blocks[block]]:
             self.run(script, typed)
 
