@@ -103,7 +103,7 @@ class Loads:
     async def failover_s(self, fault: signal.Signals) -> float:
         """Signal the leader; return the time until an append that began afterwards succeeds."""
         async with self.clients:
-            leader = await first_success(self.subject.leader, period_s=0.5)
+            leader = await self.subject.leader()
             append = self._writer((leader + 1) % 3)
             await first_success(append)
             await _repeat(append, 0)
@@ -124,8 +124,8 @@ LOADS = {
     "read": Loads.read,
     "linearizable read": partial(Loads.read, linearizable=True),
 }
-REJOIN_S = 1.5
-"""Time for a thawed leader to become a follower, and to catch up."""
+SETTLE_S = 1.5
+"""Time for a node that has started last, or has been thawed, to join and to catch up."""
 
 
 async def measure(folder: Path, count: int, seed: int) -> Samples:
@@ -149,6 +149,7 @@ async def measure(folder: Path, count: int, seed: int) -> Samples:
             data.mkdir()
             _, start_s = await stack.enter_async_context(started(system, data))
             samples["start"][name] = [start_s]
+        await asyncio.sleep(SETTLE_S)
         for measurement, load in LOADS.items():
             for name, loads in shuffled():
                 async with loads.clients:
@@ -156,7 +157,7 @@ async def measure(folder: Path, count: int, seed: int) -> Samples:
         for name, loads in clusters.items():
             samples["memory"][name] = [rss_mib_of(loads.subject.system.pids)]
         samples["freeze"] = await fail_over(signal.SIGSTOP)
-        await asyncio.sleep(REJOIN_S)
+        await asyncio.sleep(SETTLE_S)
         samples["kill"] = await fail_over(signal.SIGKILL)
         for loads in clusters.values():  # a clean stop would wait for a leadership transfer
             for pid in loads.subject.system.pids:

@@ -31,16 +31,16 @@ class Row(NamedTuple):
 
 
 ROWS = {
-    "start": Row("**Deploy:** start of three nodes to the first append, s"),
-    "memory": Row("their memory after these loads, MiB"),
-    "one writer": Row("**Append at the leader:** one writer, ms", has_p99=True),
-    "random times": Row("50 a second at random times, ms", has_p99=True),
+    "start": Row("**Deploy:** start-up, s"),
+    "memory": Row("memory, MiB"),
+    "one writer": Row("**Append:** one writer, ms", has_p99=True),
+    "random times": Row("50/s at random, ms", has_p99=True),
     "many writers": Row("16 writers, ms", has_p99=True),
-    "new client": Row("a new client's first append, ms"),
-    "read": Row("**Read at a follower:** one record, ms", has_p99=True),
-    "linearizable read": Row("the same, linearizable, ms", has_p99=True),
-    "kill": Row("**Fail over:** pause after `kill -9` of the leader, s"),
-    "freeze": Row("pause when the leader hangs, s"),
+    "new client": Row("a new client, ms"),
+    "read": Row("**Follower read:** local, ms", has_p99=True),
+    "linearizable read": Row("linearizable, ms", has_p99=True),
+    "kill": Row("**Failover:** `kill -9`, s"),
+    "freeze": Row("leader hangs, s"),
 }
 
 

@@ -8,6 +8,7 @@ from functools import partial
 from typing import Any
 
 from benchmarks import peers
+from benchmarks.tools.figures import first_success
 from benchmarks.tools.systems import ADMIN, CuteSystem
 from cute_logger.client import AsyncClient
 from cute_logger.commands.bench.target import CuteTarget
@@ -31,10 +32,14 @@ class Subject:
         clients.push_async_callback(target.close)
         return target
 
+    async def leader(self) -> int:
+        """Wait until the cluster has a leader, and return it."""
+        return await first_success(self._query_leader, period_s=0.5)
+
     async def follower(self) -> int:
         return (await self.leader() + 1) % 3
 
-    async def leader(self) -> int:
+    async def _query_leader(self) -> int:
         raise NotImplementedError
 
     def pid(self, node: int) -> int:
@@ -50,7 +55,7 @@ class Cute(Subject):
         self.system = CuteSystem()
         self.target_class = CuteTarget
 
-    async def leader(self) -> int:
+    async def _query_leader(self) -> int:
         process = await self.system.leader()
         return self.system.servers.index(process.place.http)
 
@@ -85,7 +90,7 @@ class Nats(Peer):
     module_name = "nats"
     has_linearizable_reads = False
 
-    async def leader(self) -> int:
+    async def _query_leader(self) -> int:
         async with AsyncExitStack() as clients:
             context = await self.connect(0, clients).stream_context()
             info = await context.stream_info(STREAM)
@@ -104,7 +109,7 @@ class Nats(Peer):
 class Etcd(Peer):
     module_name = "etcd"
 
-    async def leader(self) -> int:
+    async def _query_leader(self) -> int:
         async with AsyncExitStack() as clients:
             [leader] = [node for node in range(3) if await self.connect(node, clients).is_leader()]
             return leader

@@ -19,6 +19,7 @@ from nats.aio.msg import Msg
 from nats.js import JetStreamContext
 from nats.js.api import StorageType, StreamConfig
 
+from benchmarks.tools.figures import first_success
 from benchmarks.tools.systems import ADMIN
 from cute_logger.commands.bench.case import Case
 from cute_logger.commands.bench.target import Sender
@@ -125,7 +126,9 @@ class Target:
             allow_atomic=True,
             allow_direct=True,
         )
-        await (await self.stream_context()).add_stream(config)
+        context = await self.stream_context()
+        # A new cluster can take a running peer for offline, even after it has placed a stream.
+        await first_success(lambda: context.add_stream(config), period_s=1)
 
     async def remove(self, stream: str) -> None:
         await (await self.stream_context()).delete_stream(stream)
