@@ -79,7 +79,7 @@ restore() {
     # Another node must not take the machine that has this volume.
     scale 1
     kubectl wait --for create pod/cute-0 --timeout "${WAIT_S:-21600}s"
-    kubectl wait --for condition=PodScheduled pod/cute-0 --timeout "${WAIT_S:-21600}s"
+    kubectl wait --for 'jsonpath={.spec.nodeName}' pod/cute-0 --timeout "${WAIT_S:-21600}s"
     start
     kubectl rollout status statefulset/cute --timeout "${WAIT_S:-21600}s"
     local deadline=$((SECONDS + ${WAIT_S:-21600}))
