@@ -2,7 +2,7 @@
 
 image:
   repository: cute-logger
-  # Default: the chart's appVersion.
+  # Default: the chart's appVersion. Quote a tag that looks like a number.
   tag: ""
   # Default: that of Kubernetes.
   pullPolicy: ""
@@ -64,6 +64,7 @@ certManager:
   # The CA that signs them, with the keys tls.crt and tls.key.
   caSecretName: cute-ca
   # Or an issuer of your own, such as { kind: ClusterIssuer, name: internal }.
+  # Before you change either, add the new CA to ca.pem: nothing checks it, and nodes need it to start.
   issuerRef: {}
   clusterDomain: cluster.local
   # Further host names for every node.

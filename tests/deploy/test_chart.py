@@ -166,18 +166,18 @@ def test_buckets_need_no_claim() -> None:
 
 def test_numbers_keep_their_digits() -> None:
     settings = {"cache_bytes": 67108864, "scrub_bytes_per_s": 0, "join": False, "rack": None}
-    objects = render(settings=settings, image={"tag": 20260131})
+    objects = render(settings=settings)
     (container,) = pod_of(objects["StatefulSet/cute"])["containers"]
     variables = environment_of(container, "cute-0", "default")
     found = [variables.get(f"CUTE_{key.upper()}") for key in settings]
     assert found == ["67108864", "0", "false", None]
-    assert container["image"] == "cute-logger:20260131"
 
 
 @pytest.mark.parametrize(
     ("values", "cause"),
     [
         ({"nodes": 4}, "nodes"),
+        ({"image": {"tag": 1.0}}, "tag"),
         ({"replicas": 5}, "replicas"),
         ({"storage": {"size": "20GB"}}, "size"),
         ({"backup": {"bucket": "/tmp/backups"}}, "bucket"),

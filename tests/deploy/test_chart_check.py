@@ -69,6 +69,13 @@ def test_another_ca_is_refused(tmp_path: Path, addresses: list[str]) -> None:
         hook.check(new_revision(tmp_path), addresses, 5)
 
 
+def test_certificates_must_be_from_the_revisions_ca(tmp_path: Path) -> None:
+    revision = new_revision(tmp_path)
+    write_files(tmp_path, Authority.new().files)
+    with pytest.raises(hook.Mismatch, match="has signed cute-0"):
+        hook.check_secrets(revision)
+
+
 def test_names_of_another_namespace_are_refused(installed: Any, addresses: list[str]) -> None:
     with pytest.raises(hook.Mismatch, match=r"expected cute-0\.cute-nodes\.shop\.svc"):
         hook.check(replace(installed, namespace="shop"), addresses, 5)

@@ -13,14 +13,16 @@ import ssl
 import sys
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from http import HTTPStatus
 from http.client import HTTPException, HTTPSConnection
+from itertools import product
 from pathlib import Path
 from typing import Any, Final
 
 from cryptography import x509
+from cryptography.exceptions import InvalidSignature
 
 PODS: Final = tuple(f"cute-{number}" for number in range(5))
 TIMEOUT_S: Final = 10
@@ -66,17 +68,28 @@ def query(revision: Revision, address: str) -> Response:
     return Response()
 
 
+def has_issuer(chain: list[x509.Certificate], authorities: list[x509.Certificate]) -> bool:
+    for certificate, authority in product(chain, authorities):
+        with suppress(ValueError, InvalidSignature):
+            certificate.verify_directly_issued_by(authority)
+            return True
+    return False
+
+
 def check_secrets(revision: Revision) -> None:
-    """Raise Mismatch unless every pod would get a token, and a certificate for its name."""
+    """Raise Mismatch unless every pod would get a token, and a trusted certificate for its name."""
     pods = () if revision.has_cert_manager else revision.pods
     certificates = [revision.certificates / f"{pod}.pem" for pod in pods]
     for path in (revision.token_file, revision.certificates / "ca.pem", *certificates):
         if not path.exists():
             raise Mismatch(f"the Secrets of this revision have no {path.name}")
     domain = f"cute-nodes.{revision.namespace}.svc"
+    authorities = x509.load_pem_x509_certificates((revision.certificates / "ca.pem").read_bytes())
     for path in certificates:
-        extensions = x509.load_pem_x509_certificate(path.read_bytes()).extensions
-        names = extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+        chain = x509.load_pem_x509_certificates(path.read_bytes())
+        if not has_issuer(chain, authorities):
+            raise Mismatch(f"no CA in ca.pem has signed {path.name}")
+        names = chain[0].extensions.get_extension_for_class(x509.SubjectAlternativeName).value
         hosts = names.get_values_for_type(x509.DNSName)
         if f"{path.stem}.{domain}" not in hosts and f"*.{domain}" not in hosts:
             raise Mismatch(f"expected {path.stem}.{domain} in {path.name}, got {', '.join(hosts)}")

@@ -37,7 +37,7 @@ priorityClassName: {{ quote . }}
 
 {{/* The fields that all containers share. */}}
 {{- define "cute.container" -}}
-image: "{{ .Values.image.repository }}:{{ include "cute.string" (.Values.image.tag | default .Chart.AppVersion) }}"
+image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
 {{- with .Values.image.pullPolicy }}
 imagePullPolicy: {{ . }}
 {{- end }}

@@ -4,6 +4,8 @@ kind: CronJob
 metadata:
   name: cute-backup
   {{- include "cute.metadata" . | nindent 2 }}
+  # The Jobs of `manage.sh restore` and `offline` get this CronJob's resources.
+  annotations: { cute-logger/job-resources: "true" }
 spec:
   schedule: {{ quote .Values.backup.schedule }}
   {{- if .Values.backup.suspend }}

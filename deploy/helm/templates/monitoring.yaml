@@ -1,12 +1,11 @@
 {{- if .Values.monitoring.enabled }}
+{{- $labels := dict "labels" (.Values.monitoring.labels | default dict) }}
+{{- $metadata := mergeOverwrite (include "cute.metadata" . | fromYaml) $labels }}
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
 metadata:
   name: cute
-  {{- include "cute.metadata" . | nindent 2 }}
-    {{- with .Values.monitoring.labels }}
-    {{- toYaml . | nindent 4 }}
-    {{- end }}
+  {{- toYaml $metadata | nindent 2 }}
 spec:
   selector: { matchLabels: { app: cute } }
   jobLabel: app  # the alerts select job="cute"
@@ -28,10 +27,7 @@ apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:
   name: cute
-  {{- include "cute.metadata" . | nindent 2 }}
-    {{- with .Values.monitoring.labels }}
-    {{- toYaml . | nindent 4 }}
-    {{- end }}
+  {{- toYaml $metadata | nindent 2 }}
 spec:
   {{- .Files.Get "files/alerts.yaml" | nindent 2 }}
 {{- end }}

@@ -14,6 +14,12 @@
 {{- fail (printf "an upgrade cannot change storage from %q to %q: see \"Enlarge the volumes\" in deploy/helm.md" $installed $storage) }}
 {{- end }}
 
+{{- /* The image's tag follows the chart, so an outdated clone would downgrade the nodes. */}}
+{{- $version := dig "metadata" "annotations" "cute-logger/chart-version" .Chart.AppVersion $statefulSet }}
+{{- if and (not .Values.image.tag) (gt ((semver $version).Compare (semver .Chart.AppVersion)) 0) }}
+{{- fail (printf "this chart is for %s, but %s is installed: update the chart, or set image.tag" .Chart.AppVersion $version) }}
+{{- end }}
+
 {{- /* After an uninstallation, only the volumes show how many members there are. */}}
 {{- if .Release.IsInstall }}
 {{- range untilStep (int .Values.nodes) 5 1 }}
