@@ -30,7 +30,7 @@ fail() {
 }
 
 # The scripts are checked separately.
-for part in nodes certificates secrets kustomize checks jobs placement restore; do
+for part in nodes certificates secrets kustomize checks job-manifests jobs placement restore; do
     # shellcheck source=/dev/null
     source "scripts/$part.sh"
 done

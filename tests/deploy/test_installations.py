@@ -172,9 +172,11 @@ def test_helm_deletes_no_claim(clone: Clone) -> None:
     assert clone.run(claims) == before
 
 
-def test_helm_refuses_other_storage_and_a_smaller_reinstallation(clone: Clone) -> None:
+def test_helm_refuses_other_storage_an_older_chart_and_fewer_pods(clone: Clone) -> None:
     clone.run(f"{HELM_INSTALL} --set nodes=5")
     assert "Enlarge the volumes" in clone.refusal(f"{UPGRADE} --set storage.size=30Gi")
+    older = "sed -i 's/^appVersion:.*/appVersion: 0.9.9/' ../helm/Chart.yaml"
+    assert "update the chart" in clone.refusal(f"{older}; {UPGRADE}")
     clone.add_claim("data-cute-4")
     assert "data-cute-4" in clone.refusal(f"helm uninstall cute; {HELM_INSTALL}")
     clone.run(f"{HELM_INSTALL} --set nodes=5")
@@ -229,6 +231,14 @@ def test_a_restore_keeps_the_edits_of_its_file(clone: Clone) -> None:
     assert pod["containers"][0]["resources"] == {"requests": {"memory": "4Gi"}}
 
 
+def test_limits_of_the_backups_alone_do_not_reach_a_restore(clone: Clone) -> None:
+    limit = "sed -i 's/^\\( *\\)envFrom:/\\1resources: {limits: {memory: 128Mi}}\\n&/' backup.yaml"
+    clone.run(f"{limit}; grep 128Mi backup.yaml; {INSTALL}")
+    assert clone.job("data_job new")["containers"][0]["resources"] == {}
+    clone.run("./manage.sh enable job-resources; kubectl apply --kustomize .")
+    assert clone.job("data_job new")["containers"][0]["resources"]["limits"] == {"memory": "1Gi"}
+
+
 def test_without_the_cronjob_a_restore_gets_limits_only_under_a_quota(clone: Clone) -> None:
     clone.run(f"{INSTALL}; kubectl delete cronjob cute-backup")
     pod = clone.job('reading_job spare "" /backups')
@@ -239,11 +249,12 @@ def test_without_the_cronjob_a_restore_gets_limits_only_under_a_quota(clone: Clo
 
 
 def test_static_volumes_must_suffice_for_a_restore(clone: Clone) -> None:
-    def add_volume(machine: str, claim: str | None = None) -> None:
-        term = {"matchExpressions": [{"key": "host", "operator": "In", "values": [machine]}]}
+    def add_volume(machine: str, claim: str | None = None, size: str = "1Ti") -> None:
+        term = {"matchExpressions": [{"key": "hostname", "operator": "In", "values": [machine]}]}
         spec = {
             "accessModes": ["ReadWriteOnce"],
-            "capacity": {"storage": "20Gi"},
+            "capacity": {"storage": size},
+            "persistentVolumeReclaimPolicy": "Delete",
             "local": {"path": "/mnt"},
             "nodeAffinity": {"required": {"nodeSelectorTerms": [term]}},
             "claimRef": claim and {"namespace": clone.namespace, "name": claim},
@@ -260,6 +271,8 @@ def test_static_volumes_must_suffice_for_a_restore(clone: Clone) -> None:
     add_volume("m1", "data-cute-0")
     add_volume("m2")
     add_volume("m3")
+    add_volume("m3")
+    add_volume("m4", size="20G")
     assert "2 would be available" in clone.refusal(check)
     add_volume("m4")
     assert "beside the spare" in clone.refusal(check)

@@ -1,6 +1,10 @@
 # shellcheck shell=bash
 # Reading and issuing certificates. Arguments that are certificates are PEM text.
 
+has_openssl() {
+    command -v openssl >/dev/null
+}
+
 # Print the names and addresses of the certificate $1, one on each line.
 hosts_of() {
     openssl x509 -noout -text <<<"$1" | tr , '\n' | sed -n -E 's/^ *(DNS|IP Address)://p'
@@ -22,7 +26,11 @@ share_a_line() {
 
 # A CA is identified by its key, so its certificate may be extended.
 share_a_ca() {
-    [ "$1" = "$2" ] || share_a_line "$(public_keys "$1")" "$(public_keys "$2")"
+    if [ -z "$1" ] || [ -z "$2" ]; then
+        return 1
+    fi
+    [[ $1 != *"$2"* && $2 != *"$1"* ]] || return 0
+    has_openssl && share_a_line "$(public_keys "$1")" "$(public_keys "$2")"
 }
 
 # Succeed if no CA in $2 has signed the certificate $1. Its expiry does not matter.

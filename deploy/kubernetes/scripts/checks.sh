@@ -54,23 +54,28 @@ check_secrets_folder() {
 
 # Check the certificates of $2 pods in the objects $1, for the namespace $3.
 check_certificates() {
-    local ca hosts number certificate
+    local ca requested hosts number certificate
     ca=$(rendered_certificate "$1" ca)
     [ -n "$ca" ] || return 0  # the Secret is managed elsewhere
     check_ca "$ca"
-    hosts=$(rendered "$1" Certificate '{{range .spec.dnsNames}}{{println .}}{{end}}')
-    if [[ $hosts == *.cute-nodes* ]]; then  # cert-manager issues them
-        check_hosts "$hosts" "$3"
+    requested=$(rendered "$1" Certificate '{{range .spec.dnsNames}}{{println .}}{{end}}')
+    check_hosts "$requested" "$3"
+    if ! has_openssl; then
+        echo "warning: without openssl, the certificates' names and issuers are not checked" >&2
         return
     fi
     for ((number = 0; number < $2; number++)); do
-        certificate=$(rendered_certificate "$1" "cute-$number")
-        [ -n "$certificate" ] || continue  # a patch may rename the files
-        if has_other_issuer "$certificate" "$ca"; then
-            refuse "no CA in secrets/ca.pem has signed secrets/cute-$number.pem."
+        if [[ $requested == *.cute-nodes* ]]; then  # from cert-manager
+            certificate=$(secret_value "cute-$number-tls" tls.crt)
+        else
+            certificate=$(rendered_certificate "$1" "cute-$number")
+            [ -n "$certificate" ] || continue  # a patch may rename the files
+            hosts=$(hosts_of "$certificate") || refuse "secrets/cute-$number.pem is not a certificate."
+            check_hosts "$hosts" "$3"
         fi
-        hosts=$(hosts_of "$certificate") || refuse "secrets/cute-$number.pem is not a certificate."
-        check_hosts "$hosts" "$3"
+        if has_other_issuer "$certificate" "$ca"; then
+            refuse "no CA in secrets/ca.pem has signed the certificate of cute-$number."
+        fi
     done
 }
 

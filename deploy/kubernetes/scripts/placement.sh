@@ -10,27 +10,36 @@ claim_field() {
 }
 
 # Print a line for each volume in the class of the claim $1: its use, and its node affinity if any.
-# The use is `spare` for that claim's, `free` if it is available once the nodes' claims are deleted,
-# or else `taken`.
+# The use is `spare` for that claim's, `free` if a node can have it once the nodes' claims are deleted,
+# or else `taken`. Only a provisioner replaces a volume that has the policy Delete.
 volumes_like() {
-    local class columns='{.spec.storageClassName}|{.spec.claimRef.namespace}/{.spec.claimRef.name}'
+    local class size columns='{.spec.storageClassName}|{.spec.claimRef.namespace}/{.spec.claimRef.name}'
     columns+='|{.status.phase}|{.spec.persistentVolumeReclaimPolicy}|{.spec.nodeAffinity}'
+    columns+='|{.metadata.annotations.pv\.kubernetes\.io/provisioned-by}|{.spec.capacity.storage}'
+    size=$(claim_field "$1" .spec.resources.requests.storage) || return
     class=$(claim_field "$1" .spec.storageClassName) || return
     kubectl get pv --output "jsonpath={range .items[*]}$columns{\"\\n\"}{end}" |
-        awk -F '|' -v class="$class" -v ns="$(current_namespace)" -v spare="$1" '
+        awk -F '|' -v class="$class" -v ns="$(current_namespace)" -v spare="$1" -v size="$size" '
+            function bytes(quantity) {
+                if (!match(quantity, /[kKMGTP]/)) return quantity + 0
+                return quantity * (quantity ~ /i/ ? 1024 : 1000) ^ index("KMGTP", toupper(substr(quantity, RSTART, 1)))
+            }
             $1 != class { next }
             { is_for_node = $2 ~ "^" ns "/data-cute-[0-9]+$"; use = "taken" }
             $3 == "Available" && ($2 == "/" || is_for_node) { use = "free" }
-            $3 == "Bound" && is_for_node && $4 != "Retain" { use = "free" }
+            $3 == "Bound" && is_for_node && ($4 == "Recycle" || $4 == "Delete" && $6 != "") { use = "free" }
+            bytes($7) < bytes(size) { use = "taken" }
             $2 == ns "/" spare { use = "spare" }
             { print use, $5 }'
 }
 
 # Check the list $1 of `volumes_like`. A trial claim would use up one of these volumes.
 check_static_volumes() {
-    local needed free affinity
+    local needed apart free affinity
     needed=$(listed_count)
-    free=$(grep -c '^free' <<<"$1") || true
+    apart=$(node_pod '{POD.affinity.podAntiAffinity.requiredDuringSchedulingIgnoredDuringExecution[*].topologyKey}')
+    # Nodes that must run apart can use only one of a machine's volumes.
+    free=$(awk -v apart="$apart" '/^free/ && !(apart && /hostname/ && seen[$0]++) { n++ } END { print n + 0 }' <<<"$1")
     ((free >= needed)) || refuse_placement "$needed nodes need new volumes, and $free would be available"
     affinity=$(sed -n 's/^spare //p' <<<"$1")
     [ -z "$affinity" ] || grep -Fxq -e "free $affinity" -e "free " <<<"$1" ||
@@ -61,7 +70,7 @@ check_placement() {
     fi
     delete_at_exit "$1" ${trial:+"$trial"}
     data_job "$1" "$trial" | with_field containers/0/command '[test]' |
-        run_job_if_started_in "${WAIT_S:-300}" -r /var/lib/cute/format ||
+        run_job_within "${WAIT_S:-300}" "" -r /var/lib/cute/format ||
         refuse_placement "no machine of the nodes can use the restored volume together with a new one"
     [ -z "$trial" ] || kubectl delete pvc "$trial"
 }

@@ -78,8 +78,9 @@ restore() {
     kubectl delete pvc --selector app=cute-restored --wait=false
     # Another node must not take the machine that has this volume.
     scale 1
-    kubectl wait --for create pod/cute-0 --timeout "${WAIT_S:-21600}s"
-    kubectl wait --for 'jsonpath={.spec.nodeName}' pod/cute-0 --timeout "${WAIT_S:-21600}s"
+    { kubectl wait --for create pod/cute-0 --timeout 1m &&
+        kubectl wait --for 'jsonpath={.spec.nodeName}' pod/cute-0 --timeout 5m; } ||
+        echo "warning: starting the other nodes, although cute-0 may have no machine yet" >&2
     start
     kubectl rollout status statefulset/cute --timeout "${WAIT_S:-21600}s"
     local deadline=$((SECONDS + ${WAIT_S:-21600}))

@@ -17,3 +17,11 @@ patches:
         value:
           requests: { cpu: 100m, memory: 384Mi }
           limits: { memory: 1Gi }
+  # The Jobs of `manage.sh restore` and `offline` then get this CronJob's resources too.
+  - target: { kind: CronJob, name: cute-backup }
+    patch: |
+      apiVersion: batch/v1
+      kind: CronJob
+      metadata:
+        name: cute-backup
+        annotations: { cute-logger/job-resources: "true" }
