@@ -76,13 +76,13 @@ def test_links_hold_and_each_page_of_the_menu_is_in_llms_txt(built: None) -> Non
     assert not [*dead_links()]  # Zensical looks at those to pages alone
 
 
-def test_only_the_upgrade_guide_names_a_release_or_a_feature_level() -> None:
+def test_only_the_upgrade_pages_name_a_release_or_a_feature_level() -> None:
     found = (
         site.ROOT / "README.md",
         *site.ROOT.glob("docs/**/*.md"),
         *site.ROOT.glob("deploy/*.md"),
     )
-    pages = {*found} - {*PAGES, site.ROOT / "docs/upgrading.md"}
+    pages = {*found} - {*PAGES, site.ROOT / "docs/upgrading.md", site.ROOT / "docs/older-releases.md"}
     assert len(pages) > 40
     assert not [(page, each) for page in pages for each in VERSION.findall(page.read_text())]
 
