@@ -82,7 +82,11 @@ def test_only_the_upgrade_pages_name_a_release_or_a_feature_level() -> None:
         *site.ROOT.glob("docs/**/*.md"),
         *site.ROOT.glob("deploy/*.md"),
     )
-    pages = {*found} - {*PAGES, site.ROOT / "docs/upgrading.md", site.ROOT / "docs/older-releases.md"}
+    pages = {*found} - {
+        *PAGES,
+        site.ROOT / "docs/upgrading.md",
+        site.ROOT / "docs/older-releases.md",
+    }
     assert len(pages) > 40
     assert not [(page, each) for page in pages for each in VERSION.findall(page.read_text())]
 
