@@ -25,9 +25,11 @@ x-node: &node
       - python
       - -c
       - |
-        import ssl, urllib.request
+        import http.client, ssl  # unlike urllib, it ignores HTTPS_PROXY
         ours = ssl.create_default_context(cafile="/secrets/ca.pem")
-        urllib.request.urlopen("https://localhost:8101/livez", context=ours, timeout=5)
+        node = http.client.HTTPSConnection("localhost", 8101, context=ours, timeout=5)
+        node.request("GET", "/livez")
+        raise SystemExit(node.getresponse().status != 200)
     interval: 10s
     start_period: 60s
 
@@ -42,10 +44,12 @@ x-settings: &settings
   CUTE_SERVER: https://localhost:8101
   CUTE_CA: /secrets/ca.pem
 
-# For a bucket, add AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY here.
 x-client: &client
   CUTE_SERVER: https://n1:8101,https://n2:8101,https://n3:8101
   CUTE_CA: /secrets/ca.pem
+  # For a bucket, enable these lines. The values belong in the file .env, which git ignores.
+  # AWS_ACCESS_KEY_ID: ${AWS_ACCESS_KEY_ID:?}
+  # AWS_SECRET_ACCESS_KEY: ${AWS_SECRET_ACCESS_KEY:?}
 
 services:
   # Makes the certificates and the first token once. Only this service has the CA's key.
@@ -65,9 +69,12 @@ services:
           rm /secrets/ca-key.pem
         fi
         test -e /secrets/root-token && exit
-        cute certs init . --renew --node n1=n1,localhost --node n2=n2,localhost --node n3=n3,localhost
-        cp ca.pem /secrets
-        mv n*.pem /secrets
+        if [ ! -e /secrets/n3.pem ]; then
+          test -e ca.pem || echo "Creating a new CA, because this project has no certificates." >&2
+          cute certs init . --renew --node n1=n1,localhost --node n2=n2,localhost --node n3=n3,localhost
+          cp ca.pem /secrets
+          mv n*.pem /secrets
+        fi
         (umask 077; head -c 32 /dev/urandom | base64 > /secrets/root-token)
     working_dir: /var/lib/cute
     volumes: ["ca:/var/lib/cute", "secrets:/secrets"]
@@ -211,8 +218,8 @@ services:
     # Figures are kept in memory: give it a volume of its own where they matter.
     tmpfs: ["/prometheus:uid=10001,gid=10001"]
     volumes:
-      - ../monitoring/prometheus.yaml:/etc/prometheus/prometheus.yaml:ro
-      - ../monitoring/alerts.yaml:/etc/prometheus/alerts.yaml:ro
+      # The whole folder: a mounted file keeps its old content when git or an editor replaces it.
+      - ../monitoring:/etc/prometheus:ro
       - secrets:/secrets:ro
   grafana:
     <<: *hardened

@@ -13,6 +13,10 @@ fail() {
     exit 1
 }
 
+warn() {
+    echo "warning: $*" >&2
+}
+
 run() {
     docker compose run --rm -T "$@" </dev/null
 }
@@ -21,12 +25,33 @@ nodes() {
     docker compose config --services | grep -E '^n[0-9]+$' | sort
 }
 
+is_running() {
+    [ -n "$(docker compose ps --quiet "$1" 2>/dev/null)" ]
+}
+
+# Print the members in this Compose network that have no service; nothing if no node responds.
+members_without_service() {
+    local status members
+    status=$(run cute cluster status --json 2>/dev/null) || return 0
+    members=$(tr , '\n' <<<"$status" | sed -En 's/.*"raft": "(n[0-9]+):[0-9]+".*/\1/p')
+    comm -23 <(sort <<<"$members") <(nodes) | paste -s -d ' ' -
+}
+
 certs() {
-    local options
-    options=$(nodes | sed 's/.*/--node &=&,localhost/' | paste -s -d ' ' -)
+    local names installed options
+    names=$(nodes)
     run secrets
-    # Without the comparison, a lost volume would give a new CA that nobody trusts.
-    run secrets "cmp ca.pem /secrets/ca.pem; cute certs init . --renew $options; mv n*.pem /secrets"
+    # A lost volume would give a new CA that nobody trusts. During a change, the nodes trust two.
+    run secrets 'test -s ca.pem && test -s /secrets/ca.pem && ! grep -qvxFf /secrets/ca.pem ca.pem' ||
+        fail "nothing was renewed, because the volume ca has no CA that is in /secrets/ca.pem." \
+            "Restore that volume, or see \"Change the CA\" in deploy/compose.md."
+    # The cluster may have more nodes than this clone, and cannot report them after the expiry.
+    installed=$(run secrets 'ls /secrets' | sed -En 's/^(n[0-9]+)\.pem$/\1/p')
+    # shellcheck disable=SC2086  # lists of names
+    names=$(printf '%s\n' $names $installed | sort -u)
+    # shellcheck disable=SC2001  # line by line
+    options=$(sed 's/.*/--node &=&,localhost/' <<<"$names" | paste -s -d ' ' -)
+    run secrets "cute certs init . --renew $options; mv n*.pem /secrets"
 }
 
 is_not_a_member() {
@@ -47,23 +72,41 @@ wait_until_can_stop() {
     done
 }
 
+update_other_services() {
+    local others service
+    others=$(docker compose config --services | grep -Fvx "$(nodes)")
+    # A restart would lose the metrics, which are in memory.
+    if is_running prometheus; then
+        docker compose exec -T prometheus kill -HUP 1 </dev/null ||
+            warn "Prometheus has not reloaded its targets and alerts"
+    fi
+    # A plain `up` can replace all nodes again, together, because they depend on `secrets`.
+    # shellcheck disable=SC2086  # a list of names
+    docker compose up --detach --no-deps $others
+    for service in archive history; do
+        if ! grep -qx $service <<<"$others" && is_running $service; then
+            warn "$service was not updated: add it to COMPOSE_PROFILES in .env, and update again"
+        fi
+    done
+}
+
 update() {
-    local names node running others
+    local names missing node running
     names=$(nodes)
+    missing=$(members_without_service)
+    [ -z "$missing" ] || fail "nothing was changed, because these members have no service: $missing." \
+        "Set COMPOSE_FILE=compose.yaml:five-nodes.yaml in .env, or first remove them from the cluster."
     for node in $names; do
         running=$(docker compose ps --quiet "$node")
         [ -z "$running" ] || wait_until_can_stop "$node"
         docker compose up --detach --no-deps --wait "$node"
     done
-    # A plain `up` can replace all nodes again, together, because they depend on `secrets`.
-    others=$(docker compose config --services | grep -Fvx "$names")
-    # shellcheck disable=SC2086  # a list of names
-    docker compose up --detach --no-deps $others
+    update_other_services
     wait_until_can_stop n1  # the last node has caught up
 }
 
 restore() {
-    local names members project node answer
+    local names members project missing node answer
     local spare=/tmp/restored-$$-$RANDOM  # another run may be waiting for its confirmation
     # With these options the command would succeed without reading the backup.
     case " $* " in *" -h "* | *" --help "*) fail "$usage" ;; esac
@@ -78,6 +121,9 @@ restore() {
     trap "run --entrypoint rm cute -rf $spare" EXIT
     run --entrypoint cute cute backup restore "$@" --id n1 --data $spare --cluster "$members"
     echo "The backup is verified. This script starts the nodes itself."
+    missing=$(members_without_service)
+    [ -z "$missing" ] || warn "these members have no service, and would keep the old cluster's data:" \
+        "$missing. To include them, set COMPOSE_FILE=compose.yaml:five-nodes.yaml in .env."
     echo "Delete all nodes' volumes, and restore the state above? Type yes:"
     read -r answer || true
     [ "$answer" = yes ] || fail "nothing was changed"

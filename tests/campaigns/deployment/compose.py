@@ -47,21 +47,33 @@ class Compose(Deployment):
     def install_release(self, checkout: Path) -> None:
         self._engine.source = checkout
         self.terminal.check_out(checkout)
-        (commands,) = blocks_of(checkout / "deploy/containers.md", "Docker Compose")
-        self._released_commands = f"cd ../..\n{commands}"
-        self.terminal.run(self._released_commands)
+        for script in blocks_of(checkout / "deploy/compose.md", "Install"):
+            self.terminal.run(script)
 
     def upgrade(self) -> None:
-        """Take the new files with the commands of 0.8.0."""
-        before = {path.name: path.read_bytes() for path in self._secrets.iterdir()}
+        before = self._read_secrets()
         self._engine.source = ROOT
         self.terminal.check_out(ROOT)
-        self.terminal.run(self._released_commands)
+        self.terminal.follow("Update")
         self.wait_for_voters(3)
-        assert (
-            before.pop("ca-key.pem") == (self._engine.volumes / "cute_ca/ca-key.pem").read_bytes()
-        )
-        assert before == {path.name: path.read_bytes() for path in self._secrets.iterdir()}
+        assert all(container.image == ROOT for container in self._engine.containers.values())
+        assert self._read_secrets() == before
+
+    def grow(self) -> None:
+        """Grow, and then update and renew without `.env`, as in a new clone."""
+        super().grow()
+        nodes = self.nodes()
+        before = self._read_secrets()
+        self.terminal.run("mv .env ~/options")
+        assert "no service: n4 n5" in self._refusal("./manage.sh update")
+        assert all(node.is_running for node in nodes)
+        self.terminal.follow("Renew certificates")
+        after = self._read_secrets()
+        assert {name for name in before if before[name] == after[name]} == {"ca.pem", "root-token"}
+        self.terminal.run("mv ~/options .env")
+
+    def _read_secrets(self) -> dict[str, bytes]:
+        return {path.name: path.read_bytes() for path in self._secrets.iterdir()}
 
     def reboot(self) -> None:
         names = set(self._engine.containers)

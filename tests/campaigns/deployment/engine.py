@@ -32,8 +32,6 @@ class Engine:
     def docker(self, folder: Path, arguments: list[str]) -> Result:
         output = ""
         match arguments:
-            case ["compose", "--file", file, *rest]:
-                return self.docker((folder / file).parent, ["compose", *rest])
             case ["compose", "config", *options]:
                 output = _config(folder, *options)
             case ["build", *_] | ["compose", "build"]:
