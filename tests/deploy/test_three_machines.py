@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import re
+import shlex
 import shutil
 import subprocess
 from collections.abc import AsyncIterator, Callable
@@ -34,7 +35,7 @@ PROGRAMS = {
     "ssh": """
 [ "$1" = -n ] && shift && exec < /dev/null
 host=${1#root@}; shift
-exec nsenter --target "$(cat "$DESK/$host")" --all bash -c "cd; $*"
+exec nsenter --target "$(cat "$DESK/$host")" --all bash -c "cd; umask 027; $*"
 """,
     "git": f"exec tar c -C {ROOT} deploy",
     "cute": f'exec {" ".join(CUTE)} "$@"',
@@ -98,11 +99,38 @@ def is_up(machine: Machine) -> bool:
     return machine.run("systemctl", "is-active", "basic.target") == "active"
 
 
+def check_certificates(
+    shell: Shell, certificates: str, nodes: str, access: str, add: str, upgrade: str
+) -> None:
+    """Check that a new clone cannot change a machine, and that the first clone can renew."""
+
+    def refusal(*lines: str) -> str:
+        return shell(f"if bash -ec {shlex.quote(''.join(lines))} 2>&1 </dev/null; then exit 1; fi")
+
+    read_installed = "ssh -n root@10.77.0.1 'cat /etc/cute/*'"
+    renew = "deploy/send-certs.sh renew n1 10.77.0.1"
+    before = shell(read_installed)
+    shell("mv certs kept")
+    assert "ca-key.pem" in refusal(add)
+    assert "does not trust" in refusal(certificates, nodes)
+    assert "does not trust" in refusal(renew)
+    assert "curl: (60)" in refusal(access, upgrade)
+    shell("rm -r certs", "mv kept certs")
+    assert "does not name n2.pem" in refusal(renew.replace("n1", "n2"))
+    shell(certificates, nodes)
+    assert shell(read_installed) == before
+
+    shell("cute certs init certs --renew --node n1=10.77.0.1", renew)
+    for name in ("n1.pem", "n1-key.pem"):
+        shell(f"ssh root@10.77.0.1 'runuser -u cute cmp /etc/cute/{name}' < certs/{name}")
+
+
 async def test_deployment_guide_builds_a_cluster_with_backups_and_alerts(lab: Any) -> None:
     machines, shell = lab
     certificates, nodes, access, check, add, upgrade, backups, drill, alerts = blocks()
     assert "fine: " in shell(certificates, nodes, access, check)
     shell(access, "cute stream create orders", "echo one | cute produce orders")
+    check_certificates(shell, certificates, nodes, access, add, upgrade)
     assert "backup 2" in shell(access, backups)
     assert "orders\t0\t1\t" in shell(drill)
     if shutil.which("prometheus") is not None:
