@@ -83,3 +83,10 @@ jobs:
         with:
           name: packages
           path: dist/
+
+  release:
+    needs: [packages, containers]
+    permissions:
+      contents: write
+      packages: write
+    uses: ./.github/workflows/release.yml
