@@ -29,15 +29,27 @@ check_ca() {
             "folder certs. To change the CA, first add the new one to /etc/cute/ca.pem."
 }
 
+# The machine may have got a new token or a second CA since its installation.
+check_unchanged() {
+    ssh "root@$host" "test ! -s /etc/cute/$1 || cmp -s /etc/cute/$1" <"certs/$1" ||
+        fail "nothing was copied, because /etc/cute/$1 on $host differs from certs/$1." \
+            "Replace the outdated one by the other."
+}
+
 install() {
     local files=(node.toml ca.pem root-token "$id.pem" "$id-key.pem")
     check_files "${files[@]}"
+    grep -qF "/$id.pem" certs/node.toml || fail "nothing was copied: certs/node.toml is not for $id"
     check_ca
+    check_unchanged ca.pem
+    check_unchanged root-token
     tar c -C certs "${files[@]}" | ssh "root@$host" '
         set -e; umask 022
         id cute >/dev/null 2>&1 || useradd --system --no-create-home cute
         mkdir -p /etc/cute
-        tar x -C /etc/cute
+        cd /etc/cute
+        test ! -e node.toml || cp --backup=numbered node.toml node.toml.old
+        tar x
         chown -R cute /etc/cute'
 }
 

@@ -29,12 +29,22 @@ is_running() {
     [ -n "$(docker compose ps --quiet "$1" 2>/dev/null)" ]
 }
 
-# Print the members in this Compose network that have no service; nothing if no node responds.
-members_without_service() {
-    local status members
+# Print the members that are in this Compose network; nothing if no node responds.
+members() {
+    local status
     status=$(run cute cluster status --json 2>/dev/null) || return 0
-    members=$(tr , '\n' <<<"$status" | sed -En 's/.*"raft": "(n[0-9]+):[0-9]+".*/\1/p')
-    comm -23 <(sort <<<"$members") <(nodes) | paste -s -d ' ' -
+    tr , '\n' <<<"$status" | sed -En 's/.*"raft": "(n[0-9]+):[0-9]+".*/\1/p'
+}
+
+nodes_with_volume() {
+    local project=$1 volumes
+    volumes=$(docker volume ls --quiet) || return 0
+    sed -En "s/^${project}_(n[0-9]+)$/\1/p" <<<"$volumes"
+}
+
+# Print, on one line, the nodes on standard input that this clone's files lack.
+without_service() {
+    sort | comm -23 - <(nodes </dev/null) | paste -s -d ' ' -
 }
 
 certs() {
@@ -93,7 +103,7 @@ update_other_services() {
 update() {
     local names missing node running
     names=$(nodes)
-    missing=$(members_without_service)
+    missing=$(members | without_service)
     [ -z "$missing" ] || fail "nothing was changed, because these members have no service: $missing." \
         "Set COMPOSE_FILE=compose.yaml:five-nodes.yaml in .env, or first remove them from the cluster."
     for node in $names; do
@@ -121,8 +131,8 @@ restore() {
     trap "run --entrypoint rm cute -rf $spare" EXIT
     run --entrypoint cute cute backup restore "$@" --id n1 --data $spare --cluster "$members"
     echo "The backup is verified. This script starts the nodes itself."
-    missing=$(members_without_service)
-    [ -z "$missing" ] || warn "these members have no service, and would keep the old cluster's data:" \
+    missing=$(nodes_with_volume "$project" | without_service)
+    [ -z "$missing" ] || warn "these nodes have no service, and would keep the old cluster's data:" \
         "$missing. To include them, set COMPOSE_FILE=compose.yaml:five-nodes.yaml in .env."
     echo "Delete all nodes' volumes, and restore the state above? Type yes:"
     read -r answer || true

@@ -25,6 +25,8 @@ echo "$*" >> "$FOLDER/calls"
 in_secrets() { cd "$FOLDER/ca" && sh -ec "${1//\/secrets/../installed}"; }
 case "$*" in
 "compose config --services") printf '%s\n' secrets n1 n2 n3 prometheus ;;
+"compose config") echo name: cute ;;
+"volume ls --quiet") printf '%s\n' cute_ca cute_n{1..5} other_n6 ;;
 "compose ps --quiet "*) [[ $RUNNING != *$4* ]] || echo container ;;
 *"cluster status --json") cat "$FOLDER/status" ;;
 "compose run "*" secrets") in_secrets "$DEFAULT_COMMAND" ;;
@@ -96,9 +98,8 @@ def test_an_update_reloads_prometheus_and_reports_a_lost_profile(folder: Path) -
     assert "history" not in result.stderr
 
 
-def test_a_restore_names_the_members_that_it_would_leave(folder: Path) -> None:
-    report_members(folder, *NODES)
-    assert "n4 n5" in run(folder, "echo no | ./manage.sh restore /backups").stderr
+def test_a_restore_names_the_volumes_that_it_would_leave(folder: Path) -> None:
+    assert ": n4 n5." in run(folder, "echo no | ./manage.sh restore /backups").stderr
 
 
 def test_a_renewal_includes_nodes_that_the_clone_lacks(folder: Path) -> None:

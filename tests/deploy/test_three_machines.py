@@ -107,7 +107,7 @@ def check_certificates(
     def refusal(*lines: str) -> str:
         return shell(f"if bash -ec {shlex.quote(''.join(lines))} 2>&1 </dev/null; then exit 1; fi")
 
-    read_installed = "ssh -n root@10.77.0.1 'cat /etc/cute/*'"
+    read_installed = "ssh -n root@10.77.0.1 'cat /etc/cute/{*.pem,root-token,node.toml}'"
     renew = "deploy/send-certs.sh renew n1 10.77.0.1"
     before = shell(read_installed)
     shell("mv certs kept")
@@ -117,7 +117,10 @@ def check_certificates(
     assert "curl: (60)" in refusal(access, upgrade)
     shell("rm -r certs", "mv kept certs")
     assert "does not name n2.pem" in refusal(renew.replace("n1", "n2"))
-    shell(certificates, nodes)
+    assert "is not for n1" in refusal(renew.replace("renew", "install"))
+    shell("mv certs/root-token kept")
+    assert "differs from certs/root-token" in refusal(certificates, nodes)
+    shell("mv kept certs/root-token", certificates, nodes)
     assert shell(read_installed) == before
 
     shell("cute certs init certs --renew --node n1=10.77.0.1", renew)

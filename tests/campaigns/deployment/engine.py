@@ -54,6 +54,8 @@ class Engine:
                 self._remove(names)
             case ["compose", "--profile", "*", "down"]:
                 self._remove(self.containers)
+            case ["volume", "ls", "--quiet"]:
+                output = "\n".join(path.name for path in self.volumes.iterdir())
             case ["volume", "rm", "--force", *names] | ["volume", "rm", *names]:
                 self._remove_volumes(names, may_be_missing="--force" in arguments)
             case _:
