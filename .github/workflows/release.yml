@@ -60,6 +60,6 @@ jobs:
         run: |
           gh release view "$GITHUB_REF_NAME" ||
             gh release create "$GITHUB_REF_NAME" --draft --verify-tag --title "$VERSION" \
-              --notes "The image is $IMAGE:$VERSION. CHANGELOG.md lists the changes."
+              --notes "The image is $IMAGE:$VERSION. With a clone's chart, pass --set image.repository=$IMAGE. CHANGELOG.md lists the changes."
           gh release upload "$GITHUB_REF_NAME" --clobber dist/*
           gh release edit "$GITHUB_REF_NAME" --draft=false
