@@ -95,7 +95,7 @@ def test_another_ca_is_refused(clone: Clone) -> None:
     clone.run(f"{INSTALL}; mv secrets own")
     assert "locked out" in clone.refusal(CERTS)
     assert not (clone.folder / "secrets").exists()
-    clone.run(f"ns=other; {CERTS}; cp own/root-token secrets")
+    clone.run("cute certs init secrets --node=cute-{0,1,2}=cute; cp own/root-token secrets")
     assert "locked out" in clone.refusal("./manage.sh update")
     clone.run("cp own/ca.pem secrets")
     assert "has signed" in clone.refusal(CHECK)
