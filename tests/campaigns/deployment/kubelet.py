@@ -144,15 +144,18 @@ class Pod:
         if self.container.address:
             deadline = time.monotonic() + self._spec["terminationGracePeriodSeconds"]
             if "lifecycle" in self._main and self.container.is_running:
-                result = self.container.execute(
-                    self._main["lifecycle"]["preStop"]["exec"]["command"]
-                )
-                (self._folder / "hook.log").write_text(result.stdout + result.stderr)
+                self._run_stop_hook()
             self.container.stop(deadline - time.monotonic())
             self._kubelet.network.detach(self.container.address)
         options = {"gracePeriodSeconds": 0, "preconditions": {"uid": self._uid}}
         with suppress(HTTPStatusError):  # a finished pod is deleted without the kubelet
             self._kubelet.api.call("DELETE", self._path, options)
+
+    def _run_stop_hook(self) -> None:
+        # A container that keeps crashing may be just starting or ending.
+        with suppress(ProcessLookupError, FileNotFoundError):
+            result = self.container.execute(self._main["lifecycle"]["preStop"]["exec"]["command"])
+            (self._folder / "hook.log").write_text(result.stdout + result.stderr)
 
     def _is_deleted(self) -> bool:
         manifest = self._kubelet.listed.get(self._uid)
