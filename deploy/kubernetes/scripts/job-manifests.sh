@@ -141,6 +141,7 @@ backups_volume() {
     local volume
     if [[ $1 != *://[!/]* ]]; then
         volume=$(backup_pod '{POD.volumes[?(@.name=="backups")]}') || return
+        [[ $volume != *'"emptyDir"'* ]] || volume=  # the CronJob now writes to a bucket
         if [ -n "$volume" ] || kubectl get pvc cute-backups &>/dev/null; then
             echo "$volume"
             return

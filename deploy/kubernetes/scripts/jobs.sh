@@ -2,6 +2,7 @@
 # Running one command in a Job.
 
 NOT_STARTED=3
+LONGEST_WAIT_S=${WAIT_S:-21600}
 
 # Print `unplaced` or `placed` while the pod of the Job $1 has not started, and nothing after an error.
 start_state() {
@@ -38,7 +39,7 @@ wait_for_job() {
         placed) limit=$3 ;;
         *) limit= ;;
         esac
-        if [ -n "$limit" ] && ((elapsed >= limit)); then
+        if [ -n "$limit" ] && ((elapsed >= limit || elapsed >= LONGEST_WAIT_S)); then
             explain_delay "$1" >&2
             kubectl delete "$1" --cascade=foreground >&2 || exit 1
             return $NOT_STARTED
@@ -47,7 +48,7 @@ wait_for_job() {
             explain_delay "$1" >&2
             is_explained=true
         fi
-        ((elapsed < ${WAIT_S:-21600})) || fail "timed out waiting for $1, which may still run"
+        ((elapsed < LONGEST_WAIT_S)) || fail "timed out waiting for $1, which may still run"
         sleep 2
     done
     echo "$conditions"
@@ -89,7 +90,7 @@ offline() {
 # claim decides where its volume is, so try the nodes' machines first.
 # shellcheck disable=SC2154  # `load_jobs` sets the variables
 run_with_backups() {
-    local claim=$1 own backup_placement tolerations placement status=0
+    local claim=$1 own backup_placement tolerations placement limit=15 status=0
     shift
     own=$(job_fields "$base_job" '{POD.nodeName}{POD.nodeSelector}{POD.affinity.nodeAffinity}')
     backup_placement=$(placement_of backup_pod)
@@ -98,13 +99,15 @@ run_with_backups() {
     placement="tolerations: [$tolerations],"
     if [ -n "$own" ]; then
         echo "Using the placement in restore.yaml."
-    elif [ "$backup_placement" = "$node_placement" ]; then
+    elif [ -z "$backup_placement$node_placement" ] || [ "$(installation_kind)" = Helm ]; then
         placement=$node_placement
     else
-        reading_job "$claim" "$node_placement" "$*" | run_job_within 15 "${WAIT_S:-300}" "$@" || status=$?
+        # If the backups are written on the nodes' machines, a delay is likely to end.
+        [ "$backup_placement" != "$node_placement" ] || limit=300
+        reading_job "$claim" "$node_placement" "$*" | run_job_within $limit 300 "$@" || status=$?
         ((status == NOT_STARTED)) || return $status
         echo "Trying the other machines too."
     fi
-    reading_job "$claim" "$placement" "$*" | run_job_within "${WAIT_S:-300}" "" "$@" ||
+    reading_job "$claim" "$placement" "$*" | run_job_within "$LONGEST_WAIT_S" "" "$@" ||
         fail "nothing was changed"
 }

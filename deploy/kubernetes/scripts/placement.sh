@@ -11,7 +11,8 @@ claim_field() {
 
 # Print a line for each volume in the class of the claim $1: its use, and its node affinity if any.
 # The use is `spare` for that claim's, `free` if a node can have it once the nodes' claims are deleted,
-# or else `taken`. Only a provisioner replaces a volume that has the policy Delete.
+# or else `taken`. A spare that a node can have after the copy is also listed as `later`.
+# Only a provisioner replaces a volume that has the policy Delete.
 volumes_like() {
     local class size columns='{.spec.storageClassName}|{.spec.claimRef.namespace}/{.spec.claimRef.name}'
     columns+='|{.status.phase}|{.spec.persistentVolumeReclaimPolicy}|{.spec.nodeAffinity}'
@@ -26,23 +27,38 @@ volumes_like() {
             }
             $1 != class { next }
             { is_for_node = $2 ~ "^" ns "/data-cute-[0-9]+$"; use = "taken" }
+            { is_recycled = $4 == "Recycle" || $4 == "Delete" && $6 != "" }
             $3 == "Available" && ($2 == "/" || is_for_node) { use = "free" }
-            $3 == "Bound" && is_for_node && ($4 == "Recycle" || $4 == "Delete" && $6 != "") { use = "free" }
+            $3 == "Bound" && is_for_node && is_recycled { use = "free" }
             bytes($7) < bytes(size) { use = "taken" }
             $2 == ns "/" spare { use = "spare" }
+            use == "spare" && is_recycled { print "later", $5 }
             { print use, $5 }'
+}
+
+# Succeed if the list $1 of `volumes_like` has a free volume that can be mounted with the spare.
+has_volume_beside_spare() {
+    local affinity
+    affinity=$(sed -n 's/^spare //p' <<<"$1")
+    if [ -n "$affinity" ]; then
+        grep -Fxq -e "free $affinity" -e "free " <<<"$1"
+    else
+        grep -q ^free <<<"$1"
+    fi
 }
 
 # Check the list $1 of `volumes_like`. A trial claim would use up one of these volumes.
 check_static_volumes() {
-    local needed apart free affinity
+    local needed apart free
     needed=$(listed_count)
     apart=$(node_pod '{POD.affinity.podAntiAffinity.requiredDuringSchedulingIgnoredDuringExecution[*].topologyKey}')
     # Nodes that must run apart can use only one of a machine's volumes.
-    free=$(awk -v apart="$apart" '/^free/ && !(apart && /hostname/ && seen[$0]++) { n++ } END { print n + 0 }' <<<"$1")
+    free=$(awk -v apart="$apart" '
+        { is_on_one_machine = /hostname[^}]*"values":\["[^"]*"\]/ && !/hostname.*hostname/ }
+        /^(free|later)/ && !(apart && is_on_one_machine && seen[$2]++) { count++ }
+        END { print count + 0 }' <<<"$1")
     ((free >= needed)) || refuse_placement "$needed nodes need new volumes, and $free would be available"
-    affinity=$(sed -n 's/^spare //p' <<<"$1")
-    [ -z "$affinity" ] || grep -Fxq -e "free $affinity" -e "free " <<<"$1" ||
+    has_volume_beside_spare "$1" ||
         refuse_placement "no volume for cute-0 would be available beside the spare one"
 }
 
@@ -52,25 +68,68 @@ check_immediate_volumes() {
         refuse_placement "the storage class has several zones or machines, and lacks WaitForFirstConsumer"
 }
 
-# Rehearse the copy from the spare claim $1 to a new claim, on a machine where a node can run.
-check_placement() {
-    local annotations volumes trial=
-    annotations=$(claim_field "$1" .metadata.annotations)
-    if [[ $annotations != */selected-node* ]]; then
-        volumes=$(volumes_like "$1") || echo "warning: cannot check that enough volumes are available" >&2
-        if [[ $annotations == */storage-provisioner* ]]; then
-            check_immediate_volumes "$volumes"
-        elif [ -n "$volumes" ]; then
-            check_static_volumes "$volumes"
-        fi
+# Succeed if there is room for a volume beside the spare claim $1, once the nodes' claims are deleted.
+# Without the list $2 of `volumes_like`, compare the machines for which the claims were provisioned.
+has_room_after_deletion() {
+    local machines field='.metadata.annotations.volume\.kubernetes\.io/selected-node'
+    if [ -n "$2" ]; then
+        has_volume_beside_spare "$2"
+    else
+        machines=$(kubectl get pvc --selector app=cute --output "jsonpath={range .items[*]}{$field}{\"\\n\"}{end}")
+        share_a_line "$(claim_field "$1" "$field")" "$machines"
     fi
-    if [[ $annotations == */storage-provisioner* || $annotations == */selected-node* ]]; then
-        # A quota may have no room for this claim until the old ones are deleted.
-        trial=$(create_spare_claim) || echo "Continuing with the spare volume alone."
+}
+
+# Mount the spare claim $2, and any claim $3, where a node can run. Wait $1 seconds for a machine.
+try_mounting() {
+    data_job "${@:2}" | with_field containers/0/command '[test]' | run_job_within "$1" "" -r /var/lib/cute/format
+}
+
+# Like `try_mounting` for the spare claim $1, but accept machines that are full until the nodes stop.
+try_mounting_unless_full() {
+    local report machines
+    report=$(try_mounting 60 "$1" 2>&1) && return
+    echo "$report" >&2
+    machines=$(kubectl get pods --selector app=cute --output 'jsonpath={.items[*].spec.nodeName}')
+    if [[ $report =~ Insufficient\ (cpu|memory)|Too\ many\ pods ]] && (($(wc -w <<<"$machines") >= $(listed_count))); then
+        echo "warning: the nodes' machines are full, so the copy can start only once the nodes have stopped" >&2
+    else
+        try_mounting "$LONGEST_WAIT_S" "$1"
     fi
-    delete_at_exit "$1" ${trial:+"$trial"}
-    data_job "$1" "$trial" | with_field containers/0/command '[test]' |
-        run_job_within "${WAIT_S:-300}" "" -r /var/lib/cute/format ||
+}
+
+# Check that the provisioner can create a volume beside that of the spare claim $1.
+check_new_volume() {
+    local trial
+    # A quota may have no room for this claim until the old ones are deleted.
+    if ! trial=$(create_spare_claim); then
+        echo "Continuing with the spare volume alone."
+        return
+    fi
+    delete_at_exit "$1" "$trial"
+    try_mounting "$LONGEST_WAIT_S" "$1" "$trial" ||
         refuse_placement "no machine of the nodes can use the restored volume together with a new one"
-    [ -z "$trial" ] || kubectl delete pvc "$trial"
+    kubectl delete pvc "$trial"
+}
+
+# Check that the spare claim $1 can be copied to a new claim, on a machine where a node can run.
+check_placement() {
+    local annotations volumes unreachable="no machine of the nodes can use the restored volume"
+    echo "Checking that the nodes' machines can use the new volumes. The cluster is not changed."
+    annotations=$(claim_field "$1" .metadata.annotations)
+    volumes=$(volumes_like "$1") || echo "warning: cannot check that enough volumes are available" >&2
+    case $annotations in
+    */selected-node*) ;;
+    */storage-provisioner*) check_immediate_volumes "$volumes" ;;
+    *) [ -z "$volumes" ] || check_static_volumes "$volumes" ;;
+    esac
+    if has_room_after_deletion "$1" "$volumes"; then
+        try_mounting_unless_full "$1" || refuse_placement "$unreachable"
+        return
+    fi
+    # The spare may be where no node can run. This wait is short, because nothing is provisioned.
+    try_mounting "${WAIT_S:-300}" "$1" || refuse_placement "$unreachable"
+    if [[ $annotations == */storage-provisioner* || $annotations == */selected-node* ]]; then
+        check_new_volume "$1"
+    fi
 }

@@ -82,8 +82,8 @@ restore() {
         kubectl wait --for 'jsonpath={.spec.nodeName}' pod/cute-0 --timeout 5m; } ||
         echo "warning: starting the other nodes, although cute-0 may have no machine yet" >&2
     start
-    kubectl rollout status statefulset/cute --timeout "${WAIT_S:-21600}s"
-    local deadline=$((SECONDS + ${WAIT_S:-21600}))
+    kubectl rollout status statefulset/cute --timeout "${LONGEST_WAIT_S}s"
+    local deadline=$((SECONDS + LONGEST_WAIT_S))
     until cute_in statefulset/cute cluster can-stop cute-0; do
         ((SECONDS < deadline)) || fail "the backup is restored, but the other nodes have not joined"
         sleep 2
