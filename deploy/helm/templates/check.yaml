@@ -6,6 +6,7 @@ metadata:
   {{- include "cute.metadata" . | nindent 2 }}
 data:
   nodes: {{ quote .Values.nodes }}
+  version: {{ quote .Chart.AppVersion }}
 ---
 # A rollback renders nothing, and runs the hook that was stored with its target. So every revision
 # has this Job, which compares that revision with the running cluster.

@@ -9,7 +9,6 @@ metadata:
   name: cute
   {{- include "cute.metadata" . | nindent 2 }}
   annotations:
-    cute-logger/chart-version: {{ quote .Chart.AppVersion }}
     cute-logger/storage: {{ include "cute.storage" . | quote }}
 spec:
   serviceName: cute-nodes

@@ -15,7 +15,7 @@
 {{- end }}
 
 {{- /* The image's tag follows the chart, so an outdated clone would downgrade the nodes. */}}
-{{- $version := dig "metadata" "annotations" "cute-logger/chart-version" .Chart.AppVersion $statefulSet }}
+{{- $version := lookup "v1" "ConfigMap" .Release.Namespace "cute-installed" | dig "data" "version" .Chart.AppVersion }}
 {{- if and (not .Values.image.tag) (gt ((semver $version).Compare (semver .Chart.AppVersion)) 0) }}
 {{- fail (printf "this chart is for %s, but %s is installed: update the chart, or set image.tag" .Chart.AppVersion $version) }}
 {{- end }}
