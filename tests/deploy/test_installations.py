@@ -26,6 +26,7 @@ INSTALL = f"{CERTS}; echo token > secrets/root-token; kubectl apply --kustomize 
 HELM_INSTALL = "./manage.sh secrets; helm install cute ../helm"
 UPGRADE = "helm upgrade cute ../helm --no-hooks --reset-then-reuse-values"
 CHECK = "./manage.sh check"
+APPARMOR = "container.apparmor.security.beta.kubernetes.io"
 FUNCTIONS = 'fail() { echo "$*" >&2; exit 1; }; for part in scripts/*; do source $part; done'
 
 
@@ -111,6 +112,25 @@ def test_the_ca_can_be_changed_in_steps(clone: Clone) -> None:
         clone.run(f"{step}; {CHECK}; kubectl apply --kustomize .")
 
 
+@pytest.mark.parametrize("chain", ["secrets/cute-0.pem", "secrets/cute-0.pem secrets/ca.pem"])
+def test_the_old_ca_stays_until_cert_manager_has_reissued(clone: Clone, chain: str) -> None:
+    clone.run(f"{INSTALL}; cute certs init next --node cute-0=cute; cat {chain} > tls.crt")
+    clone.run("kubectl create secret generic cute-0-tls --from-file tls.crt")
+    clone.run("cat next/ca.pem >> secrets/ca.pem; kubectl apply --kustomize .")
+    clone.run('sed -i "s/[.]default/.$ns/g" components/cert-manager/certificates.yaml')
+    clone.run(f"./manage.sh enable cert-manager; {CHECK}")
+    assert "certificate of cute-0" in clone.refusal(f"cp next/ca.pem secrets; {CHECK}")
+
+
+def test_without_openssl_only_the_ca_is_compared(clone: Clone) -> None:
+    programs = "bash cat cute dirname grep kubectl paste sed tr"
+    clone.run(f"{INSTALL}; mkdir bin; ln -s $(command -v {programs}) bin")
+    assert "without openssl" in clone.run(f"PATH=$PWD/bin {CHECK} 2>&1")
+    assert "not kept" in clone.run(f"PATH=$PWD/bin {CERTS} 2>&1")
+    clone.run("cute certs init other --node unused=localhost; cp other/ca.pem secrets")
+    assert "locked out" in clone.refusal(f"PATH=$PWD/bin {CHECK}")
+
+
 def test_names_of_another_namespace_are_refused_and_can_be_corrected(clone: Clone) -> None:
     clone.run(f"{INSTALL}; ns=other; {CERTS}")
     assert "cute-0.cute-nodes.other.svc" in clone.refusal(CHECK)
@@ -178,6 +198,8 @@ def test_helm_refuses_other_storage_an_older_chart_and_fewer_pods(clone: Clone) 
     older = "sed -i 's/^appVersion:.*/appVersion: 0.9.9/' ../helm/Chart.yaml"
     assert "update the chart" in clone.refusal(f"{older}; {UPGRADE}")
     clone.add_claim("data-cute-4")
+    clone.run("kubectl delete statefulset cute")  # as when enlarging the volumes
+    assert "update the chart" in clone.refusal(UPGRADE)
     assert "data-cute-4" in clone.refusal(f"helm uninstall cute; {HELM_INSTALL}")
     clone.run(f"{HELM_INSTALL} --set nodes=5")
 
@@ -229,6 +251,35 @@ def test_a_restore_keeps_the_edits_of_its_file(clone: Clone) -> None:
     assert "env" not in pod["containers"][0]
     assert pod["containers"][0]["envFrom"][0]["secretRef"]["name"] == "keys"
     assert pod["containers"][0]["resources"] == {"requests": {"memory": "4Gi"}}
+
+
+def test_a_placement_in_the_restore_file_replaces_that_of_the_nodes(clone: Clone) -> None:
+    clone.run(f"{HELM_INSTALL} --set nodeSelector.disk=ssd")
+    clone.run("echo '      nodeSelector: {pool: batch}' >> restore.yaml")
+    pod = clone.job("run_job_within() { cat >&3; }; run_with_backups spare /backups 3>&1 >&2")
+    assert pod["nodeSelector"] == {"pool": "batch"}
+
+
+def test_a_volume_in_the_restore_file_replaces_that_of_the_cronjob(clone: Clone) -> None:
+    clone.run(HELM_INSTALL)
+    clone.run("echo '        - {name: secrets, configMap: {name: own}}' >> restore.yaml")
+    pod = clone.job('reading_job spare "" /backups')
+    (volume,) = (volume for volume in pod["volumes"] if volume["name"] == "secrets")
+    assert volume.keys() == {"name", "configMap"}
+
+
+@pytest.mark.parametrize(
+    "template",
+    [
+        f"metadata: {{annotations: {{another: kept, {APPARMOR}/backup: runtime/default}}}}",
+        "spec: {volumes: [{name: backups, persistentVolumeClaim: null, emptyDir: {}}]}",
+    ],
+    ids=["apparmor", "bucket"],
+)
+def test_a_restore_omits_what_suits_only_the_cronjob(clone: Clone, template: str) -> None:
+    patch = "spec: {jobTemplate: {spec: {template: {" + template + "}}}}"
+    clone.run(f"{HELM_INSTALL}; kubectl patch cronjob cute-backup --patch '{patch}'")
+    assert volumes_of(clone.job('reading_job spare "" /backups'))["/backups"] == "cute-backups"
 
 
 def test_limits_of_the_backups_alone_do_not_reach_a_restore(clone: Clone) -> None:

@@ -37,7 +37,7 @@ share_a_ca() {
 has_other_issuer() {
     local result
     result=$(openssl verify -CAfile <(echo "$2") -untrusted <(echo "$1") <<<"$1" 2>&1) || true
-    [[ $result == *"unable to get local issuer"* || $result == *"signature failure"* ]]
+    grep -Eq 'unable to get local issuer|signature failure|self.signed certificate' <<<"$result"
 }
 
 # Succeed if the hosts $1 name pods in some namespace, but none in the namespace $2.
@@ -53,7 +53,8 @@ issue_certificates() {
     for pod in "${@:4}"; do
         kept=
         if [ -s "$folder/$pod.pem" ]; then
-            kept=$(hosts_of "$(<"$folder/$pod.pem")") || true  # a damaged file is replaced
+            kept=$(hosts_of "$(<"$folder/$pod.pem")") ||
+                echo "warning: openssl cannot read the old $pod.pem, so its further host names are not kept" >&2
         fi
         if are_for_other_namespace "$kept" "$ns"; then
             kept=

@@ -66,7 +66,7 @@ check_certificates() {
     fi
     for ((number = 0; number < $2; number++)); do
         if [[ $requested == *.cute-nodes* ]]; then  # from cert-manager
-            certificate=$(secret_value "cute-$number-tls" tls.crt)
+            certificate=$(secret_value "cute-$number-tls" tls.crt) || continue  # applying needs no access to it
         else
             certificate=$(rendered_certificate "$1" "cute-$number")
             [ -n "$certificate" ] || continue  # a patch may rename the files
