@@ -290,7 +290,10 @@ class Connections:
         if not self._has_appended:
             self._has_appended = True
             is_small = len(call.body or b"") <= FIRST_BYTES_MAX
-            if is_small and not self.framed.is_open(node, self._session.cluster):
+            # Programs pipeline such appends, which fail if a later frame overtakes this one.
+            needs_order = call.framed.if_offset is not None and call.framed.idempotency_key
+            is_open = self.framed.is_open(node, self._session.cluster)
+            if is_small and not needs_order and not is_open:
                 return self.send_http(call, node, attempts)
         if self._endpoints.may_lead(node):
             return self._send_frame(call, node, attempts)

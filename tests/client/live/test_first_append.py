@@ -107,6 +107,13 @@ async def test_first_append_uses_an_open_framed_connection(relay: Relay, log: As
     assert b"reply" in relay.framed
 
 
+async def test_chain_of_conditional_appends_keeps_its_order(log: AsyncClient, relay: Relay) -> None:
+    chain = [log.produce("s", b"%d" % n, if_offset=n, idempotency_key=f"k{n}") for n in range(3)]
+    await asyncio.gather(*chain)
+    assert not relay.http_appends, "the frames could have overtaken it"
+    assert await stored_values(log) == [b"0", b"1", b"2"]
+
+
 async def test_frames_that_overtake_the_first_batch_are_appended_after_it(
     relay: Relay, log: AsyncClient
 ) -> None:
