@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping
 from contextlib import suppress
 
@@ -20,8 +21,11 @@ from ..protocol import wire
 from ..record import utf8
 from ..transport.call import Call
 from ..transport.freshness import Freshness
+from ..transport.proxies import is_from_proxy
 from ..transport.retry import Attempts
 from .base import Calls
+
+_log = logging.getLogger(__name__)
 
 _NO_STREAM = "none"
 """An id that no stream has."""
@@ -162,6 +166,13 @@ class StreamCalls(Calls):
         except Refused as refusal:
             if refusal.retryable:
                 raise
+            if is_from_proxy(refusal):
+                _log.warning(
+                    "cannot read the id of stream %r, so a retry could affect a recreated stream;"
+                    " allow GET of the stream at the proxy: %s",
+                    name,
+                    refusal.detail,
+                )
             return {}
         return {IF_STREAM_ID_HEADER: info.id} if info.id else {}
 

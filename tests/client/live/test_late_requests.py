@@ -20,6 +20,7 @@ from cute_logger.node.http import calls
 from cute_logger.node.requests.admission.access import Quota
 from cute_logger.replication.errors import DiskFull
 from cute_logger.testing.late_proxy import LateProxy
+from support.tcp_proxy import TcpProxy, read_chunks
 from support.waiting import until
 
 ROOT = "root-token-of-these-tests-0123456789"
@@ -134,6 +135,26 @@ async def test_retry_at_a_new_leader_spares_a_recreated_stream(node, is_deletion
         with nullcontext() if is_deletion else pytest.raises(UnknownStream):
             await retried
     assert [each["value"] for each in (await node.read("orders"))["records"]] == ["new"]
+
+
+class NoReads(TcpProxy):
+    """A proxy that forbids `GET`."""
+
+    def intercept(self, client, server):
+        return read_chunks(client), self._responses(server)
+
+    async def _responses(self, server):
+        async for data in read_chunks(server):
+            is_read = data.startswith(b"HTTP/1.1 200")
+            yield b"HTTP/1.1 403 Forbidden\r\nContent-Length: 0\r\n\r\n" if is_read else data
+
+
+async def test_deletion_warns_if_a_proxy_hides_the_stream_id(node, caplog) -> None:
+    await node.create("orders")
+    async with NoReads(node.config.http) as proxy, AsyncClient(proxy.url) as log:
+        await log.delete_stream("orders")
+    await node.refused("GET", "/v1/streams/orders", "unknown_stream")
+    assert "a retry could affect a recreated stream" in caplog.text
 
 
 async def test_full_disk_is_no_definite_result_after_an_unanswered_attempt(node, monkeypatch):
