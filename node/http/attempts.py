@@ -64,7 +64,7 @@ class _Execution:
 
     async def run(self, request: Request, query: WriteQuery) -> web.StreamResponse:
         attempt = self._attempt
-        digest = xxh3_64_intdigest(await read_body(request))
+        digest = await _content_digest(request)
         replica = request.context.live_replica()
         if attempt.ticket.term > replica.status.term:
             # A deposed leader must not send the caller back to an earlier term.
@@ -76,8 +76,9 @@ class _Execution:
             detail = f"missing or stale ticket: send this attempt again with {ticket}"
             return problem_response(Problem(STALE_TICKET, detail, ticket=ticket), request.id)
         call = calls.remember(_call_key(request, attempt.call_id), digest)
-        if call.body_digest != digest:
-            raise invalid(ATTEMPT_HEADER, "the id was used with another body: expected a new id")
+        if call.digest != digest:
+            detail = f"the id was used with another body or {IF_STREAM_ID_HEADER}"
+            raise invalid(ATTEMPT_HEADER, f"{detail}: expected a new id")
         if attempt.number > call.number:
             call.permit.revoke()
             call.number = attempt.number
@@ -113,6 +114,12 @@ def _call_key(request: Request, call_id: str) -> bytes:
     """Return the key of a call. Another token, method or path makes it another call."""
     parts = (call_id, request.caller.name, request.method, request.path)
     return blake2b(ascii(parts).encode(), digest_size=16).digest()
+
+
+async def _content_digest(request: Request) -> int:
+    """Return a digest of what all attempts of a call must have in common, besides its key."""
+    stream_id = ascii(request.headers.get(IF_STREAM_ID_HEADER))
+    return xxh3_64_intdigest(await read_body(request), seed=xxh3_64_intdigest(stream_id.encode()))
 
 
 def _saved(response: web.StreamResponse) -> SavedResponse | None:

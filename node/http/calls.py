@@ -33,7 +33,7 @@ class SavedResponse(NamedTuple):
 class CallState:
     """The newest attempt of a call, and the call's response once an attempt has succeeded."""
 
-    body_digest: int
+    digest: int
     permit: Permit
     number: int = 0
     response: SavedResponse | None = None
@@ -62,11 +62,11 @@ class RecentCalls:
         newest = self.ticket(term)
         return ticket.term == term and newest.window - ticket.window in (0, 1)
 
-    def remember(self, key: bytes, body_digest: int) -> CallState:
+    def remember(self, key: bytes, digest: int) -> CallState:
         """Return the state of a call, and keep it for as long as the current ticket is valid."""
         call = self._current.get(key) or self._previous.pop(key, None)
         if call is None:
-            call = CallState(body_digest, Permit(self._ticket.term))
+            call = CallState(digest, Permit(self._ticket.term))
         self._current[key] = call
         if len(self._current) >= WINDOW_CALLS:
             self._open_window()

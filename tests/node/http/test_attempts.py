@@ -47,6 +47,17 @@ async def test_only_a_later_attempt_is_executed_after_a_refusal(node) -> None:
     await node.call("DELETE", ORDERS, status=204, headers=attempt(node, 3))
 
 
+async def test_call_id_is_not_reused_for_a_recreated_stream(node) -> None:
+    async def headers_for_new_stream() -> dict[str, str]:
+        created = await node.call("PUT", ORDERS, status=201)
+        return {**attempt(node, 1), "Cute-If-Stream-Id": created["id"]}
+
+    await node.call("DELETE", ORDERS, status=204, headers=await headers_for_new_stream())
+    headers = await headers_for_new_stream()
+    problem = await node.refused("DELETE", ORDERS, "invalid_request", headers=headers)
+    assert "expected a new id" in problem["detail"]
+
+
 async def test_misuse_is_refused(node) -> None:
     await node.call("PUT", ORDERS, status=201, headers=attempt(node, 1))
     malformed = ("short 1", "call-0001", "call-0001 0", "call-0001 1 x")
