@@ -116,6 +116,11 @@ REFUSALS = {
         "REASON": "3 Too many pods",
         "NODE_MACHINES": "m1",
     },
+    "full machines, and the spare elsewhere": {
+        "LATE_JOBS": "2",
+        "REASON": "3 Insufficient cpu",
+        "VOLUMES": volumes(spare_on="m3") + volume(None, "m3"),
+    },
     "static volumes of one machine": {
         "ANNOTATIONS": "",
         "VOLUMES": volume("spare", "m0") + 3 * volume(None, "m0"),
@@ -136,6 +141,16 @@ def test_an_impossible_restore_stops_no_node(tmp_path: Path, case: str) -> None:
     assert not result.has_succeeded
     assert "nothing was changed, because" in result.output
     assert "--replicas" not in result.calls
+
+
+@pytest.mark.parametrize(("third", "is_proven"), [("m2", True), ("m3", False)])
+def test_static_volumes_on_unused_machines_get_a_warning(
+    tmp_path: Path, third: str, is_proven: bool
+) -> None:
+    free = "".join(volume(None, machine) for machine in ("m0", "m1", third))
+    result = restore(tmp_path, ANNOTATIONS="", VOLUMES=volumes("m0", "Retain") + free)
+    assert result.has_succeeded, result.output
+    assert ("where no node runs now" not in result.output) == is_proven
 
 
 @pytest.mark.parametrize("failing", ["", "get pv *"])

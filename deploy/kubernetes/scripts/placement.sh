@@ -11,7 +11,8 @@ claim_field() {
 
 # Print a line for each volume in the class of the claim $1: its use, and its node affinity if any.
 # The use is `spare` for that claim's, `free` if a node can have it once the nodes' claims are deleted,
-# or else `taken`. A spare that a node can have after the copy is also listed as `later`.
+# or else `taken`. A spare that a node can have after the copy is also listed as `later`, and a
+# volume that a node has now as `used`.
 # Only a provisioner replaces a volume that has the policy Delete.
 volumes_like() {
     local class size columns='{.spec.storageClassName}|{.spec.claimRef.namespace}/{.spec.claimRef.name}'
@@ -29,6 +30,7 @@ volumes_like() {
             { is_for_node = $2 ~ "^" ns "/data-cute-[0-9]+$"; use = "taken" }
             { is_recycled = $4 == "Recycle" || $4 == "Delete" && $6 != "" }
             $3 == "Available" && ($2 == "/" || is_for_node) { use = "free" }
+            $3 == "Bound" && is_for_node { print "used", $5 }
             $3 == "Bound" && is_for_node && is_recycled { use = "free" }
             bytes($7) < bytes(size) { use = "taken" }
             $2 == ns "/" spare { use = "spare" }
@@ -47,19 +49,51 @@ has_volume_beside_spare() {
     fi
 }
 
+# Filter a list of `volumes_like`: keep the volumes that can be mounted wherever one of the nodes' can.
+beside_used_volumes() {
+    awk '{ lines[NR] = $0; places[NR] = $2 }
+        $1 == "used" { is_used[$2] = 1 }
+        END { for (n = 1; n <= NR; n++) if (places[n] == "" || places[n] in is_used) print lines[n] }'
+}
+
+# Print the host names of the machines that the nodes' nodeSelector excludes.
+excluded_machines() {
+    local selector label
+    # shellcheck disable=SC2016  # variables of the template
+    selector=$(kubectl get statefulset cute --output \
+        'go-template={{range $key, $value := .spec.template.spec.nodeSelector}}{{$key}}!={{$value}} {{end}}') || return
+    for label in $selector; do
+        kubectl get nodes --selector "$label" \
+            --output 'jsonpath={range .items[*]}{.metadata.labels.kubernetes\.io/hostname} {end}' || return
+    done
+}
+
+# Print how many of the volumes on stdin the nodes could use, except on the machines $1.
+count_usable_volumes() {
+    local apart
+    apart=$(node_pod '{POD.affinity.podAntiAffinity.requiredDuringSchedulingIgnoredDuringExecution[*].topologyKey}')
+    awk -v apart="$apart" -v excluded=" $1 " '
+        !/^(free|later)/ { next }
+        !match($0, /hostname[^}]*"values":\["[^"]*"\]/) || /hostname.*hostname/ { count++; next }
+        { last = split(substr($0, RSTART, RLENGTH), words, "\""); machine = words[last - 1] }
+        index(excluded, " " machine " ") { next }
+        # Nodes that must run apart can use only one volume of each machine.
+        !(apart && seen[machine]++) { count++ }
+        END { print count + 0 }'
+}
+
 # Check the list $1 of `volumes_like`. A trial claim would use up one of these volumes.
 check_static_volumes() {
-    local needed apart free
+    local needed excluded free proven
     needed=$(listed_count)
-    apart=$(node_pod '{POD.affinity.podAntiAffinity.requiredDuringSchedulingIgnoredDuringExecution[*].topologyKey}')
-    # Nodes that must run apart can use only one of a machine's volumes.
-    free=$(awk -v apart="$apart" '
-        { is_on_one_machine = /hostname[^}]*"values":\["[^"]*"\]/ && !/hostname.*hostname/ }
-        /^(free|later)/ && !(apart && is_on_one_machine && seen[$2]++) { count++ }
-        END { print count + 0 }' <<<"$1")
+    excluded=$(excluded_machines) || excluded=
+    free=$(count_usable_volumes "$excluded" <<<"$1")
     ((free >= needed)) || refuse_placement "$needed nodes need new volumes, and $free would be available"
     has_volume_beside_spare "$1" ||
         refuse_placement "no volume for cute-0 would be available beside the spare one"
+    proven=$(beside_used_volumes <<<"$1" | count_usable_volumes "$excluded")
+    ((proven >= needed)) || echo "warning: $((needed - proven)) of the new volumes are where no node runs now." \
+        "Check that taints, affinity and free resources allow a node there." >&2
 }
 
 # Check the list $1 of `volumes_like` for a class that places volumes without regard to their pods.
@@ -124,7 +158,12 @@ check_placement() {
     *) [ -z "$volumes" ] || check_static_volumes "$volumes" ;;
     esac
     if has_room_after_deletion "$1" "$volumes"; then
-        try_mounting_unless_full "$1" || refuse_placement "$unreachable"
+        # The scheduler reports a full machine even if that could not mount the spare anyway.
+        if [ -z "$volumes" ] || grep -q ^spare < <(beside_used_volumes <<<"$volumes"); then
+            try_mounting_unless_full "$1" || refuse_placement "$unreachable"
+        else
+            try_mounting "$LONGEST_WAIT_S" "$1" || refuse_placement "$unreachable"
+        fi
         return
     fi
     # The spare may be where no node can run. This wait is short, because nothing is provisioned.
