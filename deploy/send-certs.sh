@@ -39,7 +39,8 @@ check_unchanged() {
 install() {
     local files=(node.toml ca.pem root-token "$id.pem" "$id-key.pem")
     check_files "${files[@]}"
-    grep -qF "/$id.pem" certs/node.toml || fail "nothing was copied: certs/node.toml is not for $id"
+    grep -Eq "^ *id *= *[\"']${id}[\"']" certs/node.toml ||
+        fail "nothing was copied: certs/node.toml is not for $id"
     check_ca
     check_unchanged ca.pem
     check_unchanged root-token

@@ -118,6 +118,10 @@ def check_certificates(
     shell("rm -r certs", "mv kept certs")
     assert "does not name n2.pem" in refusal(renew.replace("n1", "n2"))
     assert "is not for n1" in refusal(renew.replace("renew", "install"))
+    shell(
+        """printf 'id = "n1"\\ninsecure = true\\n' > certs/node.toml""",
+        renew.replace("renew", "install"),
+    )
     shell("mv certs/root-token kept")
     assert "differs from certs/root-token" in refusal(certificates, nodes)
     shell("mv kept certs/root-token", certificates, nodes)
