@@ -64,7 +64,8 @@ certManager:
   # The CA that signs them, with the keys tls.crt and tls.key.
   caSecretName: cute-ca
   # Or an issuer of your own, such as { kind: ClusterIssuer, name: internal }.
-  # Before you change either, add the new CA to ca.pem: nothing checks it, and nodes need it to start.
+  # Before you change either, add the new CA to ca.pem. Nodes need it to start, and nothing checks
+  # the CA of an issuer of your own.
   issuerRef: {}
   clusterDomain: cluster.local
   # Further host names for every node.
@@ -82,7 +83,10 @@ backup:
   verifySchedule: "0 4 * * 0"
   # Pause both schedules. `manage.sh job` still works.
   suspend: false
+  # In days or hours.
   keep: 30d
+  # A shorter `keep` deletes backups, so it is refused unless this is the installed value.
+  shortenedFrom: ""
   # Such as s3://backups/cute. Without one, backups go to the claim.
   bucket: ""
   # Choose a class that outlives the nodes' disks. Helm never deletes the claim.
@@ -96,7 +100,9 @@ backup:
 # Continuous archiving to the backups' location, which gets every byte appended within `keep`.
 archive:
   enabled: false
+  # As for backups.
   keep: 7d
+  shortenedFrom: ""
 
 # A copy of streams to Parquet files: see docs/history.md.
 history:

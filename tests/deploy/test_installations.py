@@ -14,6 +14,7 @@ from typing import Any
 
 import pytest
 
+from campaigns.deployment.life import shorten_certificates
 from support.api_server import PROGRAMS, api_server
 from support.machines import ROOT
 from support.manifests import pod_of
@@ -122,6 +123,25 @@ def test_the_old_ca_stays_until_cert_manager_has_reissued(clone: Clone, chain: s
     assert "certificate of cute-0" in clone.refusal(f"cp next/ca.pem secrets; {CHECK}")
 
 
+def test_cert_manager_gets_no_foreign_ca(clone: Clone) -> None:
+    create = "kubectl create secret tls cute-ca --cert {0}/ca.pem --key {0}/ca-key.pem"
+    clone.run(f"{INSTALL}; cute certs init other --node unused=localhost")
+    clone.run('sed -i "s/[.]default/.$ns/g" components/cert-manager/certificates.yaml')
+    clone.run(f"./manage.sh enable cert-manager; {create.format('other')}")
+    assert "Secret cute-ca" in clone.refusal(CHECK)
+    clone.run(f"kubectl delete secret cute-ca; {create.format('secrets')}; {CHECK}")
+
+
+def test_an_outdated_folder_of_secrets_is_noticed(clone: Clone) -> None:
+    clone.run(INSTALL)
+    assert "root token" not in clone.run(f"echo next >> secrets/root-token; {CHECK} 2>&1")
+    assert "root token" in clone.run(f"echo old > secrets/root-token; {CHECK} 2>&1")
+    folder = clone.folder / "secrets"
+    shorten_certificates([folder / "cute-1.pem"], folder / "ca-key.pem", life_s=-1)
+    assert "cute-1.pem has expired" in clone.refusal(CHECK)
+    clone.run(f"kubectl apply --kustomize .; {CHECK}")  # a repair after the expiry
+
+
 def test_without_openssl_only_the_ca_is_compared(clone: Clone) -> None:
     programs = "bash cat cute dirname grep kubectl paste sed tr"
     clone.run(f"{INSTALL}; mkdir bin; ln -s $(command -v {programs}) bin")
@@ -146,6 +166,14 @@ def test_a_renewal_keeps_all_names(clone: Clone) -> None:
     clone.run(f"CLUSTER_DOMAIN=example.net {CERTS}; {CERTS}")
     names = clone.run("openssl x509 -in secrets/cute-0.pem -noout -text")
     assert all(name in names for name in ("example.org", "example.net", "192.0.2.1", "2001:DB8"))
+
+
+def test_a_new_pod_gets_the_names_that_others_share(clone: Clone) -> None:
+    clone.run("cute certs init secrets --node cute-0=first.example.org")
+    clone.run(f"CLUSTER_DOMAIN=example.net {CERTS}; ./manage.sh certs $ns cute-3")
+    names = clone.run("openssl x509 -in secrets/cute-3.pem -noout -text")
+    assert "svc.example.net" in names
+    assert "first.example.org" not in names
 
 
 def test_volumes_stand_for_members_that_do_not_respond(clone: Clone) -> None:
@@ -176,9 +204,23 @@ def test_only_a_renewal_replaces_secrets_and_it_keeps_the_ca(clone: Clone) -> No
     assert "ca-key.pem" not in before
     clone.run("./manage.sh secrets")
     assert contents() == before
+    assert "expected host names" in clone.refusal("./manage.sh renew --namespace other")
     clone.run("./manage.sh renew logs.example.org")
     changed = {key for key, value in contents().items() if value != before[key]}
     assert changed == {key for key in before if key.startswith("cute-")}
+
+
+def test_running_nodes_get_no_new_root_token(clone: Clone) -> None:
+    ready = "status: {replicas: 3, readyReplicas: 3}"
+    clone.run(f"{HELM_INSTALL}; kubectl patch sts cute --subresource status --patch '{ready}'")
+    clone.run("kubectl delete secret cute-secrets")
+    assert "restore the Secret cute-secrets" in clone.refusal("./manage.sh secrets")
+
+
+def test_a_reinstallation_keeps_the_retention(clone: Clone) -> None:
+    clone.run(f"{HELM_INSTALL} --set backup.keep=365d; helm uninstall cute")
+    assert "backup.keep was 365d" in clone.refusal(HELM_INSTALL)
+    clone.run(f"{HELM_INSTALL} --set backup.shortenedFrom=365d")
 
 
 def test_helm_deletes_no_claim(clone: Clone) -> None:
@@ -200,8 +242,9 @@ def test_helm_refuses_other_storage_an_older_chart_and_fewer_pods(clone: Clone) 
     clone.add_claim("data-cute-4")
     clone.run("kubectl delete statefulset cute")  # as when enlarging the volumes
     assert "update the chart" in clone.refusal(UPGRADE)
-    assert "data-cute-4" in clone.refusal(f"helm uninstall cute; {HELM_INSTALL}")
-    clone.run(f"{HELM_INSTALL} --set nodes=5")
+    assert "update the chart" in clone.refusal(f"helm uninstall cute; {HELM_INSTALL}")
+    assert "data-cute-4" in clone.refusal(f"{HELM_INSTALL} --set image.tag=next")
+    clone.run(f"{HELM_INSTALL} --set nodes=5,image.tag=next")
 
 
 def test_helm_can_grow_after_the_pods_were_stopped(clone: Clone) -> None:
@@ -329,3 +372,10 @@ def test_static_volumes_must_suffice_for_a_restore(clone: Clone) -> None:
     assert "beside the spare" in clone.refusal(check)
     add_volume("m1")
     clone.run(check)
+    for machine, pool in (("m3", "logs"), ("m4", "other")):
+        metadata = {"name": machine, "labels": {"kubernetes.io/hostname": machine, "pool": pool}}
+        manifest = json.dumps({"apiVersion": "v1", "kind": "Node", "metadata": metadata})
+        clone.run(f"kubectl create --filename - <<<'{manifest}'")
+    select = "kubectl patch sts cute -p 'spec: {template: {spec: {nodeSelector: {pool: %s}}}}'"
+    clone.run(f"{select % 'logs'}; {check}")
+    assert "2 would be available" in clone.refusal(f"{select % 'none'}; {check}")

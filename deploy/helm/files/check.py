@@ -41,6 +41,8 @@ class Revision:
     has_cert_manager: bool
     token_file: Path = Path("/secrets/root-token")
     certificates: Path = Path("/certificates")
+    issuer_file: Path = Path("/issuer/tls.crt")
+    """The certificate with which cert-manager signs, unless it has an issuer of the user's."""
 
 
 @dataclass(frozen=True)
@@ -85,6 +87,10 @@ def check_secrets(revision: Revision) -> None:
             raise Mismatch(f"the Secrets of this revision have no {path.name}")
     domain = f"cute-nodes.{revision.namespace}.svc"
     authorities = x509.load_pem_x509_certificates((revision.certificates / "ca.pem").read_bytes())
+    if revision.issuer_file.exists():
+        chain = x509.load_pem_x509_certificates(revision.issuer_file.read_bytes())
+        if chain[0] not in authorities and not has_issuer(chain, authorities):
+            raise Mismatch("cert-manager would sign with a CA that is not in ca.pem")
     for path in certificates:
         chain = x509.load_pem_x509_certificates(path.read_bytes())
         if not has_issuer(chain, authorities):
@@ -119,17 +125,40 @@ def check(revision: Revision, addresses: Sequence[str], installed_pods: int) -> 
         )
 
 
+def hours_of(age: str) -> int:
+    return int(age[:-1]) * {"h": 1, "d": 24}[age[-1]]
+
+
+def check_retention(name: str, installed: str, keep: str, shortened_from: str) -> None:
+    """Raise Mismatch if the value `name`.keep would shrink, unless the user has confirmed that."""
+    if installed and hours_of(keep) < hours_of(installed) and shortened_from != installed:
+        raise Mismatch(
+            f"{name}.keep would change from {installed} to {keep}, which deletes older backups."
+            f" If you intend that, upgrade with {name}.shortenedFrom={installed}"
+        )
+
+
+def installed_value(name: str) -> str:
+    """Return a key of the ConfigMap cute-installed; empty before the first installation."""
+    path = Path("/installed", name)
+    return path.read_text() if path.exists() else ""
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--nodes", type=int, required=True)
     parser.add_argument("--namespace", required=True)
     parser.add_argument("--cert-manager", action="store_true")
+    parser.add_argument(
+        "--keep", nargs=3, action="append", metavar=("NAME", "AGE", "SHORTENED_FROM"), default=[]
+    )
     options = parser.parse_args()
     revision = Revision(PODS[: options.nodes], options.namespace, options.cert_manager)
-    installed = Path("/installed/nodes")
-    installed_pods = int(installed.read_text()) if installed.exists() else 0
+    installed_pods = int(installed_value("nodes") or 0)
     addresses = [f"{pod}.cute-nodes:8101" for pod in PODS[: installed_pods or len(PODS)]]
     try:
+        for name, keep, shortened_from in options.keep:
+            check_retention(name, installed_value(f"{name}.keep"), keep, shortened_from)
         check(revision, addresses, installed_pods)
     except Mismatch as error:
         sys.exit(f'Nothing was changed: {error}. See "If Helm refuses" in deploy/helm.md.')

@@ -1,13 +1,18 @@
-# A hook runs before this object changes, so it reads the installed revision's number here.
+# A hook runs before this object changes, so it reads the installed revision's values here.
+# They still describe the volumes after an uninstallation.
 apiVersion: v1
 kind: ConfigMap
 metadata:
   name: cute-installed
   {{- include "cute.metadata" . | nindent 2 }}
+  annotations: { helm.sh/resource-policy: keep }
 data:
+  backup.keep: {{ quote .Values.backup.keep }}
+  archive.keep: {{ quote .Values.archive.keep }}
   nodes: {{ quote .Values.nodes }}
   version: {{ quote .Chart.AppVersion }}
 ---
+{{- $hasOwnIssuer := and .Values.certManager.enabled (not .Values.certManager.issuerRef) }}
 # A rollback renders nothing, and runs the hook that was stored with its target. So every revision
 # has this Job, which compares that revision with the running cluster.
 apiVersion: batch/v1
@@ -42,6 +47,12 @@ spec:
           args:
             - --nodes={{ .Values.nodes }}
             - --namespace={{ .Release.Namespace }}
+            {{- range $name, $values := pick .Values "backup" "archive" }}
+            - --keep
+            - {{ $name }}
+            - {{ quote $values.keep }}
+            - {{ $values.shortenedFrom | default "" | quote }}
+            {{- end }}
             {{- if .Values.certManager.enabled }}
             - --cert-manager
             {{- end }}
@@ -50,6 +61,9 @@ spec:
             - { name: installed, mountPath: /installed, readOnly: true }
             - { name: secrets, mountPath: /secrets, readOnly: true }
             - { name: certificates, mountPath: /certificates, readOnly: true }
+            {{- if $hasOwnIssuer }}
+            - { name: issuer, mountPath: /issuer, readOnly: true }
+            {{- end }}
       # All are optional: Argo CD also runs the hook before the first installation.
       volumes:
         - name: installed
@@ -70,3 +84,11 @@ spec:
               {{- range until (int .Values.nodes) }}
               - { key: cute-{{ . }}.pem, path: cute-{{ . }}.pem }
               {{- end }}
+        {{- if $hasOwnIssuer }}
+        - name: issuer
+          secret:
+            secretName: {{ quote .Values.certManager.caSecretName }}
+            optional: true
+            defaultMode: 0440
+            items: [{ key: tls.crt, path: tls.crt }]
+        {{- end }}

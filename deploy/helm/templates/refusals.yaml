@@ -15,7 +15,8 @@
 {{- end }}
 
 {{- /* The image's tag follows the chart, so an outdated clone would downgrade the nodes. */}}
-{{- $version := lookup "v1" "ConfigMap" .Release.Namespace "cute-installed" | dig "data" "version" .Chart.AppVersion }}
+{{- $record := lookup "v1" "ConfigMap" .Release.Namespace "cute-installed" }}
+{{- $version := dig "data" "version" .Chart.AppVersion $record }}
 {{- if and (not .Values.image.tag) (gt ((semver $version).Compare (semver .Chart.AppVersion)) 0) }}
 {{- fail (printf "this chart is for %s, but %s is installed: update the chart, or set image.tag" .Chart.AppVersion $version) }}
 {{- end }}
@@ -25,6 +26,16 @@
 {{- range untilStep (int .Values.nodes) 5 1 }}
 {{- if lookup "v1" "PersistentVolumeClaim" $.Release.Namespace (printf "data-cute-%d" .) }}
 {{- fail (printf "the claim data-cute-%d would have no pod: set nodes=5, or delete the claim if its member was removed" .) }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{- /* An installation runs no hook, and its first backup would prune those that remain. */}}
+{{- if .Release.IsInstall }}
+{{- range $name, $values := pick .Values "backup" "archive" }}
+{{- $kept := dig "data" (print $name ".keep") $values.keep $record }}
+{{- if not (has $kept (list $values.keep $values.shortenedFrom)) }}
+{{- fail (printf "%s.keep was %s before the uninstallation: install with the saved values, or set %s.shortenedFrom=%s" $name $kept $name $kept) }}
 {{- end }}
 {{- end }}
 {{- end }}

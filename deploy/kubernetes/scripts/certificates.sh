@@ -40,21 +40,39 @@ has_other_issuer() {
     grep -Eq 'unable to get local issuer|signature failure|self.signed certificate' <<<"$result"
 }
 
+# Succeed if $1 is a certificate that has not expired.
+is_current() {
+    openssl x509 -noout -checkend 0 <<<"$1" &>/dev/null
+}
+
+# Print the hosts that the first two pods' certificates in the folder $1 have in common.
+shared_hosts() {
+    local first second
+    if has_openssl && [ -s "$1/cute-0.pem" ] && [ -s "$1/cute-1.pem" ]; then
+        first=$(hosts_of "$(<"$1/cute-0.pem")")
+        second=$(hosts_of "$(<"$1/cute-1.pem")")
+        grep -Fx -e "$first" <<<"$second" || true
+    fi
+}
+
 # Succeed if the hosts $1 name pods in some namespace, but none in the namespace $2.
 are_for_other_namespace() {
     [[ $1 == *.cute-nodes.*.svc* && $1 != *".cute-nodes.$2.svc"* ]]
 }
 
 # Issue certificates in the folder $1 for the namespace $2, the further hosts $3, and the pods that
-# follow. Each keeps its earlier hosts, unless those were for another namespace.
+# follow. Each keeps its earlier hosts, and a new pod gets those that the others share, unless they
+# were for another namespace.
 issue_certificates() {
     local folder=$1 ns=$2 pod kept hosts options=()
     local shared="cute,cute.$ns,cute.$ns.svc,cute.$ns.svc.${CLUSTER_DOMAIN:-cluster.local},localhost"
     for pod in "${@:4}"; do
-        kept=
         if [ -s "$folder/$pod.pem" ]; then
             kept=$(hosts_of "$(<"$folder/$pod.pem")") ||
                 echo "warning: openssl cannot read the old $pod.pem, so its further host names are not kept" >&2
+        else
+            kept=$(shared_hosts "$folder")
+            grep -Fxq "cute.$ns.svc" <<<"$kept" || kept=
         fi
         if are_for_other_namespace "$kept" "$ns"; then
             kept=

@@ -52,6 +52,38 @@ check_secrets_folder() {
     fi
 }
 
+# Check that the certificate $2 of the pod $1 has not expired, unless the installed one has too.
+check_expiry() {
+    local own issued
+    ! is_current "$2" || return 0
+    own=$(installed_file certificates "$1.pem")
+    issued=$(secret_value "$1-tls" tls.crt) || issued=
+    if is_current "$own" || is_current "$issued"; then
+        refuse "secrets/$1.pem has expired, and would replace a valid certificate." \
+            "Use the installation's newest folder secrets and its options, or renew the certificates."
+    fi
+}
+
+# Check that cert-manager would sign with one of the CAs $2, by the objects $1.
+check_issuer() {
+    local name issuer
+    name=$(rendered "$1" Issuer/cute '{{with .spec.ca}}{{.secretName}}{{end}}')
+    [ -n "$name" ] || return 0
+    issuer=$(secret_value "$name" tls.crt) || return 0  # applying needs no access to it
+    if [ -n "$issuer" ] && ! share_a_ca "$issuer" "$2" && has_other_issuer "$issuer" "$2"; then
+        refuse "cert-manager would sign with the Secret $name, whose CA is not in secrets/ca.pem."
+    fi
+}
+
+# Replacing the root token in one step is allowed, because it may have leaked.
+warn_of_other_token() {
+    local installed
+    installed=$(installed_file secrets root-token | grep .) || return 0
+    if [ -s secrets/root-token ] && ! share_a_line "$installed" "$(<secrets/root-token)"; then
+        echo "warning: secrets/root-token lacks the installed root token, which will stop working" >&2
+    fi
+}
+
 # Check the certificates of $2 pods in the objects $1, for the namespace $3.
 check_certificates() {
     local ca requested hosts number certificate
@@ -64,6 +96,7 @@ check_certificates() {
         echo "warning: without openssl, the certificates' names and issuers are not checked" >&2
         return
     fi
+    check_issuer "$1" "$ca"
     for ((number = 0; number < $2; number++)); do
         if [[ $requested == *.cute-nodes* ]]; then  # from cert-manager
             certificate=$(secret_value "cute-$number-tls" tls.crt) || continue  # applying needs no access to it
@@ -72,6 +105,7 @@ check_certificates() {
             [ -n "$certificate" ] || continue  # a patch may rename the files
             hosts=$(hosts_of "$certificate") || refuse "secrets/cute-$number.pem is not a certificate."
             check_hosts "$hosts" "$3"
+            check_expiry "cute-$number" "$certificate"
         fi
         if has_other_issuer "$certificate" "$ca"; then
             refuse "no CA in secrets/ca.pem has signed the certificate of cute-$number."
@@ -120,4 +154,5 @@ check() {
     replicas=$(rendered "$objects" StatefulSet/cute '{{with .spec.replicas}}{{.}}{{end}}')
     check_certificates "$objects" "${replicas:-0}" "$ns"
     check_members "${replicas:-0}"
+    warn_of_other_token
 }

@@ -46,11 +46,17 @@ open_workspace() {
     [ -s "$workspace/ca.pem" ] || rm "$workspace/ca.pem" "$workspace/ca-key.pem"
 }
 
+# Fail if running nodes depend on the $1 that was in the lost Secret $2.
+refuse_replacement() {
+    [ -z "$(statefulset .status.readyReplicas --ignore-not-found)" ] ||
+        fail "nodes are running, and a new $1 would lock out their clients: restore the Secret $2"
+}
+
 create_certificates() {
-    local is_ca_new=true
-    [ ! -e "$workspace/ca.pem" ] || is_ca_new=false
-    if $is_ca_new && [ -n "$(statefulset .status.readyReplicas --ignore-not-found)" ]; then
-        fail "nodes are running, and a new CA would lock out their clients: restore the Secret cute-ca"
+    local is_ca_new=false
+    if [ ! -e "$workspace/ca.pem" ]; then
+        refuse_replacement CA cute-ca
+        is_ca_new=true
     fi
     issue_certificates "$workspace" "$(current_namespace)" "" "${ALL_PODS[@]}" >/dev/null
     if $is_ca_new; then
@@ -76,6 +82,7 @@ secrets() {
     if [ -n "$value" ]; then
         echo "secret/${name:-cute-secrets} unchanged"
     else
+        refuse_replacement "root token" "${name:-cute-secrets}"
         openssl rand -hex 32 >"$workspace/root-token"
         kubectl create secret generic "${name:-cute-secrets}" --from-file "$workspace/root-token"
     fi
@@ -83,6 +90,7 @@ secrets() {
 
 renew() {
     local name trusted pod
+    [[ " $*" != *" -"* ]] || fail "expected host names, got: $*. This command uses kubectl's current namespace."
     refuse_kustomize
     name=$(mounted_secret certificates)
     [ -n "$name" ] || [ -z "$(installation_kind)" ] || fail "cert-manager renews these certificates"

@@ -99,9 +99,13 @@ class Helm(Kubernetes):
         self.terminal.run(f"helm rollback cute {with_five}")
 
     def reboot(self) -> None:
-        """An upgrade and a rollback pass while no node responds."""
+        """An upgrade and a rollback pass while no node responds, unless they delete backups."""
         self._power_off(*PODS)
-        self.terminal.run(f"{self.apply} --set backup.keep=31d; helm rollback cute")
+        self.terminal.run(f"{self.apply} --set backup.suspend=true; helm rollback cute")
+        shorten = f"{self.apply} --set backup.keep=7d"
+        assert "cute-check" in self._refusal(shorten)
+        assert "from 30d to 7d" in self.terminal.run("kubectl logs job/cute-check")
+        self.terminal.run(f"{shorten},backup.shortenedFrom=30d")
         self._power_on()
 
     def _revision(self) -> int:

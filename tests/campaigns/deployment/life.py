@@ -245,8 +245,8 @@ class Deployment(ABC):
         return [x509.load_pem_x509_certificate(pem.encode()).not_valid_after_utc for pem in pems]
 
 
-def shorten_certificates(paths: list[Path], ca_key: Path) -> None:
-    """Sign the certificates again, so that they expire in `SHORT_LIFE_S`."""
+def shorten_certificates(paths: list[Path], ca_key: Path, life_s: float = SHORT_LIFE_S) -> None:
+    """Sign the certificates again, so that they expire in `life_s`."""
     key: Any = serialization.load_pem_private_key(ca_key.read_bytes(), None)
     for path in paths:
         old = x509.load_pem_x509_certificate(path.read_bytes())
@@ -257,7 +257,7 @@ def shorten_certificates(paths: list[Path], ca_key: Path) -> None:
             .public_key(old.public_key())
             .serial_number(x509.random_serial_number())
             .not_valid_before(old.not_valid_before_utc)
-            .not_valid_after(datetime.now(UTC) + timedelta(seconds=SHORT_LIFE_S))
+            .not_valid_after(datetime.now(UTC) + timedelta(seconds=life_s))
         )
         for extension in old.extensions:
             builder = builder.add_extension(extension.value, extension.critical)
