@@ -26,6 +26,7 @@ create*metadata.name}) cat > /dev/null; echo spare ;;
 "get job/"*) echo Complete ;;
 "get pods"*status.phase*) echo "Pending/$MACHINE" ;;
 "get pods"*message*) echo "$REASON" ;;
+"get pods"*metadata.name*) echo cute-0 cute-1 cute-2 ;;
 "get pods"*) echo "$NODE_MACHINES" ;;
 "get statefulset"*nodeSelector*) echo "nodeSelector: $NODE_SELECTOR" ;;
 "get cronjob"*nodeSelector*) echo "nodeSelector: $BACKUP_SELECTOR" ;;
@@ -96,6 +97,12 @@ SUCCESSES = {
     "unreadable CronJob": {"FAILING": "get cronjob*"},
     "failing watch": {"FAILING": "wait *"},
     "full machines": {"LATE_JOBS": "2", "REASON": "3 Too many pods", "WAIT_S": "400"},
+    "full machines, and old volumes of another class": {
+        "LATE_JOBS": "2",
+        "REASON": "3 Too many pods",
+        "WAIT_S": "400",
+        "VOLUMES": "old" + volume("data-cute-0", "m0") + volume("spare", "m0") + volume(None, "m0"),
+    },
     "backups elsewhere": {
         "LATE_JOBS": "1",
         "DELAY_S": NEVER,
@@ -120,6 +127,11 @@ REFUSALS = {
         "LATE_JOBS": "2",
         "REASON": "3 Insufficient cpu",
         "VOLUMES": volumes(spare_on="m3") + volume(None, "m3"),
+    },
+    "full machines, and the spare beside a leftover volume": {
+        "LATE_JOBS": "2",
+        "REASON": "3 Insufficient cpu",
+        "VOLUMES": volumes(spare_on="m3") + volume("data-cute-3", "m3"),
     },
     "static volumes of one machine": {
         "ANNOTATIONS": "",

@@ -11,26 +11,27 @@ claim_field() {
 
 # Print a line for each volume in the class of the claim $1: its use, and its node affinity if any.
 # The use is `spare` for that claim's, `free` if a node can have it once the nodes' claims are deleted,
-# or else `taken`. A spare that a node can have after the copy is also listed as `later`, and a
-# volume that a node has now as `used`.
+# or else `taken`. A spare that a node can have after the copy is also listed as `later`, and the
+# volume of each node that has a machine as `used`, whatever its class.
 # Only a provisioner replaces a volume that has the policy Delete.
 volumes_like() {
-    local class size columns='{.spec.storageClassName}|{.spec.claimRef.namespace}/{.spec.claimRef.name}'
+    local class size placed columns='{.spec.storageClassName}|{.spec.claimRef.namespace}/{.spec.claimRef.name}'
     columns+='|{.status.phase}|{.spec.persistentVolumeReclaimPolicy}|{.spec.nodeAffinity}'
     columns+='|{.metadata.annotations.pv\.kubernetes\.io/provisioned-by}|{.spec.capacity.storage}'
     size=$(claim_field "$1" .spec.resources.requests.storage) || return
     class=$(claim_field "$1" .spec.storageClassName) || return
+    placed=$(kubectl get pods --selector app=cute --output 'jsonpath={.items[?(@.spec.nodeName)].metadata.name}') || placed=
     kubectl get pv --output "jsonpath={range .items[*]}$columns{\"\\n\"}{end}" |
-        awk -F '|' -v class="$class" -v ns="$(current_namespace)" -v spare="$1" -v size="$size" '
+        awk -F '|' -v class="$class" -v ns="$(current_namespace)" -v spare="$1" -v size="$size" -v placed=" $placed " '
             function bytes(quantity) {
                 if (!match(quantity, /[kKMGTP]/)) return quantity + 0
                 return quantity * (quantity ~ /i/ ? 1024 : 1000) ^ index("KMGTP", toupper(substr(quantity, RSTART, 1)))
             }
-            $1 != class { next }
             { is_for_node = $2 ~ "^" ns "/data-cute-[0-9]+$"; use = "taken" }
+            $3 == "Bound" && is_for_node && index(placed, " " substr($2, length(ns "/data-") + 1) " ") { print "used", $5 }
+            $1 != class { next }
             { is_recycled = $4 == "Recycle" || $4 == "Delete" && $6 != "" }
             $3 == "Available" && ($2 == "/" || is_for_node) { use = "free" }
-            $3 == "Bound" && is_for_node { print "used", $5 }
             $3 == "Bound" && is_for_node && is_recycled { use = "free" }
             bytes($7) < bytes(size) { use = "taken" }
             $2 == ns "/" spare { use = "spare" }
@@ -98,7 +99,7 @@ check_static_volumes() {
 
 # Check the list $1 of `volumes_like` for a class that places volumes without regard to their pods.
 check_immediate_volumes() {
-    (($(cut -d ' ' -f 2- <<<"$1" | sort -u | grep -c .) <= 1)) ||
+    (($(grep -v ^used <<<"$1" | cut -d ' ' -f 2- | sort -u | grep -c .) <= 1)) ||
         refuse_placement "the storage class has several zones or machines, and lacks WaitForFirstConsumer"
 }
 
