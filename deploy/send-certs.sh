@@ -39,8 +39,9 @@ check_unchanged() {
 install() {
     local files=(node.toml ca.pem root-token "$id.pem" "$id-key.pem")
     check_files "${files[@]}"
-    grep -Eq "^ *id *= *[\"']${id}[\"']" certs/node.toml ||
-        fail "nothing was copied: certs/node.toml is not for $id"
+    local mark="[\"']${id}[\"']"  # without TLS, only the setting `id` names the node
+    ! grep -q '^[[:space:]]*tls_cert' certs/node.toml || mark="/$id.pem"
+    grep -q "$mark" certs/node.toml || fail "nothing was copied: certs/node.toml is not for $id"
     check_ca
     check_unchanged ca.pem
     check_unchanged root-token
