@@ -83,10 +83,8 @@ backup:
   verifySchedule: "0 4 * * 0"
   # Pause both schedules. `manage.sh job` still works.
   suspend: false
-  # In days or hours.
+  # In days, or `forever`. To shorten it, first run `manage.sh allow-shorter-keep`.
   keep: 30d
-  # A shorter `keep` deletes backups, so it is refused unless this is the installed value.
-  shortenedFrom: ""
   # Such as s3://backups/cute. Without one, backups go to the claim.
   bucket: ""
   # Choose a class that outlives the nodes' disks. Helm never deletes the claim.
@@ -100,9 +98,8 @@ backup:
 # Continuous archiving to the backups' location, which gets every byte appended within `keep`.
 archive:
   enabled: false
-  # As for backups.
+  # In days or hours. Shortening it needs the same command.
   keep: 7d
-  shortenedFrom: ""
 
 # A copy of streams to Parquet files: see docs/history.md.
 history:

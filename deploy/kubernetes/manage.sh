@@ -17,6 +17,7 @@ For Helm:
   renew [HOST...]                renew the certificates in their Secret, and add these names
   add-token                      add a second root token, and restart the pods
   drop-token                     remove the first of two root tokens, and restart the pods
+  allow-shorter-keep             let the next revision keep backups for a shorter time
 For Kustomize:
   certs NAMESPACE POD...         create or renew certificates in the folder secrets
   enable|disable NAME...         switch options in kustomization.yaml
@@ -43,7 +44,7 @@ certs:[12] | enable:1 | disable:1 | job:1 | offline:[12] | restore:1) fail "miss
 enable:*) enable_options "${@:2}" ;;
 disable:*) disable_options "${@:2}" ;;
 cute:*) cute_in statefulset/cute "${@:2}" ;;
-start:1 | can-update:1 | secrets:1 | add-token:1 | drop-token:1 | check:1) "${1/-/_}" ;;
+start:1 | can-update:1 | secrets:1 | add-token:1 | drop-token:1 | allow-shorter-keep:1 | check:1) "${1//-/_}" ;;
 certs:* | claims:* | job:* | offline:* | renew:* | update:* | restore:*) "$@" ;;
 *) fail "$usage" ;;
 esac

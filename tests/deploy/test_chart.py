@@ -181,7 +181,7 @@ def test_numbers_keep_their_digits() -> None:
         ({"replicas": 5}, "replicas"),
         ({"storage": {"size": "20GB"}}, "size"),
         ({"backup": {"bucket": "/tmp/backups"}}, "bucket"),
-        ({"backup": {"keep": "1y"}}, "keep"),
+        ({"backup": {"keep": "12h"}}, "keep"),
         ({"settings": {"data": "/tmp"}}, "settings.data"),
     ],
 )

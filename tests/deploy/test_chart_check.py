@@ -5,7 +5,6 @@ from __future__ import annotations
 import runpy
 import subprocess
 from collections.abc import Iterator
-from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
@@ -94,25 +93,17 @@ def test_secrets_may_be_missing_only_before_the_installation(
 def test_cert_manager_must_sign_with_a_trusted_ca(tmp_path: Path, installed: Any) -> None:
     revision = replace(installed, has_cert_manager=True)
     hook.check_secrets(replace(revision, issuer_file=installed.certificates / "ca.pem"))
+    revision = replace(revision, issuer_file=tmp_path / "ca.pem")
+    with pytest.raises(hook.Mismatch, match="caSecretName"):
+        hook.check_secrets(revision)
     write_files(tmp_path, Authority.new().files)
     with pytest.raises(hook.Mismatch, match="cert-manager"):
-        hook.check_secrets(replace(revision, issuer_file=tmp_path / "ca.pem"))
+        hook.check_secrets(revision)
 
 
-@pytest.mark.parametrize(
-    ("keep", "shortened_from", "is_refused"),
-    [
-        ("30d", "", False),
-        ("720h", "", False),
-        ("100d", "", False),
-        ("7d", "30d", False),
-        ("7d", "", True),
-        ("48h", "", True),
-        ("7d", "365d", True),
-    ],
-)
-def test_a_shorter_retention_needs_confirmation(
-    keep: str, shortened_from: str, is_refused: bool
-) -> None:
-    with pytest.raises(hook.Mismatch, match="shortenedFrom=30d") if is_refused else nullcontext():
-        hook.check_retention("backup", "30d", keep, shortened_from)
+@pytest.mark.parametrize(("shorter", "longer"), [("7d", "30d"), ("47h", "2d"), ("365d", "forever")])
+def test_a_shorter_retention_needs_permission(shorter: str, longer: str) -> None:
+    for installed, keep in ((shorter, longer), (longer, longer), ("", shorter)):
+        hook.check_retention("backup.keep", installed, keep)
+    with pytest.raises(hook.Mismatch, match=f"from {longer} to {shorter}"):
+        hook.check_retention("backup.keep", longer, shorter)

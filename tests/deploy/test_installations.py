@@ -220,7 +220,8 @@ def test_running_nodes_get_no_new_root_token(clone: Clone) -> None:
 def test_a_reinstallation_keeps_the_retention(clone: Clone) -> None:
     clone.run(f"{HELM_INSTALL} --set backup.keep=365d; helm uninstall cute")
     assert "backup.keep was 365d" in clone.refusal(HELM_INSTALL)
-    clone.run(f"{HELM_INSTALL} --set backup.shortenedFrom=365d")
+    clone.run(f"./manage.sh allow-shorter-keep; {HELM_INSTALL}; helm uninstall cute")
+    assert "backup.keep was 30d" in clone.refusal(f"{HELM_INSTALL} --set backup.keep=7d")
 
 
 def test_helm_deletes_no_claim(clone: Clone) -> None:

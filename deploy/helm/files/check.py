@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import math
 import ssl
 import sys
 from collections.abc import Sequence
@@ -41,7 +42,7 @@ class Revision:
     has_cert_manager: bool
     token_file: Path = Path("/secrets/root-token")
     certificates: Path = Path("/certificates")
-    issuer_file: Path = Path("/issuer/tls.crt")
+    issuer_file: Path | None = None
     """The certificate with which cert-manager signs, unless it has an issuer of the user's."""
 
 
@@ -87,7 +88,9 @@ def check_secrets(revision: Revision) -> None:
             raise Mismatch(f"the Secrets of this revision have no {path.name}")
     domain = f"cute-nodes.{revision.namespace}.svc"
     authorities = x509.load_pem_x509_certificates((revision.certificates / "ca.pem").read_bytes())
-    if revision.issuer_file.exists():
+    if revision.issuer_file is not None:
+        if not revision.issuer_file.exists():
+            raise Mismatch("the Secret certManager.caSecretName has no tls.crt")
         chain = x509.load_pem_x509_certificates(revision.issuer_file.read_bytes())
         if chain[0] not in authorities and not has_issuer(chain, authorities):
             raise Mismatch("cert-manager would sign with a CA that is not in ca.pem")
@@ -125,16 +128,16 @@ def check(revision: Revision, addresses: Sequence[str], installed_pods: int) -> 
         )
 
 
-def hours_of(age: str) -> int:
-    return int(age[:-1]) * {"h": 1, "d": 24}[age[-1]]
+def hours_of(age: str) -> float:
+    return math.inf if age == "forever" else int(age[:-1]) * {"h": 1, "d": 24}[age[-1]]
 
 
-def check_retention(name: str, installed: str, keep: str, shortened_from: str) -> None:
-    """Raise Mismatch if the value `name`.keep would shrink, unless the user has confirmed that."""
-    if installed and hours_of(keep) < hours_of(installed) and shortened_from != installed:
+def check_retention(name: str, installed: str, keep: str) -> None:
+    """Raise Mismatch if the value `name` would shrink. `installed` is empty if that is allowed."""
+    if installed and hours_of(keep) < hours_of(installed):
         raise Mismatch(
-            f"{name}.keep would change from {installed} to {keep}, which deletes older backups."
-            f" If you intend that, upgrade with {name}.shortenedFrom={installed}"
+            f"{name} would change from {installed} to {keep}, which deletes older backups."
+            " If you intend that, run `./manage.sh allow-shorter-keep`, and repeat the command"
         )
 
 
@@ -149,16 +152,17 @@ def main() -> None:
     parser.add_argument("--nodes", type=int, required=True)
     parser.add_argument("--namespace", required=True)
     parser.add_argument("--cert-manager", action="store_true")
-    parser.add_argument(
-        "--keep", nargs=3, action="append", metavar=("NAME", "AGE", "SHORTENED_FROM"), default=[]
-    )
+    parser.add_argument("--issuer", type=Path)
+    parser.add_argument("--keep", nargs=2, action="append", metavar=("NAME", "AGE"), default=[])
     options = parser.parse_args()
-    revision = Revision(PODS[: options.nodes], options.namespace, options.cert_manager)
+    revision = Revision(
+        PODS[: options.nodes], options.namespace, options.cert_manager, issuer_file=options.issuer
+    )
     installed_pods = int(installed_value("nodes") or 0)
     addresses = [f"{pod}.cute-nodes:8101" for pod in PODS[: installed_pods or len(PODS)]]
     try:
-        for name, keep, shortened_from in options.keep:
-            check_retention(name, installed_value(f"{name}.keep"), keep, shortened_from)
+        for name, keep in options.keep:
+            check_retention(name, installed_value(name), keep)
         check(revision, addresses, installed_pods)
     except Mismatch as error:
         sys.exit(f'Nothing was changed: {error}. See "If Helm refuses" in deploy/helm.md.')

@@ -49,9 +49,11 @@ spec:
             - --namespace={{ .Release.Namespace }}
             {{- range $name, $values := pick .Values "backup" "archive" }}
             - --keep
-            - {{ $name }}
+            - {{ $name }}.keep
             - {{ quote $values.keep }}
-            - {{ $values.shortenedFrom | default "" | quote }}
+            {{- end }}
+            {{- if $hasOwnIssuer }}
+            - --issuer=/issuer/tls.crt
             {{- end }}
             {{- if .Values.certManager.enabled }}
             - --cert-manager

@@ -34,8 +34,8 @@
 {{- if .Release.IsInstall }}
 {{- range $name, $values := pick .Values "backup" "archive" }}
 {{- $kept := dig "data" (print $name ".keep") $values.keep $record }}
-{{- if not (has $kept (list $values.keep $values.shortenedFrom)) }}
-{{- fail (printf "%s.keep was %s before the uninstallation: install with the saved values, or set %s.shortenedFrom=%s" $name $kept $name $kept) }}
+{{- if ne $kept $values.keep }}
+{{- fail (printf "%s.keep was %s before the uninstallation: install with the saved values, or first run `./manage.sh allow-shorter-keep`" $name $kept) }}
 {{- end }}
 {{- end }}
 {{- end }}

@@ -114,3 +114,8 @@ start() {
     replicas=$(listed_count) || fail "this namespace has no StatefulSet cute"
     scale "$replicas"
 }
+
+# The chart compares its retention with these keys, and the next revision writes them again.
+allow_shorter_keep() {
+    kubectl patch configmap cute-installed --type merge --patch 'data: {backup.keep: null, archive.keep: null}'
+}

@@ -105,7 +105,7 @@ class Helm(Kubernetes):
         shorten = f"{self.apply} --set backup.keep=7d"
         assert "cute-check" in self._refusal(shorten)
         assert "from 30d to 7d" in self.terminal.run("kubectl logs job/cute-check")
-        self.terminal.run(f"{shorten},backup.shortenedFrom=30d")
+        self.terminal.run(f"./manage.sh allow-shorter-keep; {shorten}")
         self._power_on()
 
     def _revision(self) -> int:
