@@ -16,6 +16,7 @@ from support.machines import ROOT
 from support.manifests import build, by_name, copy_manifests, pod_of
 from support.pods import environment_of
 from tools.reference.alert_rules import CHART_ALERTS, chart_alerts
+from tools.reference.chart_settings import CHART_SETTINGS, chart_settings
 
 CHART = ROOT / "deploy/helm"
 INSTALL_OPTIONS = ("version-tag", "full-names", "job-resources")
@@ -102,11 +103,12 @@ def test_every_component_is_compared() -> None:
     assert components <= {*INSTALL_OPTIONS, *VALUES_OF_OPTIONS, "separate-claims"}
 
 
-def test_version_and_alerts_are_current() -> None:
+def test_version_alerts_and_settings_are_current() -> None:
     version = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
     chart = yaml.safe_load((CHART / "Chart.yaml").read_text())
     assert chart["version"] == chart["appVersion"] == version
     assert CHART_ALERTS.read_text() == chart_alerts(), "run `make docs`"
+    assert CHART_SETTINGS.read_text() == chart_settings(), "run `make docs`"
 
 
 @pytest.mark.parametrize("values", [{}, ALL_VALUES])
@@ -183,6 +185,7 @@ def test_numbers_keep_their_digits() -> None:
         ({"backup": {"bucket": "/tmp/backups"}}, "bucket"),
         ({"backup": {"keep": "12h"}}, "keep"),
         ({"settings": {"data": "/tmp"}}, "settings.data"),
+        ({"settings": {"cache_byte": 1}}, "settings.cache_byte"),
     ],
 )
 def test_invalid_values_are_refused(values: dict[str, Any], cause: str) -> None:

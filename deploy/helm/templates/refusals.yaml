@@ -6,6 +6,13 @@
 {{- end }}
 {{- end }}
 
+{{- /* A node would exit with such a key. `make docs` writes the list. */}}
+{{- range $key, $value := .Values.settings }}
+{{- if not (or (kindIs "invalid" $value) (has $key ($.Files.Lines "files/settings.txt"))) }}
+{{- fail (printf "settings.%s is not a node setting: see docs/reference/node-settings.md" $key) }}
+{{- end }}
+{{- end }}
+
 {{- /* Kubernetes would refuse this too, but only after Helm has changed other objects. */}}
 {{- $statefulSet := lookup "apps/v1" "StatefulSet" .Release.Namespace "cute" }}
 {{- $storage := include "cute.storage" . }}
@@ -35,7 +42,7 @@
 {{- range $name, $values := pick .Values "backup" "archive" }}
 {{- $kept := dig "data" (print $name ".keep") $values.keep $record }}
 {{- if ne $kept $values.keep }}
-{{- fail (printf "%s.keep was %s before the uninstallation: install with the saved values, or first run `./manage.sh allow-shorter-keep`" $name $kept) }}
+{{- fail (printf "%s.keep was %s before the uninstallation: set that value, or first run `./manage.sh allow-shorter-keep`" $name $kept) }}
 {{- end }}
 {{- end }}
 {{- end }}
