@@ -63,6 +63,9 @@ from django.core.wsgi import get_wsgi_application
 application = get_wsgi_application()
 """,
     "tasks.py": """
+import sys
+import billiard.util
+
 app.conf.broker_url = "filesystem://"
 app.conf.broker_transport_options = {
     "data_folder_in": "queue", "data_folder_out": "queue", "polling_interval": 0.05
@@ -73,6 +76,13 @@ app.conf.worker_prefetch_multiplier = 100
 def order(number):
     logging.info("order %d", number)
     return 1 // number
+
+# Celery has the kernel kill a child when the thread that forked it ends. With this broker, that
+# happens to replaced children during a warm shutdown, and no handler can notice SIGKILL.
+@signals.worker_process_init.connect
+def outlive_forking_thread(**_):
+    if sys.platform == "linux":
+        billiard.util.set_pdeathsig(0)
 
 @signals.worker_ready.connect
 def place_orders(**_):
