@@ -8,6 +8,8 @@ from collections.abc import AsyncIterator, Collection
 from contextlib import suppress
 from typing import Final, Self, TypeAlias
 
+from cute_logger.common.tls import handshakes
+
 from .ports import free_ports
 
 Address: TypeAlias = tuple[str, int]
@@ -46,6 +48,8 @@ class TcpProxy:
 
     async def stop(self) -> None:
         """Close the open connections, and refuse new ones until `start`."""
+        for listener in [*self._listeners.values()]:
+            await handshakes.stop_listening(listener)
         self.stop_listening()
         await self.reload()
 
