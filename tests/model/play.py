@@ -13,7 +13,7 @@ from random import Random
 import aiohttp
 
 from . import features
-from .compare import compare_all
+from .compare import compare
 from .features.backups import restore
 from .features.streams import create_stream
 from .run import DEADLINE_S, OPERATIONS, Operation, Run
@@ -47,7 +47,8 @@ async def play(seed: int, folder: Path, steps: int = STEPS) -> Run:
             await run.step("start", _start)
             for name in schedule(seed, steps):
                 await run.step(name, partial(_operate, OPERATIONS[name]))
-            await run.step("compare all", compare_all)
+            for node in run.cluster.http:
+                await run.step("compare", partial(compare, node=node))
             await run.step("restore", restore)
             await run.step("stop", Run.leave)
         except BaseException as error:

@@ -204,9 +204,10 @@ async def test_worker_with_a_slow_job_leaves_other_jobs_to_other_workers(
     async with log.work("jobs", group="g") as slow:
         slow._ahead = 10
         await log.produce("jobs", ["a", "b", "c"])
-        async with await anext(slow), log.work("jobs", group="g") as quick:
+        # After a stall of `IDLE_S`, the slow worker may get another job than the first.
+        async with await anext(slow) as held, log.work("jobs", group="g") as quick:
             found = [(await anext(quick)).record.value for _ in range(2)]
-    assert found == [b"b", b"c"]
+    assert sorted([held.record.value, *found]) == [b"a", b"b", b"c"]
 
 
 async def test_keys_are_done_in_order_by_many_tasks(log: AsyncClient) -> None:
