@@ -292,8 +292,8 @@ class Connections:
             is_small = len(call.body or b"") <= FIRST_BYTES_MAX
             # Programs pipeline such appends, which fail if a later frame overtakes this one.
             needs_order = call.framed.if_offset is not None and call.framed.idempotency_key
-            is_open = self.framed.is_open(node, self._session.cluster)
-            if is_small and not needs_order and not is_open:
+            suits_http = is_small and not needs_order
+            if suits_http and not self.framed.is_open(node, self._session.cluster):
                 return self.send_http(call, node, attempts)
         if self._endpoints.may_lead(node):
             return self._send_frame(call, node, attempts)
