@@ -82,8 +82,8 @@ def test_image_has_the_version_as_its_tag_and_can_use_s3() -> None:
 def test_cert_manager_gets_the_namespace_and_the_domain(tmp_path: Path) -> None:
     copy = shutil.copytree(DEPLOY / "kubernetes/components", tmp_path / "components")
     page = (DEPLOY / "kubernetes.md").read_text()
-    (command,) = re.findall(r"(?s)    sed .*?certificates\.yaml\n", page)
-    script = f"ns=default-logs CLUSTER_DOMAIN=example.org\n{command * 2}"
+    (command,) = re.findall(r"(?s)    sed .*?certificates\.yaml", page)
+    script = f"ns=default-logs CLUSTER_DOMAIN=example.org\n{command}\n{command}"
     subprocess.run(["sh", "-ec", script], cwd=tmp_path, check=True)
     _, *certificates = yaml.safe_load_all((copy / "cert-manager/certificates.yaml").read_text())
     for number, certificate in enumerate(certificates):
