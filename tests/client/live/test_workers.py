@@ -207,7 +207,7 @@ async def test_worker_with_a_slow_job_leaves_other_jobs_to_other_workers(
         # After a stall of `IDLE_S`, the slow worker may get another job than the first.
         async with await anext(slow) as held, log.work("jobs", group="g") as quick:
             found = [(await anext(quick)).record.value for _ in range(2)]
-    assert sorted([held.record.value, *found]) == [b"a", b"b", b"c"]
+    assert found == [value for value in (b"a", b"b", b"c") if value != held.record.value]
 
 
 async def test_keys_are_done_in_order_by_many_tasks(log: AsyncClient) -> None:
