@@ -158,7 +158,7 @@ class Background:
             on_fetched=on_outdated,
             on_damaged=self.persistence.start_checkpoint,
             on_damaged_read=self.repairs.report,
-            room_bytes=self.capacity.snapshot_room_bytes,
+            room_bytes=self.capacity.measure_snapshot_room,
         )
 
     def reconfigure(self) -> None:

@@ -156,6 +156,18 @@ def test_many_small_requests_are_in_flight(folder: DataFolder, times: list[float
     assert (sorted(written), round_trips) == ([*range(1000)], 4)
 
 
+def test_small_file_waits_for_a_whole_block(folder: DataFolder, times: list[float]) -> None:
+    fetch, written = small_fetch(folder, 1)
+    fetch.catchup._room_bytes = lambda: 4095
+    fetch.catchup._fetcher.begin(fetch.steps)
+    fetch.answer(fetch.asked[0])
+    assert written == []
+    fetch.catchup._room_bytes = lambda: 1 << 20
+    _, ring = fetch.runtime.timers.pop()
+    ring()
+    assert written == [0]
+
+
 def test_responses_for_one_file_share_a_write_that_recovery_covers(
     folder: DataFolder, times: list[float]
 ) -> None:

@@ -20,6 +20,7 @@ from cute_logger.replication.runtime import clock, descriptors
 from cute_logger.replication.streams.compaction import compactor
 from cute_logger.replication.streams.disk import capacity
 from cute_logger.storage.batches.record import Record, encode_records
+from cute_logger.storage.folder.data_folder import BALLAST_NAME
 from support.replicas import PATIENT, Cluster, append_of
 from support.waiting import until
 
@@ -231,19 +232,31 @@ async def test_compaction_waits_for_disk_space(
     await until(lambda: all(each.compactions for each in measures), "compaction")
 
 
+@pytest.mark.parametrize(("left_bytes", "is_outdated"), [(0, False), (0, True), (3 * MiB, True)])
 async def test_snapshot_waits_for_disk_space(
-    cluster: Cluster, caplog: pytest.LogCaptureFixture
+    cluster: Cluster,
+    caplog: pytest.LogCaptureFixture,
+    monkeypatch: pytest.MonkeyPatch,
+    left_bytes: int,
+    is_outdated: bool,
 ) -> None:
+    """A fetch can write far more than the ballast's size between two periodic measurements."""
     leader = await cluster.leader()
     behind = next(name for name in cluster.running if name != leader.id)
     await cluster.stop(behind)
     await load(cluster, "s", 8)
     await until(lambda: leader._engine.core.journal.base_index > 7, "the log to be dropped")
-    fill(cluster, behind)
+    fill(cluster, behind, left_bytes=left_bytes)
+    if is_outdated:
+        monkeypatch.setattr(capacity.Capacity, "poll", lambda _: None)
     await cluster.start(behind)
-    await until(lambda: "waiting for disk space to fetch a snapshot" in caplog.text, "the warning")
+    node, folder = cluster.running[behind], cluster.folder_of(behind)
+    warning = "waiting for disk space to fetch a snapshot"
+    await until(lambda: warning in caplog.text or node.failed.done(), "the warning")
+    assert not node.failed.done()
+    room_bytes = shutil.disk_usage(folder).free + (folder / BALLAST_NAME).stat().st_size
+    assert room_bytes >= capacity.FLOOR_BYTES // 2
 
-    (cluster.folder_of(behind) / "other").unlink()
-    node = cluster.running[behind]
+    (folder / "other").unlink()
     await until(lambda: node.status.applied_index >= leader.status.applied_index, "the snapshot")
     assert len(await cluster.values(behind)) == 8

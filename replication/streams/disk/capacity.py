@@ -142,9 +142,15 @@ class Capacity:
         is_below = is_below or self._lacks_inodes(CRITICAL)
         return is_below or self.reserve_left_bytes() - size < FLOOR_BYTES // 2
 
-    def snapshot_room_bytes(self) -> float:
-        """Return the bytes that the fetch of a snapshot may write; it also creates files."""
-        return -1.0 if self._lacks_inodes(FULL) else self.reserve_left_bytes()
+    def measure_snapshot_room(self) -> float:
+        """Return the bytes that the fetch of a snapshot may write now; on the streams thread.
+
+        A fetch can fill the disk, or use up its inodes, between two periodic measurements.
+        """
+        if self.inodes is not None and self.inodes.is_full_now():
+            return -1.0
+        free_bytes, ballast_bytes, _ = self._measure()
+        return free_bytes + ballast_bytes - FLOOR_BYTES
 
     def reserve_left_bytes(self) -> float:
         """Return the free bytes above `FLOOR_BYTES`, counting the ballast file as free."""

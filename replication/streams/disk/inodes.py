@@ -99,6 +99,11 @@ class Inodes:
         measured = self._measured
         return measured is not None and self._free_after(measured) < measured.reserve * share
 
+    def is_full_now(self) -> bool:
+        """Measure whether the free inodes are below the threshold `FULL`; on the streams thread."""
+        measured = self._measure(0) if self._files is not None else None
+        return measured is not None and measured.free < measured.reserve * FULL
+
     def is_near_reserve(self) -> bool:
         measured = self._measured
         return measured is not None and self._free_after(measured) < measured.reserve + NEAR

@@ -33,6 +33,8 @@ REQUESTS_IN_FLIGHT = 256
 """Limit of the requests in flight; a small stream's request is far below a full piece."""
 STEP_WRITES = 64
 """Maximum number of files that one job writes to."""
+FILE_OVERHEAD_BYTES = 8 << 10
+"""Disk space that a write may need beyond its bytes: the rest of a block, and a new folder."""
 KEEP_ALIVE_S = 5.0
 """Interval at which a fetch that needs nothing from the leader tells it to keep the snapshot."""
 UNSYNCED_BYTES_MAX = 1 << 20
@@ -108,6 +110,7 @@ class Catchup:
         """Create the fetcher.
 
         `on_fetched` is called when a snapshot is complete; the data folder must then be reopened.
+        `room_bytes` measures the disk before each write, on the streams thread.
         """
         self._room_bytes = room_bytes
         self._staging = staging
@@ -211,11 +214,11 @@ class Catchup:
 
     def _wait_for_space(self, size: int) -> Steps:
         """Wait until the disk has room for `size` more bytes; the leader need not wait too."""
-        if size <= self._room_bytes():
+        if size <= (yield self._room_bytes):
             return
         logger.warning("waiting for disk space to fetch a snapshot", extra={"needed_bytes": size})
         self._keep_alive_at = float("inf")
-        while size > self._room_bytes():
+        while size > (yield self._room_bytes):
             yield Pause(clock.now() + WAIT_S)
         self._keep_alive_at = clock.now()
 
@@ -242,7 +245,7 @@ class Catchup:
                     each.asked = self._request_range(each.ask, self._leader)
             return 0
         writes, size = self._take_arrived(in_flight)
-        yield from self._wait_for_space(size)
+        yield from self._wait_for_space(size + len(writes) * FILE_OVERHEAD_BYTES)
         yield partial(self._staging.write_pieces, writes)
         self.fetched_bytes += size
         return size

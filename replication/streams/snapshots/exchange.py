@@ -30,7 +30,7 @@ class SnapshotExchange:
 
         `on_damaged`: this node's own checkpoint cannot be read, so a new one is needed.
         `on_damaged_read`: bytes of a segment that another node requested are damaged here.
-        `room_bytes`: how much a fetch may write to the disk now.
+        `room_bytes`: how much a fetch may write to the disk now; runs on the streams thread.
         """
         files, folder = context.files, context.folder
         stream_files, jobs = context.stream_files, context.jobs
