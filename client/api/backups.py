@@ -111,10 +111,17 @@ class BackupCalls(Calls):
         call = Call("GET", path, query, affinity=self._holder, freshness=freshness)
         return await self._caller.call(call, self._new_attempts(None), bytes)
 
-    async def log(self, first: int, *, digest: bool = False, timeout: float) -> bytes:
-        """Return committed entries from Raft index `first` on, from a node that is up to date."""
+    async def log(
+        self, first: int, *, digest: bool = False, timeout: float, node_id: str | None = None
+    ) -> bytes:
+        """Return committed entries from Raft index `first` on, from a node that is up to date.
+
+        The member `node_id` is asked first; another one responds if it does not.
+        """
         query: dict[str, Any] = {"first": first, "digest": int(digest)}
         call = Call.read(wire.build_path("v1", "backup", "log"), query, NO_SESSION)
+        if node_id is not None:
+            call.affinity = Affinity(node_id=node_id, is_forced=True)
         return await self._caller.call(call, self._new_attempts(timeout), bytes)
 
     @property

@@ -17,6 +17,8 @@ class Affinity:
     url: str | None = None
     """The URL at which it responded, which may be a load balancer's; None before that."""
     node_id: str | None = None
+    is_forced: bool = False
+    """True to ask that member first even if its address is unavailable, or has never responded."""
 
 
 @dataclass(slots=True)  # not frozen, which would make it five times as costly to create

@@ -36,6 +36,8 @@ def nodes_for(endpoints: Endpoints, call: Call, rotation: int | None = None) -> 
         nodes += [url for url in unconfirmed_nodes(endpoints) if url == endpoints.leader_url]
     if (affinity := call.affinity) is not None:
         own_url = endpoints.members.get(affinity.node_id or "")
+        if affinity.is_forced and own_url not in nodes:
+            nodes += [url for url in endpoints.urls if url == own_url]
         nodes.sort(key=lambda url: (url != own_url, url != affinity.url))
     return nodes
 

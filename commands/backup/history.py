@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from cute_logger.client import NotReady, Refused, UnknownStream
+from cute_logger.client import CuteError, NotReady, Refused, UnknownStream
 from cute_logger.client.api.backups import BackupCalls
 from cute_logger.client.api.base import DEFAULT_TIMEOUT_S
 from cute_logger.client.api.reads import ReadCalls
@@ -35,6 +35,8 @@ from .catalog import (
     parse_state,
 )
 
+SEARCH_S = 5.0
+"""Time limit of the search for an entry at the other nodes, one of which may hang."""
 _NOTES_PER_PAGE = 100
 
 
@@ -142,10 +144,12 @@ async def _has_piece(calls: BackupCalls, piece: SegmentPiece, name: str) -> bool
     return has_digest(name, b"".join(parts))
 
 
-async def log_after(calls: BackupCalls, index: int) -> RaftEntries | None:
+async def log_after(
+    calls: BackupCalls, index: int, node_id: str | None = None
+) -> RaftEntries | None:
     """Return a node's log after `index`, with its time; None if it is too old to serve that."""
     try:
-        data = await calls.log(index + 1, digest=True, timeout=DEFAULT_TIMEOUT_S)
+        data = await calls.log(index + 1, digest=True, timeout=DEFAULT_TIMEOUT_S, node_id=node_id)
     except Refused as refusal:
         if refusal.code != "not_found":
             raise
@@ -154,6 +158,29 @@ async def log_after(calls: BackupCalls, index: int) -> RaftEntries | None:
         return RaftEntries.decode(data)
     except ValueError as error:
         raise NotReady(f"a node sent damaged entries: {error}") from None
+
+
+async def _longest_log_after(calls: BackupCalls, index: int) -> RaftEntries | None:
+    """Return the log after `index`, from a node that still has that entry if there is one.
+
+    Nodes drop entries at different times. The one that serves a backup is often the first, because
+    it has just written a checkpoint.
+    """
+    got = await log_after(calls, index)
+    if got is None or got.first <= index or got.digest_before is not None:
+        return got
+    logs = [got]
+
+    async def ask(node_id: str) -> None:
+        with suppress(CuteError):
+            if (log := await log_after(calls, index, node_id)) is not None:
+                logs.append(log)
+
+    with suppress(CuteError, TimeoutError):
+        async with asyncio.timeout(SEARCH_S):
+            members = (await calls.cluster()).nodes
+            await asyncio.gather(*(ask(node.id) for node in members if node.connected))
+    return min(logs, key=lambda log: (log.digest_before is None, log.first))
 
 
 def contradicts(got: RaftEntries, piece: ArchivePiece) -> bool:
@@ -168,13 +195,13 @@ def contradicts(got: RaftEntries, piece: ArchivePiece) -> bool:
 
 async def _contradicts(calls: BackupCalls, archive: Archive) -> bool:
     end = max((each.last for each in archive.pieces), default=None)
-    if end is None or (got := await log_after(calls, end)) is None:
+    if end is None or (got := await _longest_log_after(calls, end)) is None:
         return False
     if got.first != end + 1:
         return got.first <= end
     piece = await asyncio.to_thread(archive.last_readable, archive.pieces)
     if piece is not None and piece.last != end:
-        got = await log_after(calls, piece.last)
+        got = await _longest_log_after(calls, piece.last)
     return piece is not None and got is not None and contradicts(got, piece)
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import shutil
 import signal
 import subprocess
 from pathlib import Path
@@ -15,11 +16,13 @@ import pytest
 
 from cute_logger.client import AsyncClient, Forbidden
 from cute_logger.client.api.backups import BackupCalls
+from cute_logger.replication.model.raft_entries import RaftEntries
 from cute_logger.testing.cluster import CUTE, ProcessCluster, Site
 from support.alerts import check_raised, scrape
 from support.archives import following, pieces_in, until_archived
 from support.builds import LEVEL_6, command_of
 from support.command import cute, cute_here
+from support.processes import PATIENT
 from support.runbooks import Runbook
 from support.waiting import DEADLINE_S, until
 
@@ -158,6 +161,61 @@ async def test_archiver_survives_removed_and_hung_nodes_and_follows_a_forced_rec
     assert await restored_orders(location, tmp_path / "old", f"--cluster-id={old_id}") == 5
     assert await restored_orders(location, tmp_path / "new", f"--cluster-id={new_id}") == 6
     assert (await cute_here("backup", "verify", str(location))).code == 0
+
+
+async def drop_log_through(url: str, index: int) -> None:
+    """Make one node with `wal_retain_bytes` of 0 drop the entries up to `index`."""
+    async with asyncio.timeout(DEADLINE_S), aiohttp.ClientSession(raise_for_status=True) as http:
+        while True:
+            async with http.get(f"{url}/v1/backup/checkpoint?consistency=linearizable") as response:
+                await response.read()
+            async with http.get(f"{url}/v1/backup/log?first={index}") as response:
+                if RaftEntries.decode(await response.read()).first > index:
+                    return
+            await asyncio.sleep(0.05)
+
+
+async def test_rollback_is_noticed_if_only_the_leader_has_the_last_archived_index(
+    tmp_path: Path,
+) -> None:
+    """A backup reads from a follower, whose checkpoint for that backup can drop the entry."""
+    location, log = tmp_path / "backups", tmp_path / "follow.log"
+    settings = (*PATIENT, "--wal-retain-bytes=0", "--wal-segment-bytes=1MiB")
+    async with ProcessCluster.running(tmp_path, *settings, "--checkpoint-period=1h") as cluster:
+        variables = {"CUTE_SERVER": ",".join(cluster.urls)}
+        assert (await cute_here("backup", "create", str(location), **variables)).code == 0
+        cluster.kill(*cluster.http)
+        for node in cluster.http:
+            shutil.copytree(cluster.data_of(node), tmp_path / "saved" / node)
+        cluster.start()
+        await cluster.leader()
+        async with AsyncClient(cluster.urls) as client:
+            with following(location, log, variables, "--every=50ms"):
+                await until_reported(client)
+                await client.produce("orders", "discarded", create=True)
+                archived = await until_archived(location, client)
+
+        cluster.kill(*cluster.http)
+        for node in cluster.http:
+            shutil.rmtree(cluster.data_of(node))
+            shutil.move(tmp_path / "saved" / node, cluster.data_of(node))
+        cluster.start()
+        leader = await cluster.leader()
+        async with AsyncClient(cluster.urls) as client:
+            count = archived + 10
+            for _ in range(count):
+                await client.produce("orders", bytes(300_000), create=True)
+            followers = [cluster.url(node) for node in cluster.http if node != leader]
+            for url in followers:
+                await drop_log_through(url, archived + 1)
+            done = await cute_here("backup", "verify", str(location), CUTE_SERVER=followers[0])
+            assert b"take a new backup" in done.stdout
+            done = await cute_here("backup", "create", str(location), CUTE_SERVER=followers[0])
+            assert "begins a new history" in done.stderr
+            with following(location, log, variables, "--every=50ms"):
+                await client.produce("orders", "later")
+                await until_archived(location, client)
+    assert await restored_orders(location, tmp_path / "new") == count + 1
 
 
 async def test_alerts_fire_and_the_runbook_works(tmp_path: Path) -> None:

@@ -48,6 +48,9 @@ def following(
         )
     try:
         yield process
+    except TimeoutError as error:
+        error.add_note(f"the archiver's exit code is {process.poll()}:\n{log.read_text()[-2000:]}")
+        raise
     finally:
         process.kill()
         process.wait()

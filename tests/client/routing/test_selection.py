@@ -106,6 +106,24 @@ def test_series_returns_to_its_node() -> None:
     assert next_node(nodes, call, [N3]) == BALANCER
 
 
+def test_forced_affinity_asks_an_unconfirmed_or_failed_member() -> None:
+    call = Call("GET", "/", affinity=Affinity(node_id="n3", is_forced=True))
+    unconfirmed = Endpoints([BALANCER])
+    unconfirmed.learn(MEMBERS.items(), "n1")
+    assert nodes_for(unconfirmed, call) == [N3, BALANCER]
+    assert nodes_for(unconfirmed, replace(call, affinity=Affinity(node_id="n3"))) == [BALANCER]
+    failed = topology()
+    failed.record_failure(N3, 0.0)
+    assert next_node(failed, call) == N3
+
+
+def test_forced_affinity_does_not_leave_tls() -> None:
+    nodes = Endpoints(["https://balancer:443"])
+    nodes.learn(MEMBERS.items(), "n1")
+    call = Call("GET", "/", affinity=Affinity(node_id="n3", is_forced=True))
+    assert nodes_for(nodes, call) == [*nodes.configured_urls]
+
+
 def test_followers_serve_in_rotation_without_the_leader() -> None:
     nodes = topology("followers")
     nodes.record_response(N1, "n1")
