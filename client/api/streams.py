@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
+from dataclasses import replace
+from typing import Any, TypeVar
 
 from ...common.attempts import IF_STREAM_ID_HEADER
 from ..arguments import (
@@ -21,9 +23,11 @@ from ..protocol import wire
 from ..record import utf8
 from ..transport.call import Call
 from ..transport.freshness import Freshness
-from ..transport.proxies import is_from_proxy
+from ..transport.proxies import is_from_proxy, is_missing_route
 from ..transport.retry import Attempts
 from .base import Calls
+
+T = TypeVar("T")
 
 _log = logging.getLogger(__name__)
 
@@ -137,44 +141,63 @@ class StreamCalls(Calls):
         body = wire.json_body({"before": checked_count("before", before), **condition})
         path = wire.build_path("v1", "streams", checked_stream(stream), "trim")
         attempts = self._new_attempts(timeout)
-        headers = {} if condition else await self._same_stream(stream, attempts.deadline)
-        call = Call("POST", path, headers=headers, body=body, writes=True)
-        return await self._caller.call(call, attempts, log_start_from)
+        call = Call("POST", path, body=body, writes=True)
+        if condition:
+            return await self._caller.call(call, attempts, log_start_from)
+        return await self._write_to_same_stream(stream, call, attempts, log_start_from)
 
     async def delete_stream(self, name: str, *, timeout: float | None = None) -> None:
         """Delete a stream with all its records. Raises UnknownStream."""
         attempts = self._new_attempts(timeout)
-        headers = await self._same_stream(name, attempts.deadline)
+        call = Call("DELETE", _stream_path(name), writes=True)
         try:
-            call = Call("DELETE", _stream_path(name), headers=headers, writes=True)
-            await self._caller.call(call, attempts, lambda body: None)
+            await self._write_to_same_stream(name, call, attempts, lambda body: None)
         except UnknownStream:
             # The retry of a deletion that was applied finds nothing.
             if not attempts.unanswered:
                 raise
 
-    async def _same_stream(self, name: str, deadline: float) -> dict[str, str]:
-        """Return the headers that limit a write to the stream that has `name` now.
+    async def _write_to_same_stream(
+        self, name: str, call: Call, attempts: Attempts, decode: Callable[[Any], T]
+    ) -> T:
+        """Send a write that is limited to the stream that has `name` now.
 
         A write that will be refused is sent too, so that it gets its own error and audit record.
         """
-        call = Call("GET", _stream_path(name), {"consistency": "linearizable"}, leader_first=True)
+
+        async def write(stream_id: str | None) -> T:
+            headers = {IF_STREAM_ID_HEADER: stream_id} if stream_id else {}
+            return await self._caller.call(replace(call, headers=headers), attempts, decode)
+
+        found = await self._read_id(name, attempts.deadline)
+        if isinstance(found, Refused) and is_missing_route(found):
+            # The gateway may only be starting. A write that matches no stream waits for that.
+            with suppress(UnknownStream):
+                return await write(_NO_STREAM)  # nodes before 0.10.0 ignore the condition
+            found = await self._read_id(name, attempts.deadline)
+        if not isinstance(found, Refused):
+            return await write(found)
+        if is_from_proxy(found):
+            _log.warning(
+                "cannot read the id of stream %r, so a retry could affect a recreated stream;"
+                " allow GET of the stream at the proxy: %s",
+                name,
+                found.detail,
+            )
+        return await write(None)
+
+    async def _read_id(self, name: str, deadline: float) -> str | Refused | None:
+        """Return a stream's id, or the read's final refusal; None if the node reports no ids."""
+        query = {"consistency": "linearizable"}
+        call = Call("GET", _stream_path(name), query, is_optional=True, leader_first=True)
         try:
-            info = await self._caller.call(call, Attempts(deadline), stream_info_from)
+            return (await self._caller.call(call, Attempts(deadline), stream_info_from)).id
         except UnknownStream:
-            return {IF_STREAM_ID_HEADER: _NO_STREAM}
+            return _NO_STREAM
         except Refused as refusal:
             if refusal.retryable:
                 raise
-            if is_from_proxy(refusal):
-                _log.warning(
-                    "cannot read the id of stream %r, so a retry could affect a recreated stream;"
-                    " allow GET of the stream at the proxy: %s",
-                    name,
-                    refusal.detail,
-                )
-            return {}
-        return {IF_STREAM_ID_HEADER: info.id} if info.id else {}
+            return refusal
 
 
 def _stream_path(name: str) -> str:

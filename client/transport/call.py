@@ -47,6 +47,8 @@ class Call:
     """True to end with the first attempt that may have reached a node, although the request is
     idempotent. The outcome is then unknown if its connection to the leader may have closed.
     """
+    is_optional: bool = False
+    """True to fail after one round if gateways lack the route, without waiting for their start."""
     leader_first: bool = False
     """True to ask the leader first, although any node can serve it."""
     tells_timeout: bool = False

@@ -17,5 +17,13 @@ class RefusedByProxy(NotSent):
         self.refusal = refusal
 
 
+class NoRoute(NotSent):
+    """A gateway responded in the node's place: it is starting, or it lacks this route."""
+
+    def __init__(self, status: int) -> None:
+        super().__init__(f"response is not from a node: HTTP status {status}")
+        self.status = status
+
+
 class NoResponse(Exception):
     """The request may have been applied, but its response did not arrive."""

@@ -50,5 +50,15 @@ def proxy_refusal(node: str, status: int, location: str | None) -> Refused | Non
     return kind(f"{detail}: {reason}", facts={_STATUS: status})
 
 
+def missing_route(node: str, status: int) -> Refused:
+    """Return the error of an optional call that a gateway did not pass on."""
+    detail = f"{node}: a proxy or another server responded with HTTP status {status}"
+    return Refused(detail, facts={_STATUS: status})
+
+
+def is_missing_route(failure: CuteError) -> bool:
+    return is_from_proxy(failure) and failure.facts[_STATUS] not in _REFUSALS
+
+
 def is_from_proxy(failure: CuteError) -> bool:
     return _STATUS in failure.facts

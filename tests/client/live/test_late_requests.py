@@ -7,7 +7,10 @@ from contextlib import asynccontextmanager, nullcontext
 from itertools import cycle
 from random import Random
 
+import aiohttp
 import pytest
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
 
 from cute_logger.client import (
     AsyncClient,
@@ -16,11 +19,11 @@ from cute_logger.client import (
     OutcomeUnknown,
     UnknownStream,
 )
+from cute_logger.common.attempts import ATTEMPT_HEADER, IF_STREAM_ID_HEADER
 from cute_logger.node.http import calls
 from cute_logger.node.requests.admission.access import Quota
 from cute_logger.replication.errors import DiskFull
 from cute_logger.testing.late_proxy import LateProxy
-from support.tcp_proxy import TcpProxy, read_chunks
 from support.waiting import until
 
 ROOT = "root-token-of-these-tests-0123456789"
@@ -137,24 +140,72 @@ async def test_retry_at_a_new_leader_spares_a_recreated_stream(node, is_deletion
     assert [each["value"] for each in (await node.read("orders"))["records"]] == ["new"]
 
 
-class NoReads(TcpProxy):
-    """A proxy that forbids `GET`."""
+@asynccontextmanager
+async def behind_gateway(node, own_status, dropped_headers=()):
+    """Yield a client, and the headers of the forwarded writes that succeeded.
 
-    def intercept(self, client, server):
-        return read_chunks(client), self._responses(server)
+    The gateway responds with `own_status(request)`, or forwards the request if that is None.
+    """
+    applied = []
 
-    async def _responses(self, server):
-        async for data in read_chunks(server):
-            is_read = data.startswith(b"HTTP/1.1 200")
-            yield b"HTTP/1.1 403 Forbidden\r\nContent-Length: 0\r\n\r\n" if is_read else data
+    async def serve(request: web.Request) -> web.Response:
+        if (status := own_status(request)) is not None:
+            return web.Response(status=status)
+        headers = {key: text for key, text in request.headers.items() if key not in dropped_headers}
+        url, body = node.config.http_url + request.raw_path, await request.read()
+        async with aiohttp.request(request.method, url, headers=headers, data=body) as response:
+            if response.ok and request.method != "GET":
+                applied.append(headers)
+            body = await response.read()
+        return web.Response(status=response.status, headers=response.headers, body=body)
+
+    async with (
+        RawTestServer(serve) as gateway,
+        AsyncClient(f"http://127.0.0.1:{gateway.port}", timeout=120) as log,
+    ):
+        yield log, applied
 
 
-async def test_deletion_warns_if_a_proxy_hides_the_stream_id(node, caplog) -> None:
+@pytest.mark.parametrize("status", [403, 404, 405, 501])
+async def test_writes_warn_if_a_gateway_hides_the_stream_id(node, caplog, status) -> None:
     await node.create("orders")
-    async with NoReads(node.config.http) as proxy, AsyncClient(proxy.url) as log:
+    await node.append("orders", "a")
+    statuses = {"GET": status}
+    async with behind_gateway(node, lambda request: statuses.get(request.method)) as (log, applied):
+        assert await log.trim("orders", 1) == 1
         await log.delete_stream("orders")
+        assert caplog.text.count("a retry could affect a recreated stream") == len(applied) == 2
+        with pytest.raises(UnknownStream):
+            await log.delete_stream("orders")
     await node.refused("GET", "/v1/streams/orders", "unknown_stream")
-    assert "a retry could affect a recreated stream" in caplog.text
+
+
+async def test_gateway_without_reads_applies_a_write_once_if_its_condition_is_ignored(node) -> None:
+    """Nodes before 0.10.0 ignore both headers."""
+    await node.create("orders")
+    await node.append("orders", "a")
+    statuses, ignored = {"GET": 404}, (ATTEMPT_HEADER, IF_STREAM_ID_HEADER)
+    gateway = behind_gateway(node, lambda request: statuses.get(request.method), ignored)
+    async with gateway as (log, applied):
+        assert await log.trim("orders", 1) == 1
+        await log.delete_stream("orders")
+    assert len(applied) == 2
+
+
+@pytest.mark.parametrize("refused_count", [1, 3])
+async def test_deletion_keeps_its_condition_while_a_gateway_starts(node, caplog, refused_count):
+    await node.create("orders")
+    async with AsyncClient(node.config.http_url) as direct:
+        stream_id = (await direct.stream("orders")).id
+    statuses = iter([404] * refused_count)
+
+    def own_status(request: web.Request) -> int | None:
+        return 404 if request.path == "/v1/cluster" else next(statuses, None)
+
+    async with behind_gateway(node, own_status) as (log, applied):
+        await log.delete_stream("orders")
+    assert [headers[IF_STREAM_ID_HEADER] for headers in applied] == [stream_id]
+    assert "recreated stream" not in caplog.text
 
 
 async def test_full_disk_is_no_definite_result_after_an_unanswered_attempt(node, monkeypatch):
