@@ -95,23 +95,47 @@ class BallastFiles(FileSystemWrapper):
                     allocate(file, size, end - size)
         return _size(self._path)
 
-    def make_room(self, error: OSError) -> None:
-        """Shorten the ballast if `error` says that the disk is full; else raise `error`."""
+    def retry_write(self, write: Callable[[], None]) -> None:
+        """Repeat a write that found the disk full, and shorten the ballast until it succeeds."""
+        with self._lock:
+            while True:
+                try:
+                    return write()
+                except OSError as error:
+                    self._make_room(error)
+
+    def _make_room(self, error: OSError) -> None:
+        """Shorten the ballast if `error` says that the disk is full; else raise `error`.
+
+        The failed call must have run under the lock. Otherwise each of several threads would give
+        up a step for the same shortage, and the last could fail although there is space.
+        """
         if error.errno not in _FULL:
             raise error
-        with self._lock:
-            size = _size(self._path)
-            self.left_bytes = left = max(0, size - STEP_BYTES)
-            if not size:
-                raise error
-            os.truncate(self._path, left)
+        size = _size(self._path)
+        self.left_bytes = left = max(0, size - STEP_BYTES)
+        if not size:
+            raise error
+        os.truncate(self._path, left)
 
     def _create_entry(self, call: Callable[[], T]) -> T:
-        """Run a call that creates a directory entry; on a full disk, make room and retry.
+        """Run a call that creates a directory entry; on a full disk, make room and retry."""
+        try:
+            return call()
+        except OSError as error:
+            if error.errno not in _FULL:
+                raise
+            with self._lock:
+                return self._retry_entry(call)
+        finally:
+            self.has_new_names = True
+
+    def _retry_entry(self, call: Callable[[], T]) -> T:
+        """Repeat the creation of an entry, and give up ballast or spare inodes until it succeeds.
 
         One step of the ballast is enough for a name, so a further failure is for lack of an inode.
         """
-        is_retry = False
+        has_made_room = False
         while True:
             try:
                 return call()
@@ -119,13 +143,11 @@ class BallastFiles(FileSystemWrapper):
                 if error.errno not in _FULL:
                     raise
                 inodes = self.spare_inodes.counts()
-                if not is_retry and (inodes is None or inodes.free):
-                    self.make_room(error)
+                if not has_made_room and (inodes is None or inodes.free):
+                    self._make_room(error)
                 elif not self.spare_inodes.release():
                     raise
-                is_retry = True
-            finally:
-                self.has_new_names = True
+                has_made_room = True
 
 
 class _BallastFile:
@@ -138,11 +160,12 @@ class _BallastFile:
         self.sync, self.map, self.close = file.sync, file.map, file.close
 
     def write_at(self, position: int, buffers: Sequence[Buffer]) -> None:
-        while True:
-            try:
-                return self._file.write_at(position, buffers)
-            except OSError as error:
-                self._files.make_room(error)
+        try:
+            self._file.write_at(position, buffers)
+        except OSError as error:
+            if error.errno not in _FULL:
+                raise
+            self._files.retry_write(partial(self._file.write_at, position, buffers))
 
     def start_writeback(self, position: int, length: int) -> None:
         if isinstance(self._file, SupportsWriteback):
