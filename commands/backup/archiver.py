@@ -277,7 +277,11 @@ class Archiver:
         async with self._listing(cluster_id) as archive:
             found = await compare(self._reads, archive)
             if found.contradicts_archive:
-                raise self._diverged_error(cluster_id, max(each.last for each in archive.pieces))
+                end = max(each.last for each in archive.pieces)
+                # A later backup of this cluster accepts the rollback, even if it did not notice it.
+                is_accepted = found.has_newest_backup and archive.backups[-1].raft_index >= end
+                if not is_accepted:
+                    raise self._diverged_error(cluster_id, end)
             piece, self._history = None, archive.history
             if found.is_same_history:
                 piece = await asyncio.to_thread(_piece_after_archive, archive, self._say)

@@ -169,18 +169,29 @@ async def _longest_log_after(calls: BackupCalls, index: int) -> RaftEntries | No
     got = await log_after(calls, index)
     if got is None or got.first <= index or got.digest_before is not None:
         return got
-    logs = [got]
 
-    async def ask(node_id: str) -> None:
+    async def ask(node_id: str) -> RaftEntries | None:
         with suppress(CuteError):
-            if (log := await log_after(calls, index, node_id)) is not None:
-                logs.append(log)
+            return await log_after(calls, index, node_id)
+        return None
 
-    with suppress(CuteError, TimeoutError):
+    asked: list[asyncio.Task[RaftEntries | None]] = []
+    try:
         async with asyncio.timeout(SEARCH_S):
             members = (await calls.cluster()).nodes
-            await asyncio.gather(*(ask(node.id) for node in members if node.connected))
-    return min(logs, key=lambda log: (log.digest_before is None, log.first))
+            asked += [asyncio.create_task(ask(node.id)) for node in members if node.connected]
+            for response in asyncio.as_completed(asked):
+                if (log := await response) is not None and log.first <= got.first:
+                    got = log
+                if got.digest_before is not None:
+                    break
+    except (CuteError, TimeoutError):
+        pass  # the responses so far decide
+    finally:
+        for task in asked:
+            task.cancel()
+        await asyncio.gather(*asked, return_exceptions=True)
+    return got
 
 
 def contradicts(got: RaftEntries, piece: ArchivePiece) -> bool:

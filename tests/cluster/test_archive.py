@@ -16,6 +16,8 @@ import pytest
 
 from cute_logger.client import AsyncClient, Forbidden
 from cute_logger.client.api.backups import BackupCalls
+from cute_logger.client.transport import leader_watch
+from cute_logger.commands.backup import history
 from cute_logger.replication.model.raft_entries import RaftEntries
 from cute_logger.testing.cluster import CUTE, ProcessCluster, Site
 from support.alerts import check_raised, scrape
@@ -176,9 +178,11 @@ async def drop_log_through(url: str, index: int) -> None:
 
 
 async def test_rollback_is_noticed_if_only_the_leader_has_the_last_archived_index(
-    tmp_path: Path,
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A backup reads from a follower, whose checkpoint for that backup can drop the entry."""
+    monkeypatch.setattr(history, "SEARCH_S", DEADLINE_S)
+    monkeypatch.setattr(leader_watch, "SILENT_S", DEADLINE_S)
     location, log = tmp_path / "backups", tmp_path / "follow.log"
     settings = (*PATIENT, "--wal-retain-bytes=0", "--wal-segment-bytes=1MiB")
     async with ProcessCluster.running(tmp_path, *settings, "--checkpoint-period=1h") as cluster:

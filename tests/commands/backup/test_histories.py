@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import shutil
 import time
+from unittest.mock import AsyncMock
 
 import pytest
 from msgspec.structs import replace
 
 from cute_logger.client.api.backups import BackupCalls
-from cute_logger.commands.backup import archiver, catalog, create
+from cute_logger.commands.backup import archiver, catalog, create, history
 from cute_logger.commands.backup.progress import NO_PROGRESS
 from support.backups import newest_backup
 from support.command import cute, cute_here
@@ -104,6 +105,26 @@ async def test_rollback_of_archived_entries_alone_begins_a_new_history(site: Sit
     await roll_back(site)
     async with site.client:
         assert "begins a new history" in await site.cute("create")
+        await check_restores_the_cluster(site)
+
+
+async def test_archiver_begins_a_new_history_if_the_backup_missed_the_rollback(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await site.client.create_stream("orders")
+    await site.cute("create")
+    await save_disk(site)
+    async with site.following():
+        await append(site, "discarded", 1)
+    await roll_back(site)
+    async with site.client:
+        await append(site, "kept", 10)
+        with monkeypatch.context() as silent:  # no node that has the entry responds
+            silent.setattr(history, "_longest_log_after", AsyncMock(return_value=None))
+            assert "warning" not in await site.cute("create")
+        async with site.following():
+            await append(site, "later", 1)
+        assert site.archive().history == 1
         await check_restores_the_cluster(site)
 
 
