@@ -36,12 +36,18 @@ check_unchanged() {
             "Replace the outdated one by the other."
 }
 
+# If node.toml has this setting, its value must match the pattern.
+check_setting() {
+    local key="^[[:space:]]*${1}[[:space:]]*=[[:space:]]*"
+    grep -q "$key" certs/node.toml || return 0
+    grep -q "$key$2" certs/node.toml || fail "nothing was copied: certs/node.toml is not for $id"
+}
+
 install() {
     local files=(node.toml ca.pem root-token "$id.pem" "$id-key.pem")
     check_files "${files[@]}"
-    local mark="[\"']${id}[\"']"  # without TLS, only the setting `id` names the node
-    ! grep -q '^[[:space:]]*tls_cert' certs/node.toml || mark="/$id.pem"
-    grep -q "$mark" certs/node.toml || fail "nothing was copied: certs/node.toml is not for $id"
+    check_setting id "[\"']${id}[\"']"
+    check_setting tls_cert ".*/$id\\.pem"
     check_ca
     check_unchanged ca.pem
     check_unchanged root-token
