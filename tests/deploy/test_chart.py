@@ -36,10 +36,12 @@ ALL_VALUES = {key: value for values in VALUES_OF_OPTIONS.values() for key, value
 ONLY_IN_CHART = ("Job/cute-check", "ConfigMap/cute-installed", "Job/cute-bind-", "Pod/cute-test")
 
 
-def helm(command: str, values: dict[str, Any]) -> subprocess.CompletedProcess[str]:
+def helm(
+    command: str, values: dict[str, Any], chart: Path = CHART
+) -> subprocess.CompletedProcess[str]:
     if not (shutil.which("helm") and shutil.which("kubectl")):
         pytest.skip("helm or kubectl is missing")
-    words = ["helm", *command.split(), CHART, "--namespace=default", "--values=-"]
+    words = ["helm", *command.split(), chart, "--namespace=default", "--values=-"]
     return subprocess.run(words, input=json.dumps(values), capture_output=True, text=True)
 
 
@@ -164,6 +166,13 @@ def test_buckets_need_no_claim() -> None:
     assert "persistentvolumeclaim" not in json.dumps(objects).lower()
     for name in ("CronJob/cute-backup", "CronJob/cute-verify", "Deployment/cute-archive"):
         assert "s3://logs/backups" in pod_of(objects[name])["containers"][0]["args"]
+
+
+def test_settings_are_known_in_a_checkout_with_crlf(tmp_path: Path) -> None:
+    chart = shutil.copytree(CHART, tmp_path / "chart")
+    (chart / "files/settings.txt").write_text(CHART_SETTINGS.read_text(), newline="\r\n")
+    result = helm("template cute", {"settings": {"cache_bytes": "1GiB"}}, chart)
+    assert result.returncode == 0, result.stderr
 
 
 def test_numbers_keep_their_digits() -> None:

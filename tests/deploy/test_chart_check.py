@@ -104,6 +104,11 @@ def test_cert_manager_must_sign_with_a_trusted_ca(tmp_path: Path, installed: Any
 @pytest.mark.parametrize(("shorter", "longer"), [("7d", "30d"), ("47h", "2d"), ("365d", "forever")])
 def test_a_shorter_retention_needs_permission(shorter: str, longer: str) -> None:
     for installed, keep in ((shorter, longer), (longer, longer), ("", shorter)):
-        hook.check_retention("backup.keep", installed, keep)
+        hook.check_retentions([("backup.keep", installed, keep)])
     with pytest.raises(hook.Mismatch, match=f"from {longer} to {shorter}"):
-        hook.check_retention("backup.keep", longer, shorter)
+        hook.check_retentions([("backup.keep", longer, shorter)])
+
+
+def test_refusal_names_all_retentions_that_the_permission_would_shorten() -> None:
+    with pytest.raises(hook.Mismatch, match=r"archive\.keep .* to 2d, and backup\.keep .* to 30d"):
+        hook.check_retentions([("archive.keep", "7d", "2d"), ("backup.keep", "365d", "30d")])

@@ -220,6 +220,9 @@ def test_running_nodes_get_no_new_root_token(clone: Clone) -> None:
 def test_a_reinstallation_keeps_the_retention(clone: Clone) -> None:
     clone.run(f"{HELM_INSTALL} --set backup.keep=365d; helm uninstall cute")
     assert "backup.keep was 365d" in clone.refusal(HELM_INSTALL)
+    refusal = clone.refusal(f"{HELM_INSTALL} --set archive.keep=2d")
+    assert "archive.keep was" in refusal
+    assert "backup.keep was 365d" in refusal
     clone.run(f"./manage.sh allow-shorter-keep; {HELM_INSTALL}; helm uninstall cute")
     assert "backup.keep was 30d" in clone.refusal(f"{HELM_INSTALL} --set backup.keep=7d")
 

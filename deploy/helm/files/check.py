@@ -132,11 +132,19 @@ def hours_of(age: str) -> float:
     return math.inf if age == "forever" else int(age[:-1]) * {"h": 1, "d": 24}[age[-1]]
 
 
-def check_retention(name: str, installed: str, keep: str) -> None:
-    """Raise Mismatch if the value `name` would shrink. `installed` is empty if that is allowed."""
-    if installed and hours_of(keep) < hours_of(installed):
+def check_retentions(retentions: Sequence[tuple[str, str, str]]) -> None:
+    """Raise Mismatch with all values that would shrink, because one permission covers them all.
+
+    Each item has a value's name, its installed age (empty if it may shrink), and its new age.
+    """
+    changes = [
+        f"{name} would change from {installed} to {keep}"
+        for name, installed, keep in retentions
+        if installed and hours_of(keep) < hours_of(installed)
+    ]
+    if changes:
         raise Mismatch(
-            f"{name} would change from {installed} to {keep}, which deletes older backups."
+            f"{', and '.join(changes)}, which deletes older backups."
             " If you intend that, run `./manage.sh allow-shorter-keep`, and repeat the command"
         )
 
@@ -161,8 +169,7 @@ def main() -> None:
     installed_pods = int(installed_value("nodes") or 0)
     addresses = [f"{pod}.cute-nodes:8101" for pod in PODS[: installed_pods or len(PODS)]]
     try:
-        for name, keep in options.keep:
-            check_retention(name, installed_value(name), keep)
+        check_retentions([(name, installed_value(name), keep) for name, keep in options.keep])
         check(revision, addresses, installed_pods)
     except Mismatch as error:
         sys.exit(f'Nothing was changed: {error}. See "If Helm refuses" in deploy/helm.md.')

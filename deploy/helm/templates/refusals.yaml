@@ -7,8 +7,9 @@
 {{- end }}
 
 {{- /* A node would exit with such a key. `make docs` writes the list. */}}
+{{- $known := regexFindAll `\S+` (.Files.Get "files/settings.txt") -1 }}
 {{- range $key, $value := .Values.settings }}
-{{- if not (or (kindIs "invalid" $value) (has $key ($.Files.Lines "files/settings.txt"))) }}
+{{- if not (or (kindIs "invalid" $value) (has $key $known)) }}
 {{- fail (printf "settings.%s is not a node setting: see docs/reference/node-settings.md" $key) }}
 {{- end }}
 {{- end }}
@@ -39,10 +40,14 @@
 
 {{- /* An installation runs no hook, and its first backup would prune those that remain. */}}
 {{- if .Release.IsInstall }}
+{{- $changes := list }}
 {{- range $name, $values := pick .Values "backup" "archive" }}
 {{- $kept := dig "data" (print $name ".keep") $values.keep $record }}
 {{- if ne $kept $values.keep }}
-{{- fail (printf "%s.keep was %s before the uninstallation: set that value, or first run `./manage.sh allow-shorter-keep`" $name $kept) }}
+{{- $changes = append $changes (printf "%s.keep was %s" $name $kept) }}
 {{- end }}
+{{- end }}
+{{- if $changes }}
+{{- fail (printf "%s before the uninstallation: set that again, or first run `./manage.sh allow-shorter-keep`" (join " and " $changes)) }}
 {{- end }}
 {{- end }}
