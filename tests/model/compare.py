@@ -99,6 +99,7 @@ async def _pages_of(log: AsyncClient, partition: Partition) -> list:
 
 async def compare(run: Run, node: str) -> None:
     run.note(f"compare {node}")
+    run.renew_deadline()  # a step may compare several nodes, each for a minute on a slow machine
     async with client_of(run, node) as log:
         await log.read_log_page("none", consistency="linearizable")
         view = await view_of(run, node, log)

@@ -88,6 +88,7 @@ class Run:
         self.cluster: ProcessCluster
         self.log: AsyncClient
         self.clusters: list[ProcessCluster] = []
+        self._deadline: asyncio.Timeout
         self._serving = AsyncExitStack()
         self._observing = AsyncExitStack()
 
@@ -225,7 +226,7 @@ class Run:
         self.counts[name] += 1
         self.model.step_began_at = time.monotonic()
         try:
-            async with asyncio.timeout(DEADLINE_S), asyncio.TaskGroup() as tasks:
+            async with asyncio.timeout(DEADLINE_S) as self._deadline, asyncio.TaskGroup() as tasks:
                 watching = tasks.create_task(self._watch_nodes())
                 await act(self)
                 watching.cancel()
@@ -234,6 +235,10 @@ class Run:
                 error = error.exceptions[0]
             raise error from None
         self.note(f"{time.monotonic() - self.model.step_began_at:.2f} s")
+
+    def renew_deadline(self) -> None:
+        """Give the rest of the current step as much time as a new one."""
+        self._deadline.reschedule(asyncio.get_running_loop().time() + DEADLINE_S)
 
     async def _watch_nodes(self) -> None:
         """Fail as soon as a node exits by itself: clients would retry until their deadline."""

@@ -11,6 +11,7 @@ from model.run import OPERATIONS
 from support.extent import beyond_sample
 
 
+@pytest.mark.timeout(3600)  # each step has a deadline of its own
 @pytest.mark.parametrize("seed", [0, *map(beyond_sample, range(1, 10))])
 async def test_cluster_and_its_restored_backup_agree_with_the_model(
     seed: int, tmp_path: Path

@@ -116,16 +116,16 @@ async def test_renamed_librdkafka_reads_once_if_a_fetch_crosses_an_election(
     """
     leader, other, _ = cluster
     handle, is_elected = connection.handle, asyncio.Event()
-    held: dict[str, Any] = {}
+    held: list[tuple[str, Any]] = []
     last: dict[str, Any] = {}
     offsets: list[int] = []
 
     async def in_forced_order(call: Any, message: Any) -> Any:
         if message.name == "Metadata":
-            held.setdefault("Metadata", call)
+            held.append(("Metadata", call))  # each node may get one
             await is_elected.wait()
-        elif message.name == "Fetch" and held.keys() == {"Metadata"}:
-            held["Fetch"] = call
+        elif message.name == "Fetch" and dict(held).keys() == {"Metadata"}:
+            held.append(("Fetch", call))
             await until(lambda: "OffsetForLeaderEpoch" in queued_behind(call))
         elif message.name == "OffsetForLeaderEpoch" and one(last["Fetch"]["topics"]).get("records"):
             await until(lambda: has_read(2))  # a rewind discards the records that are not polled
@@ -133,7 +133,7 @@ async def test_renamed_librdkafka_reads_once_if_a_fetch_crosses_an_election(
         return response
 
     def is_metadata_behind_fetch() -> bool:
-        lines = ([name, *queued_behind(call)] for name, call in held.items())
+        lines = ([name, *queued_behind(call)] for name, call in held)
         return any(("Fetch", "Metadata") in pairwise(line) for line in lines)
 
     async def has_read(offset: int) -> bool:
