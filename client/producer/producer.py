@@ -32,6 +32,8 @@ from .unchecked_failures import UncheckedFailures
 _log = logging.getLogger(__name__)
 
 BATCH_RECORDS_MAX = 10_000
+UNCHECKED_S = 5.0
+"""Delay of the warning about failed futures that nobody inspects, and its shortest interval."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,7 +112,8 @@ class BatchingProducer:
         self._linger_s = config.linger_ms / 1000
         self._on_close = on_close
         self._bind_loop = bind_loop
-        self._unseen = UncheckedFailures()
+        self._unseen = UncheckedFailures(self._schedule_warning)
+        self._warning_timer: asyncio.TimerHandle | None = None
         self._is_checked_at_exit = True
         """False if the owner reports pending records itself when the program ends."""
         self._open = PendingBatch()
@@ -395,6 +398,24 @@ class BatchingProducer:
             await self.abort()
             self.log_unseen()
 
+    def _schedule_warning(self) -> None:
+        """Warn of unchecked failures soon: a service's producer may not end for months."""
+        if self._warning_timer is not None or self._is_closed or not self._is_checked_at_exit:
+            return
+        if self._loop is not None and self._loop.is_running():
+            self._warning_timer = self._loop.call_later(UNCHECKED_S, self._warn_of_unchecked)
+
+    def _warn_of_unchecked(self) -> None:
+        self._warning_timer = None
+        count, failure = self._unseen.peek()
+        if count:
+            _log.warning(
+                "records sent to stream %s failed, and their futures were not checked: %d (%s)",
+                self.stream,
+                count,
+                failure,
+            )
+
     def log_unseen(self) -> None:
         """Log how many records are pending, or failed without their futures being inspected."""
         self._log_unacknowledged("their producer was not closed")
@@ -420,6 +441,8 @@ class BatchingProducer:
     async def abort(self) -> None:
         """Accept nothing more; records that are still pending fail with OutcomeUnknown."""
         self._is_closed = True
+        if self._warning_timer is not None:
+            self._warning_timer.cancel()
         open_producers.discard(self)
         self._on_close(self)
         self.close_batch()

@@ -1,9 +1,9 @@
-"""Failed futures that were never inspected: their producer reports them when it ends."""
+"""Failed futures that nobody inspected: their producer warns of them, and raises one at its end."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any, TypeAlias
 
 from ..blocking.sent_future import SentFuture
@@ -17,7 +17,8 @@ AnyFuture: TypeAlias = asyncio.Future[Any] | SentFuture[Any]
 
 
 class UncheckedFailures:
-    def __init__(self) -> None:
+    def __init__(self, on_added: Callable[[], None]) -> None:
+        self._on_added = on_added
         self._failed: list[tuple[AnyFuture, int, CuteError]] = []
         self._left_out = 0
         """Number of failed records whose futures were not kept."""
@@ -29,6 +30,7 @@ class UncheckedFailures:
             unseen = [each for each in self._failed if _is_unchecked(each[0])]
             self._left_out += sum(count for _, count, _ in unseen[FUTURES_MAX:])
             self._failed = unseen[:FUTURES_MAX]
+        self._on_added()
 
     def peek(self) -> tuple[int, CuteError | None]:
         """Return the number of uninspected failed records and the first one's cause; any thread."""

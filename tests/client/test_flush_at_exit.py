@@ -22,7 +22,9 @@ from cute_logger.client import (
     Refused,
     UnknownStream,
 )
+from cute_logger.client.producer import producer as batching
 from support.scripted_node import Plays, ScriptedNode
+from support.waiting import until, until_blocking
 
 NOBODY = "http://127.0.0.1:9"
 MISSING = Plays.refuse(404, "unknown_stream")
@@ -183,6 +185,34 @@ def test_exception_in_the_block_propagates_and_mentions_the_send_failure(
     with Client([remote.url]) as log, pytest.raises(KeyError) as raised:
         fail_after_a_send(log)
     assert "unknown_stream" in raised.value.__notes__[0]
+
+
+def test_running_producer_warns_of_failures_that_nobody_checks(
+    remote: ScriptedNode, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(batching, "UNCHECKED_S", 0.01)
+    remote.plays = [MISSING, MISSING]
+    with Client([remote.url]) as log:
+        producer = log.producer("s")
+        producer.send_many(["a", "b"])
+        until_blocking(lambda: "futures were not checked: 2 (" in caplog.text)
+        producer.send("c")
+        until_blocking(lambda: "futures were not checked: 3 (" in caplog.text)
+        with pytest.raises(UnknownStream):
+            producer.close()
+
+
+async def test_running_producer_does_not_warn_of_checked_failures(
+    remote: ScriptedNode, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(batching, "UNCHECKED_S", 0.01)
+    remote.plays = [MISSING]
+    async with AsyncClient([remote.url]) as log, log.producer("s") as producer:
+        future = await producer.send("a")
+        with pytest.raises(UnknownStream):
+            await future
+        await until(lambda: producer._warning_timer is None)
+    assert "not checked" not in caplog.text
 
 
 def test_close_reports_the_number_of_unacknowledged_records(
