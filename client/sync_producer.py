@@ -132,6 +132,7 @@ class SyncProducer:
         if not self._handed:
             self._handed_bytes = 0
         if self._producer._is_checked_at_exit:
+            self._producer._unseen.warn_if_due(self._producer.stream)
             process_end.install_hooks()
             if self._round == 0 and "uvicorn" in sys.modules:
                 self._thread.call_later(0, partial(process_end.watch_for_server, self._linger_s))

@@ -32,8 +32,6 @@ from .unchecked_failures import UncheckedFailures
 _log = logging.getLogger(__name__)
 
 BATCH_RECORDS_MAX = 10_000
-UNCHECKED_S = 5.0
-"""Delay of the warning about failed futures that nobody inspects, and its shortest interval."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,8 +110,7 @@ class BatchingProducer:
         self._linger_s = config.linger_ms / 1000
         self._on_close = on_close
         self._bind_loop = bind_loop
-        self._unseen = UncheckedFailures(self._schedule_warning)
-        self._warning_timer: asyncio.TimerHandle | None = None
+        self._unseen = UncheckedFailures()
         self._is_checked_at_exit = True
         """False if the owner reports pending records itself when the program ends."""
         self._open = PendingBatch()
@@ -170,6 +167,8 @@ class BatchingProducer:
             size = len(value) + BARE_ROW_BYTES
         else:
             row, size = sized_row(value, json, key, headers, timestamp, delay)
+        if self._unseen.warn_at is not None:
+            self._unseen.warn_if_due(self.stream)
         loop = self._loop
         if loop is None or not loop.is_running():
             self._check_open()
@@ -218,6 +217,7 @@ class BatchingProducer:
 
         Raises TypeError or ValueError for values that cannot be sent, RuntimeError when closed.
         """
+        self._unseen.warn_if_due(self.stream)
         future: asyncio.Future[list[int]] = self._bound_loop().create_future()
         await self.take_many(Bulk(listed_values(values, json), future))
         return future
@@ -398,24 +398,6 @@ class BatchingProducer:
             await self.abort()
             self.log_unseen()
 
-    def _schedule_warning(self) -> None:
-        """Warn of unchecked failures soon: a service's producer may not end for months."""
-        if self._warning_timer is not None or self._is_closed or not self._is_checked_at_exit:
-            return
-        if self._loop is not None and self._loop.is_running():
-            self._warning_timer = self._loop.call_later(UNCHECKED_S, self._warn_of_unchecked)
-
-    def _warn_of_unchecked(self) -> None:
-        self._warning_timer = None
-        count, failure = self._unseen.peek()
-        if count:
-            _log.warning(
-                "records sent to stream %s failed, and their futures were not checked: %d (%s)",
-                self.stream,
-                count,
-                failure,
-            )
-
     def log_unseen(self) -> None:
         """Log how many records are pending, or failed without their futures being inspected."""
         self._log_unacknowledged("their producer was not closed")
@@ -441,8 +423,6 @@ class BatchingProducer:
     async def abort(self) -> None:
         """Accept nothing more; records that are still pending fail with OutcomeUnknown."""
         self._is_closed = True
-        if self._warning_timer is not None:
-            self._warning_timer.cancel()
         open_producers.discard(self)
         self._on_close(self)
         self.close_batch()

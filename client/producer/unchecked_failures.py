@@ -3,12 +3,18 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable
-from typing import Any, TypeAlias
+import logging
+from collections.abc import Iterable
+from time import monotonic
+from typing import Any, NamedTuple, TypeAlias
 
 from ..blocking.sent_future import SentFuture
 from ..errors import CuteError
 
+_log = logging.getLogger(__name__)
+
+WARN_AFTER_S = 5.0
+"""Age of an unchecked failure at which a send warns, and the shortest interval of warnings."""
 FUTURES_MAX = 10_000
 """Maximum number of failed futures kept; the records of further ones are only counted."""
 
@@ -16,37 +22,69 @@ FUTURES_MAX = 10_000
 AnyFuture: TypeAlias = asyncio.Future[Any] | SentFuture[Any]
 
 
+class _Failed(NamedTuple):
+    future: AnyFuture
+    record_count: int
+    cause: CuteError
+    failed_at: float
+
+
 class UncheckedFailures:
-    def __init__(self, on_added: Callable[[], None]) -> None:
-        self._on_added = on_added
-        self._failed: list[tuple[AnyFuture, int, CuteError]] = []
+    def __init__(self) -> None:
+        self._failed: list[_Failed] = []
         self._left_out = 0
         """Number of failed records whose futures were not kept."""
+        self.warn_at: float | None = None
+        """Time from which `warn_if_due` looks at the futures; None without a new failure."""
 
     def add(self, failed: Iterable[tuple[AnyFuture, int]], failure: CuteError) -> None:
         """Remember failed futures, each with its number of records."""
-        self._failed += [(future, count, failure) for future, count in failed]
+        now = monotonic()
+        self._failed += [_Failed(future, count, failure, now) for future, count in failed]
         if len(self._failed) > 2 * FUTURES_MAX:
-            unseen = [each for each in self._failed if _is_unchecked(each[0])]
-            self._left_out += sum(count for _, count, _ in unseen[FUTURES_MAX:])
+            unseen = self._unchecked()
+            self._left_out += sum(each.record_count for each in unseen[FUTURES_MAX:])
             self._failed = unseen[:FUTURES_MAX]
-        self._on_added()
+        if self.warn_at is None:
+            self.warn_at = now + WARN_AFTER_S
+
+    def warn_if_due(self, stream: str) -> None:
+        """Warn if a failure has stayed unchecked: a service's producer may not end for months.
+
+        Call this on a sender's thread. The client's own could wait for the lock of a log handler
+        that waits for the client.
+        """
+        warn_at = self.warn_at
+        if warn_at is None or monotonic() < warn_at:
+            return
+        self.warn_at = None
+        if not (unseen := self._unchecked()):
+            return
+        due_at = unseen[0].failed_at + WARN_AFTER_S
+        if monotonic() < due_at:
+            self.warn_at = due_at
+            return
+        message = "records sent to stream %s failed, and their futures were not checked: %d (%s)"
+        _log.warning(message, stream, *self.peek())
 
     def peek(self) -> tuple[int, CuteError | None]:
         """Return the number of uninspected failed records and the first one's cause; any thread."""
-        unseen = [each for each in self._failed if _is_unchecked(each[0])]
+        unseen = self._unchecked()
         if not unseen:
             return 0, None
-        return sum(count for _, count, _ in unseen) + self._left_out, unseen[0][2]
+        return sum(each.record_count for each in unseen) + self._left_out, unseen[0].cause
 
     def take(self) -> tuple[int, CuteError | None]:
         """Return the number of uninspected failed records and the first failure; forget them."""
         count, _ = self.peek()
-        failures = [future.exception() for future, _, _ in self._failed if _is_unchecked(future)]
+        failures = [each.future.exception() for each in self._unchecked()]
         self._failed, self._left_out = [], 0
         first = failures[0] if failures else None
         assert first is None or isinstance(first, CuteError)
         return count, first
+
+    def _unchecked(self) -> list[_Failed]:
+        return [each for each in self._failed if _is_unchecked(each.future)]
 
 
 def _is_unchecked(future: AnyFuture) -> bool:

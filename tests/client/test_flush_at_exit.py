@@ -9,6 +9,7 @@ import os
 import signal
 import subprocess
 import sys
+import threading
 from collections.abc import Callable
 from typing import Any
 
@@ -22,9 +23,8 @@ from cute_logger.client import (
     Refused,
     UnknownStream,
 )
-from cute_logger.client.producer import producer as batching
+from cute_logger.client.producer import unchecked_failures
 from support.scripted_node import Plays, ScriptedNode
-from support.waiting import until, until_blocking
 
 NOBODY = "http://127.0.0.1:9"
 MISSING = Plays.refuse(404, "unknown_stream")
@@ -187,32 +187,49 @@ def test_exception_in_the_block_propagates_and_mentions_the_send_failure(
     assert "unknown_stream" in raised.value.__notes__[0]
 
 
-def test_running_producer_warns_of_failures_that_nobody_checks(
-    remote: ScriptedNode, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+@pytest.fixture
+def times(monkeypatch: pytest.MonkeyPatch) -> list[float]:
+    """The clock of unchecked failures: the list's last item is the current time."""
+    times = [0.0]
+    monkeypatch.setattr(unchecked_failures, "monotonic", lambda: times[-1])
+    return times
+
+
+def test_later_send_warns_of_unchecked_failures_on_its_own_thread(
+    remote: ScriptedNode, caplog: pytest.LogCaptureFixture, times: list[float]
 ) -> None:
-    monkeypatch.setattr(batching, "UNCHECKED_S", 0.01)
-    remote.plays = [MISSING, MISSING]
+    """On the client's thread, it could wait for a log handler that waits for the client."""
+    remote.plays = [MISSING]
     with Client([remote.url]) as log:
         producer = log.producer("s")
         producer.send_many(["a", "b"])
-        until_blocking(lambda: "futures were not checked: 2 (" in caplog.text)
-        producer.send("c")
-        until_blocking(lambda: "futures were not checked: 3 (" in caplog.text)
+        producer.flush()
+        for now in (1, 6, 60):
+            times.append(now)
+            producer.send("c").result()
+        (warning,) = (each for each in caplog.records if "not checked: 2 (" in each.message)
+        assert warning.thread == threading.get_ident()
         with pytest.raises(UnknownStream):
             producer.close()
 
 
-async def test_running_producer_does_not_warn_of_checked_failures(
-    remote: ScriptedNode, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+async def test_send_does_not_warn_of_checked_or_recent_failures(
+    remote: ScriptedNode, caplog: pytest.LogCaptureFixture, times: list[float]
 ) -> None:
-    monkeypatch.setattr(batching, "UNCHECKED_S", 0.01)
-    remote.plays = [MISSING]
+    remote.plays = [MISSING, MISSING]
     async with AsyncClient([remote.url]) as log, log.producer("s") as producer:
-        future = await producer.send("a")
         with pytest.raises(UnknownStream):
-            await future
-        await until(lambda: producer._warning_timer is None)
-    assert "not checked" not in caplog.text
+            await (await producer.send("checked"))
+        times.append(4)
+        recent = await producer.send("recent")
+        await producer.flush()
+        times.append(6)
+        await producer.send("a")
+        assert "not checked" not in caplog.text
+        times.append(12)
+        await producer.send("b")
+        assert "not checked: 1 (" in caplog.text
+        assert isinstance(recent.exception(), UnknownStream)
 
 
 def test_close_reports_the_number_of_unacknowledged_records(
