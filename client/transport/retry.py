@@ -112,12 +112,16 @@ class Retries:
         """The newest failure that explains more than a timeout does."""
         self._proxy_refusals: dict[str, CuteError] = {}
         """Non-retryable refusals from proxies in this round, by URL."""
+        self._unreachable: set[str] = set()
+        """The URLs to which nothing could be sent in this round."""
 
     def record_failure(self, node: str, failure: CuteError) -> None:
         self.tried.add(node)
         self.errors_by_node[node] = failure.detail
         if _is_barred_by_proxy(failure):
             self._proxy_refusals[node] = failure
+        elif isinstance(failure, ClusterUnreachable):
+            self._unreachable.add(node)
         if isinstance(failure, SessionLost):
             return  # it is final, or a new session has resolved it
         is_from_node = self.call.writes and failure.request_id
@@ -140,9 +144,12 @@ class Retries:
 
         The call fails if a proxy refused the batch as too large, or if proxies refused it at all
         URLs that the user gave. One bad URL is not enough: another may lead to a node that is
-        restarting.
+        restarting. An optional call does not wait for that.
         """
-        is_refused_everywhere = all(url in self._proxy_refusals for url in configured_urls)
+        awaited = set(configured_urls)
+        if self.call.is_optional:
+            awaited -= self._unreachable
+        is_refused_everywhere = awaited <= self._proxy_refusals.keys()
         for refusal in self._proxy_refusals.values():
             if is_refused_everywhere or isinstance(refusal, BatchTooLarge):
                 return refusal
@@ -158,6 +165,7 @@ class Retries:
         self.round_began = now
         self.tried.clear()
         self._proxy_refusals.clear()
+        self._unreachable.clear()
 
     def repeat_round(self) -> None:
         """Ask all nodes again without a longer backoff, because the cluster was replaced."""

@@ -150,6 +150,15 @@ async def test_proxies_end_a_call_only_by_refusing_at_all_given_urls_in_one_roun
         await calls.call(READ, from_proxy(403), from_proxy(403), ok())
 
 
+async def test_optional_call_waits_for_a_node_but_not_for_an_unreachable_proxy() -> None:
+    optional = replace(READ, is_optional=True)
+    calls = ScriptedCalls(Endpoints([N1, N2]))
+    await calls.call(optional, from_proxy(403), refused(503, "no_leader"), ok())
+    calls = ScriptedCalls(Endpoints([N1, N2]))
+    with pytest.raises(Forbidden):
+        await calls.call(optional, from_proxy(403), NotSent(), ok())
+
+
 async def test_batch_too_large_for_one_proxy_fails_after_one_round() -> None:
     calls = ScriptedCalls(Endpoints([N1, N2]))
     with pytest.raises(BatchTooLarge):
