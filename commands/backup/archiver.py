@@ -282,6 +282,7 @@ class Archiver:
                 is_accepted = found.has_newest_backup and archive.backups[-1].raft_index >= end
                 if not is_accepted:
                     raise self._diverged_error(cluster_id, end)
+                return await self._piece_after_new_backup(discarded_history=archive.history)
             piece, self._history = None, archive.history
             if found.is_same_history:
                 piece = await asyncio.to_thread(_piece_after_archive, archive, self._say)
@@ -291,8 +292,8 @@ class Archiver:
                 piece = await self._piece_after_new_backup()
             return piece
 
-    async def _piece_after_new_backup(self) -> ArchivePiece:
-        backup = await self._back_up()
+    async def _piece_after_new_backup(self, discarded_history: int | None = None) -> ArchivePiece:
+        backup = await self._back_up(discarded_history)
         self._history = backup.history
         return await asyncio.to_thread(_piece_after_backup, self._location, backup)
 
@@ -326,11 +327,11 @@ class Archiver:
             self._known_gap, self._gap = (cluster_id, first), (first, last)
             self._say(f"gap in the archive: {reason}")
 
-    async def _back_up(self) -> BackupFile:
+    async def _back_up(self, discarded_history: int | None = None) -> BackupFile:
         async with self._backup_lock:
             await asyncio.sleep(self._backup_at - time.monotonic())
             self._backup_at = time.monotonic() + self._every_s
-            taken = await take(self._reads, self._location, NO_PROGRESS)
+            taken = await take(self._reads, self._location, NO_PROGRESS, discarded_history)
             for warning in taken.warnings:
                 self._say(f"warning: {warning}")
             made = taken.backup

@@ -106,14 +106,22 @@ def _disk_ms(node: NodeInfo) -> float:
 
 
 async def take(
-    calls: BackupCalls, location: BackupLocation, progress: Progress, *, is_suspect: bool = False
+    calls: BackupCalls,
+    location: BackupLocation,
+    progress: Progress,
+    discarded_history: int | None = None,
+    *,
+    is_suspect: bool = False,
 ) -> BackupResult:
     """Take a backup. With `is_suspect`, read back every piece that it reuses.
+
+    `discarded_history` is a history that the cluster is known not to continue.
 
     The caller records it in the cluster with `record_backup`. Raises BadBackup, and what the client
     and the location raise.
     """
-    with closing(_BackupRun(calls, location, progress, is_suspect=is_suspect)) as copy:
+    copy = _BackupRun(calls, location, progress, discarded_history, is_suspect=is_suspect)
+    with closing(copy):
         left = ATTEMPTS
         while left:
             began = time.monotonic()
@@ -184,11 +192,18 @@ class _BackupRun:
     _stored: StoredPieces
 
     def __init__(
-        self, calls: BackupCalls, location: BackupLocation, progress: Progress, *, is_suspect: bool
+        self,
+        calls: BackupCalls,
+        location: BackupLocation,
+        progress: Progress,
+        discarded_history: int | None,
+        *,
+        is_suspect: bool,
     ) -> None:
         self._calls = calls
         self._location = location
         self._progress = progress
+        self._discarded_history = discarded_history
         self._is_suspect = is_suspect
         self._threads = ThreadPoolExecutor(IN_FLIGHT_MAX + COPIERS)
         self._sent_bytes = 0
@@ -278,7 +293,7 @@ class _BackupRun:
             ] = None
         found = await compare(self._calls, archive)
         history = archive.history
-        if not found.is_same_history:
+        if not found.is_same_history or history == self._discarded_history:
             history = archive.unused_history
             self._warnings[
                 f"the cluster does not continue what {url} has of it, as after a rollback of its"

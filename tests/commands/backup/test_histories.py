@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shutil
 import time
+from itertools import chain, repeat
 from unittest.mock import AsyncMock
 
 import pytest
@@ -119,9 +120,11 @@ async def test_archiver_begins_a_new_history_if_the_backup_missed_the_rollback(
     await roll_back(site)
     async with site.client:
         await append(site, "kept", 10)
-        with monkeypatch.context() as silent:  # no node that has the entry responds
-            silent.setattr(history, "_longest_log_after", AsyncMock(return_value=None))
-            assert "warning" not in await site.cute("create")
+        # The only node that has the entry responds to the archiver's search, and to no backup's.
+        log = await history.log_after(BackupCalls(site.client), site.archive().pieces[-1].last)
+        searches = AsyncMock(side_effect=chain([None, log], repeat(None)))
+        monkeypatch.setattr(history, "_longest_log_after", searches)
+        assert "warning" not in await site.cute("create")
         async with site.following():
             await append(site, "later", 1)
         assert site.archive().history == 1
