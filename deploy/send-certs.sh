@@ -38,7 +38,7 @@ check_unchanged() {
 
 # If node.toml has this setting, its value must match the pattern.
 check_setting() {
-    local key="^[[:space:]]*${1}[[:space:]]*=[[:space:]]*"
+    local key="^[[:space:]]*[\"']*${1}[\"']*[[:space:]]*=[[:space:]]*"
     grep -q "$key" certs/node.toml || return 0
     grep -q "$key$2" certs/node.toml || fail "nothing was copied: certs/node.toml is not for $id"
 }

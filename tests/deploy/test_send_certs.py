@@ -18,6 +18,7 @@ from support.machines import ROOT
         ("\tid\t= 'n2'\r\ninsecure = true", True),
         ('tls_cert = "/etc/cute/n2.pem"', True),
         ('id = "n1"\ntls_cert = "/etc/cute/n2.pem"', False),
+        ('"id" = "n1"', False),
         ('id = "n2"\ntls_cert = "/etc/cute/n1.pem"', False),
         ('id = "n1"\ncluster = { "n1" = "a:1", "n2" = "b:1" }', False),
     ],
