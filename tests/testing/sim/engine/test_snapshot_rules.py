@@ -205,6 +205,7 @@ def a_disk_error_in_a_fetch_that_was_given_up_is_not_overlooked() -> bool:
     catchup.on_offer("n2", SnapshotOffer(1, 1, 50, 1, size=100))
     runtime.run_jobs()
     catchup.on_data("n2", SnapshotData(sent[-1].request, b"f" * 100))
+    runtime.run_job()  # measures the disk, and queues the write
     catchup.on_offer("n2", SnapshotOffer(1, 2, 60, 1, size=200))
     disk.failure_errno, disk.fail_after = errno.EIO, 0
     try:
