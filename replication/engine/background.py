@@ -7,11 +7,11 @@
     repairs       damaged bytes are replaced from other nodes
     compactor     records that newer ones replace are removed
     indexer       secondary indexes follow what is applied
-    key expiry    quiet streams drop their expired idempotency keys
+    expiry        the leader removes old records, idle streams and expired idempotency keys
     leftovers     old copies of records in the data folder are removed
     capacity      the disk's free space
     reports       health and clocks, exchanged between nodes
-    handover      leadership leaves a node that hangs or is slow
+    handover      leadership leaves a node that hangs, is slow, is drained or is low on space
     lag           how far each member is behind
 
 All components are polled every `PERIOD_S`, and as soon as a job of theirs has ended.
@@ -43,12 +43,11 @@ from ..streams.repair.repairs import Repairs
 from ..streams.snapshots.exchange import SnapshotExchange
 from ..streams.snapshots.source_choice import SourceChooser
 from .clocks import Clocks
+from .expiry import Expiry
 from .folder_watch import FolderWatch
 from .follower_lag import FollowerLag
 from .handover import Handover
 from .idle_deletions import IdleDeletions
-from .idle_scan import IdleScan
-from .key_expiry import KeyExpiry
 from .leftovers import Leftovers
 from .reports import Reports
 from .service_watch import ServiceWatch
@@ -60,20 +59,13 @@ KEEP_TIME_S = 600.0
 """Period at which an idle leader writes a `Tick` to the log."""
 _TICK_SOON_S = 0.2
 """Interval between `Tick` entries while a timed-out Kafka transaction is still open."""
-RELIEVE_S = 3.0
-"""Time that a leader waits before it hands over, if it is low on space or took over while drained.
-
-By then the other nodes have reported whether they are low on space too, and a former leader that is
-stopping has closed its links.
-"""
 
 
 class Background:
     """Owns the background components, polls them, and routes their messages.
 
-    On the leader it also proposes retention trims and ticks, and transfers leadership when the node
-    is drained or its disk space is low. Trims and ticks are proposed only after an entry of the
-    current term is applied, so that the state includes all earlier commits.
+    On the leader it also proposes ticks. Those and expiry wait until an entry of the current term
+    is applied, so that the state includes all earlier commits.
     """
 
     def __init__(
@@ -101,17 +93,9 @@ class Background:
 
         Negative if this node, or a majority of nodes, is low on disk space.
         """
-        self._relieve_at = 0.0
-        self._leave_at = 0.0
-        self._was_leading = False
         self._tick_at = clock.now() + KEEP_TIME_S
-        self._retention_at = clock.now() + limits.retention_period_s
-        self._trims = IdleScan(
-            self._machine,
-            lambda now_ms: retention.next_expiry(self._machine.streams.values(), now_ms),
-        )
         self.idle_deletions = IdleDeletions(self._machine, clocks)
-        self._key_expiry = KeyExpiry(self._machine, context.propose)
+        self.expiry = Expiry(context, clocks, self.idle_deletions)
         self.inodes = Inodes(context, lambda: self.reports.health_by_node())
         self.capacity = Capacity(
             context.files,
@@ -190,16 +174,15 @@ class Background:
         if not self._machine.ready():
             self.reports.latencies.streams_needed_at = now
         self.handover.poll(now)
-        self._watch_disk(now)
+        self._watch_disk()
+        self.handover.leave_if_low_on_space(now)
         # Only with an entry of its own term applied does a leader's state hold all earlier commits.
         is_leading = core.is_leader and self._machine.applied_term == core.term()
         self.idle_deletions.poll(now, is_leading=is_leading)
         if is_leading:
-            self._propose_trims(now)
-            self._key_expiry.poll()
+            self.expiry.poll(now)
             self._propose_tick(now)
-            self._step_down_if_drained(now)
-        self._was_leading = is_leading
+        self.handover.leave_if_drained(now, is_leading=is_leading)
         snapshots.poll()
         if (pinned := snapshots.pinned_index) is not None or self.holds.is_in_use:
             self._limit_retained_copies(now)
@@ -250,22 +233,6 @@ class Background:
         self._keeps_fence = fence
         self._jobs.run(WorkerThread.STREAMS, partial(self._folder.keep_fence, fence), on_persisted)
 
-    def _propose_trims(self, now: float) -> None:
-        """Remove the records that no retention setting keeps, idle streams and expired keys."""
-        if now < self._retention_at:
-            return
-        self._retention_at = now + self._limits.retention_period_s
-        streams, clocks = self._machine.streams.values(), self._clocks
-        now_ms, by_age = clocks.log_ms(), not clocks.is_skewed
-        trims = retention.due_trims(streams, now_ms, by_age=by_age)
-        for trim in self._trims.run(trims, now_ms) if by_age else trims:
-            start = self._machine.streams[trim.name].log_start_offset
-            self._propose(trim, 0, partial(_on_trimmed, trim.name, start))
-        for command in self.idle_deletions.due(now_ms) if by_age else ():
-            self._propose(command, 0, partial(_on_deleted, command.name))
-        if by_age:
-            self._key_expiry.scan(now_ms)
-
     def _propose_tick(self, now: float) -> None:
         """Propose a `Tick` periodically, so that log time survives a restart of all nodes.
 
@@ -278,22 +245,8 @@ class Background:
             self._tick_at = now + KEEP_TIME_S
             self._propose(Tick(self._clocks.log_ms()), 0, lambda outcome: None)
 
-    def _step_down_if_drained(self, now: float) -> None:
-        """Transfer leadership if this node is drained and another one can lead."""
-        core = self._core
-        if not self._was_leading and core.members.is_drained:
-            self._leave_at = now + RELIEVE_S
-        if now >= self._leave_at and core.members.is_drained and core.may_change_members():
-            successor = core.successor()
-            if successor is not None:
-                self._leave_at = now + RELIEVE_S
-                logger.info(
-                    "transferring leadership: this node is drained", extra={"to": successor}
-                )
-                core.transfer_leadership(successor)
-
-    def _watch_disk(self, now: float) -> None:
-        """Update the core's disk state; transfer leadership if only this disk is low on space."""
+    def _watch_disk(self) -> None:
+        """Update the core's disk state, and the room for appends."""
         core = self._core
         self.capacity.poll()
         core.set_disk_state(
@@ -305,22 +258,3 @@ class Background:
         has_room = not core.is_leader or core.majority_has_room()
         self.room_bytes = self.capacity.room_bytes() if has_room else -1.0
         self.service.refuses_appends = core.is_leader and self.room_bytes < 0
-        if not (core.is_leader and has_room and core.disk_is_short):
-            self._relieve_at = now + RELIEVE_S
-        elif now >= self._relieve_at:
-            self._relieve_at = now + RELIEVE_S
-            if (successor := core.successor()) is not None:
-                logger.warning("transferring leadership: low disk space", extra={"to": successor})
-                core.transfer_leadership(successor)
-
-
-def _on_deleted(stream: str, outcome: object) -> None:
-    if outcome is None:  # a saved use returns the stream's description
-        logger.info("deleted stream %s: it was empty and idle", stream, extra={"stream": stream})
-
-
-def _on_trimmed(stream: str, start: int, outcome: object) -> None:
-    """Log the offsets that a retention trim removed, if it moved the log start past `start`."""
-    if isinstance(outcome, int) and outcome > start:
-        extra = {"stream": stream, "first": start, "last": outcome - 1}
-        logger.info("retention removed records", extra=extra)

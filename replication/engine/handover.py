@@ -1,4 +1,4 @@
-"""The transfer of leadership away from a node that hangs, or is markedly slower than its peers.
+"""The transfer of leadership away from a node that hangs, is slow, is drained or is low on space.
 
 Nothing commits until it is durable on the leader, so its disk and links limit every append. The
 leader judges itself by low estimates, and its peers by high ones: their reports are a second old,
@@ -20,6 +20,8 @@ from .flush_times import HORIZONS_S
 from .reports import Reports, Tenure
 
 logger = logging.getLogger(__name__)
+_background_logger = logging.getLogger("cute_logger.replication.engine.background")
+"""The released logger of the transfers from a node that is drained or low on space."""
 
 CHECK_S = 0.1
 RETRY_S = 3.0
@@ -38,6 +40,12 @@ TENURE_S_MAX = 1800.0
 """Limit of the minimum tenure, which doubles with each transfer until this time passes without."""
 CONFIRM_S = 7.0
 """Time after a transfer at which the measurements no longer include this node's time as leader."""
+RELIEVE_S = 3.0
+"""Time that a leader waits before it hands over, if it is low on space or took over while drained.
+
+By then the other nodes have reported whether they are low on space too, and a former leader that is
+stopping has closed its links.
+"""
 SLOW_DISK = "the disk is slow"
 
 
@@ -80,6 +88,8 @@ class Handover:
         self._measures = measures
         self._check_at = self._retry_at = self._links_full_at = -math.inf
         self._confirm_at = math.inf
+        self._low_space_transfer_at = self._drained_transfer_at = 0.0
+        self._was_leading = False
         self._leaving_for: Fault | None = None
         self._waiting: tuple[int, float] | None = None
         """Raft index of an entry that was in flight during this leader's fault, and since when.
@@ -127,6 +137,37 @@ class Handover:
             core.resign()
         elif not is_attempting:
             self._transfer(fault, now)
+
+    def leave_if_low_on_space(self, now: float) -> None:
+        """Transfer leadership if this node is low on disk space, and a majority is not."""
+        core = self._core
+        if not (core.is_leader and core.disk_is_short and core.majority_has_room()):
+            self._low_space_transfer_at = now + RELIEVE_S
+        elif now >= self._low_space_transfer_at:
+            self._low_space_transfer_at = now + RELIEVE_S
+            if (successor := core.successor()) is not None:
+                extra = {"to": successor}
+                _background_logger.warning("transferring leadership: low disk space", extra=extra)
+                core.transfer_leadership(successor)
+
+    def leave_if_drained(self, now: float, *, is_leading: bool) -> None:
+        """Transfer leadership if this node is drained and another one can lead.
+
+        `is_leading`: this node leads, and has applied an entry of its term.
+        """
+        core = self._core
+        was_leading, self._was_leading = self._was_leading, is_leading
+        if not (is_leading and core.members.is_drained):
+            return
+        if not was_leading:
+            self._drained_transfer_at = now + RELIEVE_S
+        if now < self._drained_transfer_at or not core.may_change_members():
+            return
+        if (successor := core.successor()) is not None:
+            self._drained_transfer_at = now + RELIEVE_S
+            extra = {"to": successor}
+            _background_logger.info("transferring leadership: this node is drained", extra=extra)
+            core.transfer_leadership(successor)
 
     def _is_within_tenure(self, fault: Fault, now: float) -> bool:
         tenure = self._reports.tenure

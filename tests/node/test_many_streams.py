@@ -140,9 +140,9 @@ async def test_idle_node_visits_no_stream_until_one_is_due(node, log, monkeypatc
     def check_at(log_ms: int) -> None:
         with monkeypatch.context() as patch:
             patch.setattr(engine.clocks, "log_ms", lambda: log_ms)
-            background._retention_at = background.compactor._check_at = 0
+            background.expiry._scan_at = background.compactor._check_at = 0
             node.replica.status._check_at = 0
-            background._propose_trims(1)
+            background.expiry.poll(1)
             background.compactor._due_pass(1)
             node.replica.status.limits()
             node.replica.status.vitals()
@@ -160,7 +160,9 @@ async def test_idle_node_visits_no_stream_until_one_is_due(node, log, monkeypatc
         check_at(expires_at)
     assert visits == []
     proposed = []
-    monkeypatch.setattr(background, "_propose", lambda command, *_: proposed.append(command.name))
+    monkeypatch.setattr(
+        background.expiry, "_propose", lambda command, *_: proposed.append(command.name)
+    )
     # A proposal that is lost is repeated.
     for log_ms in (expires_at + 1, idle_at - 1, idle_at):
         check_at(log_ms)

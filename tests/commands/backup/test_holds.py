@@ -263,7 +263,7 @@ async def test_verifications_are_reported_and_bounded(
 
     monkeypatch.setitem(backups._VERIFICATIONS, "retention.records", 2)
     node.replica._engine.background._limits.retention_period_s = 0.01
-    node.replica._engine.background._retention_at = 0
+    node.replica._engine.background.expiry._scan_at = 0
     for index in range(40):
         await calls.note_verification(url=VALUE[:2000], name="second", index=index, is_sound=True)
     await until(lambda: node.replica._engine.machine.streams[backups.VERIFIED].log_start_offset)
