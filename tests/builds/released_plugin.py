@@ -54,12 +54,6 @@ def is_excluded(item: pytest.Item) -> bool:
     return case in TABLES["excluded"] or case.partition("[")[0] in TABLES["excluded"]
 
 
-def newest_backup(location: object, cluster_id: str) -> object:
-    """Replace the function of the release's `catalog`, which only tests used."""
-    catalog = importlib.import_module("cute_logger.commands.backup.catalog")
-    return catalog.load_manifest(location, catalog.manifest_names(location, cluster_id)[-1])
-
-
 def is_like(one: object, other: object) -> bool:
     """Return whether two values are equal; any two multi-word strings count as equal."""
     if isinstance(one, str | bytes) and type(one) is type(other):

@@ -18,6 +18,7 @@ from support.builds import (
     RELEASE_0_7,
     RELEASE_0_8,
     RELEASE_0_9,
+    RELEASE_0_10,
     command_of,
 )
 from support.extent import extent
@@ -30,8 +31,10 @@ def test_earlier_clients_are_served(tmp_path: Path) -> None:
     node.start()
     try:
         asyncio.run(node.leader())
-        between = extent((), (LEVEL_5, LEVEL_6, RELEASE_0_5, RELEASE_0_6, RELEASE_0_7, RELEASE_0_8))
-        for build in (LEVEL_1, *between, LEVEL_7, RELEASE_0_9):
+        between = extent(
+            (), (LEVEL_5, LEVEL_6, RELEASE_0_5, RELEASE_0_6, RELEASE_0_7, RELEASE_0_8, RELEASE_0_9)
+        )
+        for build in (LEVEL_1, *between, LEVEL_7, RELEASE_0_10):
             name = build.name.removesuffix(".tar.xz")
             command = [*command_of(build), sys.executable, "-P", str(PROGRAM)]
             done = subprocess.run([*command, node.urls[0], name], capture_output=True, check=False)

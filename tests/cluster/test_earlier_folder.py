@@ -12,7 +12,14 @@ from data_folders import busy, level_5, level_6, level_7, level_8, level_9
 from cute_logger.client import AsyncClient
 from cute_logger.replication.levels import NEWEST_LEVEL
 from cute_logger.testing.cluster import ProcessCluster, Site
-from support.builds import RELEASE_0_7, RELEASE_0_8, RELEASE_0_9, command_of, held_at_level
+from support.builds import (
+    RELEASE_0_7,
+    RELEASE_0_8,
+    RELEASE_0_9,
+    RELEASE_0_10,
+    command_of,
+    held_at_level,
+)
 from support.data_folders import copied, facts_of
 from support.extent import IS_WHOLE, beyond_sample, sampled_without
 from support.kafka import kafka
@@ -35,7 +42,9 @@ async def test_earlier_data_folder_keeps_all_its_data(
         node.stop()
 
 
-@pytest.mark.parametrize("name", sampled_without(["level-6", *level_7.BUILDS], "release-0.5.0"))
+@pytest.mark.parametrize(
+    "name", sampled_without(["level-6", *level_7.BUILDS], "release-0.5.0", "release-0.9.0")
+)
 async def test_earlier_data_folder_keeps_its_indexes_kafka_groups_and_open_transaction(
     tmp_path: Path, name: str
 ) -> None:
@@ -47,7 +56,12 @@ async def test_earlier_data_folder_keeps_its_indexes_kafka_groups_and_open_trans
 
 @pytest.mark.parametrize(
     ("release", "level"),
-    [beyond_sample(RELEASE_0_7, 8), beyond_sample(RELEASE_0_8, 9), (RELEASE_0_9, 9)],
+    [
+        beyond_sample(RELEASE_0_7, 8),
+        beyond_sample(RELEASE_0_8, 9),
+        beyond_sample(RELEASE_0_9, 9),
+        (RELEASE_0_10, 9),
+    ],
 )
 async def test_release_opens_the_folder_of_a_killed_node_of_this_build(
     tmp_path: Path, release: Path, level: int

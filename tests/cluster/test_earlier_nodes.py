@@ -21,6 +21,7 @@ from support.builds import (
     RELEASE_0_7,
     RELEASE_0_8,
     RELEASE_0_9,
+    RELEASE_0_10,
     command_of,
 )
 from support.extent import beyond_sample
@@ -50,9 +51,10 @@ def log(build: Path, tmp_path: Path) -> Iterator[Client]:
         beyond_sample(RELEASE_0_6),
         beyond_sample(RELEASE_0_7),
         beyond_sample(RELEASE_0_8),
-        RELEASE_0_9,
+        beyond_sample(RELEASE_0_9),
+        RELEASE_0_10,
     ],
-    ids=["0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0"],
+    ids=["0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0"],
 )
 def test_client_decodes_responses_of_released_nodes(log: Client, build: Path) -> None:
     assert [node.id for node in log.cluster().nodes] == ["n1"]
@@ -67,7 +69,14 @@ def test_client_decodes_responses_of_released_nodes(log: Client, build: Path) ->
 
     for call in (log.read, log.query, log.count, partial(log.search_page, index="keys", eq="k")):
         for filters in ({"where": "a=b"}, {"level": "error", "contains": "a"}):
-            if build in (RELEASE_0_5, RELEASE_0_6, RELEASE_0_7, RELEASE_0_8, RELEASE_0_9):
+            if build in (
+                RELEASE_0_5,
+                RELEASE_0_6,
+                RELEASE_0_7,
+                RELEASE_0_8,
+                RELEASE_0_9,
+                RELEASE_0_10,
+            ):
                 found = call("s", **filters)
                 assert not (found.total if call == log.count else getattr(found, "records", found))
                 continue

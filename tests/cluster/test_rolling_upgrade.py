@@ -26,6 +26,7 @@ from support.builds import (
     RELEASE_0_7,
     RELEASE_0_8,
     RELEASE_0_9,
+    RELEASE_0_10,
     command_of,
 )
 from support.extent import beyond_sample
@@ -129,6 +130,7 @@ async def refusal_of_kafka_batch(cluster: MixedCluster, leader: str, stream: str
         beyond_sample(RELEASE_0_7, 8, "0.7.0"),
         beyond_sample(RELEASE_0_8, 9, "0.8.0"),
         beyond_sample(RELEASE_0_9, 9, "0.9.0"),
+        beyond_sample(RELEASE_0_10, 9, "0.10.0"),
     ],
 )
 async def test_rolling_upgrade_rollback_and_second_upgrade(
@@ -196,13 +198,12 @@ async def test_whole_cluster_is_upgraded_and_rolled_back_under_load(
 ) -> None:
     """Each node is replaced while it leads. The rollback begins with a crash."""
     names = [f"n{number}" for number in range(1, size + 1)]
-    cluster = make(*names, build=RELEASE_0_9, settings=SMALL_LOG, size=size)
+    cluster = make(*names, build=RELEASE_0_10, settings=SMALL_LOG, size=size)
     await cluster.leader()
     steps = [*product([cluster.upgrade, cluster.downgrade], names)]
     async with load_on(cluster) as history, AsyncClient(cluster.urls, timeout=DEADLINE_S) as client:
         await client.create_stream("step-0")
         for number, (change_build, name) in enumerate(steps):
-            # A new name: while a node of 0.9.0 runs, a late deletion may hit a recreated stream.
             stream = f"step-{number + 1}"
             await client.transfer_leadership(name)
             async with AsyncClient(cluster.url(names[0]), timeout=DEADLINE_S) as through_first:
@@ -218,7 +219,7 @@ async def test_whole_cluster_is_upgraded_and_rolled_back_under_load(
                 await cluster.restart(name)
             await history.wait_acknowledged(len(history.acknowledged) + 50)
             await check_replaced_stream(cluster.url(name), stream)
-        await until_versions(cluster, "0.9.0")
+        await until_versions(cluster, "0.10.0")
 
 
 async def replace_stream(client: AsyncClient, old: str, stream: str) -> None:
@@ -300,8 +301,10 @@ async def test_number_like_text_stays_text_on_both_builds(
         beyond_sample(RELEASE_0_7, "n1", "n3"),
         beyond_sample(RELEASE_0_8, "n3", "n1"),
         beyond_sample(RELEASE_0_8, "n1", "n3"),
-        (RELEASE_0_9, "n3", "n1"),
-        (RELEASE_0_9, "n1", "n3"),
+        beyond_sample(RELEASE_0_9, "n3", "n1"),
+        beyond_sample(RELEASE_0_9, "n1", "n3"),
+        (RELEASE_0_10, "n3", "n1"),
+        (RELEASE_0_10, "n1", "n3"),
     ],
 )
 async def test_a_snapshot_is_fetched_from_the_other_build(

@@ -33,6 +33,7 @@ from support.builds import (
     RELEASE_0_7,
     RELEASE_0_8,
     RELEASE_0_9,
+    RELEASE_0_10,
     command_of,
 )
 from support.data_folders import commit
@@ -49,6 +50,7 @@ BUILDS: Final = {
     "0.7.0": RELEASE_0_7,
     "0.8.0": RELEASE_0_8,
     "0.9.0": RELEASE_0_9,
+    "0.10.0": RELEASE_0_10,
 }
 AGE_S: Final = 730 * 86_400
 TWO_YEARS_AGO: Final = f"""

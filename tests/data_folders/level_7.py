@@ -30,6 +30,7 @@ from support.builds import (
     RELEASE_0_7,
     RELEASE_0_8,
     RELEASE_0_9,
+    RELEASE_0_10,
     command_of,
 )
 from support.consumer_protocol import Member
@@ -46,6 +47,7 @@ BUILDS: Final = {
     "release-0.7.0": RELEASE_0_7,
     "release-0.8.0": RELEASE_0_8,
     "release-0.9.0": RELEASE_0_9,
+    "release-0.10.0": RELEASE_0_10,
 }
 CENTURY_MS: Final = 100 * 365 * 86_400_000
 

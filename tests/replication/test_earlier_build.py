@@ -53,6 +53,7 @@ from support.builds import (
     RELEASE_0_7,
     RELEASE_0_8,
     RELEASE_0_9,
+    RELEASE_0_10,
     command_of,
 )
 from support.extent import beyond_sample
@@ -236,7 +237,8 @@ class Life:
         beyond_sample(RELEASE_0_6, 7),
         beyond_sample(RELEASE_0_7, 8),
         beyond_sample(RELEASE_0_8, 9),
-        (RELEASE_0_9, 9),
+        beyond_sample(RELEASE_0_9, 9),
+        (RELEASE_0_10, 9),
     ],
 )
 def test_the_same_entries_make_the_same_state(build: Path, level: int) -> None:
