@@ -6,7 +6,7 @@
         tests/cluster/{conftest,test_archive,test_backups,test_crashes,test_restore_drill}.py \
         ':!tests/support/mutations' ':!tests/support/surface' | xz -9e
 
-`tests-0.10.0.toml` lists what they need to know about later changes. If one of them fails, a program
+`tests-0.10.0.toml` lists what they need to know about later changes. If one fails, a program
 written for the release may fail, too: restore the behaviour. Only if the test touches an internal,
 quotes a message or expects a wrong result, add a line there.
 
