@@ -17,6 +17,7 @@ from unittest import mock
 from cute_logger.commands.cli.main import run
 from cute_logger.testing.cluster import CUTE
 
+from .failures import CommandLog
 from .waiting import DEADLINE_S
 
 
@@ -39,7 +40,7 @@ async def start_cute(*arguments: str, **variables: str) -> asyncio.subprocess.Pr
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         # A shell has what it starts in the background ignore interrupts, and what that starts.
         signal.signal(signal.SIGINT, signal.default_int_handler)
-    return await asyncio.create_subprocess_exec(
+    process = await asyncio.create_subprocess_exec(
         *CUTE,
         *arguments,
         stdin=asyncio.subprocess.PIPE,
@@ -47,6 +48,19 @@ async def start_cute(*arguments: str, **variables: str) -> asyncio.subprocess.Pr
         stderr=asyncio.subprocess.PIPE,
         env=_environment(variables),
     )
+    _copy_input(process.stderr, CommandLog("cute", *arguments))
+    return process
+
+
+def _copy_input(reader: asyncio.StreamReader, log: CommandLog) -> None:
+    """Write all that `reader` receives to `log`, whether or not the test reads it."""
+    feed = reader.feed_data
+
+    def feed_both(data: bytes) -> None:
+        log.write(data)
+        feed(data)
+
+    reader.feed_data = feed_both
 
 
 async def cute(*arguments: str, stdin: bytes = b"", **variables: str) -> Finished:
@@ -89,4 +103,5 @@ async def cute_here(*arguments: str, stdin: bytes | None = None, **variables: st
         for reader in {*threading.enumerate()} - threads_before:
             if stdin is not None and reader.name == "input":
                 await asyncio.to_thread(reader.join, 1)
+    CommandLog("cute", *arguments).write(told.getvalue().encode(errors="replace"))
     return Finished(code, printed.buffer.getvalue(), told.getvalue())  # type: ignore[attr-defined]
