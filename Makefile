@@ -10,7 +10,7 @@ CORE_STAMP := $(STAMP:=-test-core)
 # With plugins that it finds itself, pytest rewrites the assertions of their whole packages, slowly.
 PLUGINS := _hypothesis_pytestplugin cute_logger.testing.plugin pytest_asyncio.plugin pytest_timeout xdist.plugin
 PYTEST  = $(BIN)/pytest --disable-plugin-autoload $(addprefix -p ,$(PLUGINS)) \
-	-n $(WORKERS) --dist loadfile --no-loadscope-reorder $(if $(COSTS),--costs $(COSTS))
+	-n $(WORKERS) --dist loadfile --no-loadscope-reorder $(if $(COSTS),--costs $(COSTS)) $(PYTEST_OPTIONS)
 MODULE  = PYTHONPATH="$$PWD/tests" $(BIN)/python -m
 # PIP_USE_PEP517: an old pip would otherwise record no list of pysyncobj's files, which tests need.
 INSTALL = PIP_USE_PEP517=1 PIP_CONSTRAINT=$(CONSTRAINTS) PIP_BUILD_CONSTRAINT=$(CONSTRAINTS) \
@@ -19,6 +19,7 @@ SUITE   = quick
 WORKERS = 4
 # The number of costliest test files whose times are printed.
 COSTS   =
+PYTEST_OPTIONS =
 # Pinned versions; in a new environment, `make CONSTRAINTS=` installs the newest that pyproject.toml allows.
 CONSTRAINTS = constraints.txt
 

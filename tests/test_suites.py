@@ -31,7 +31,11 @@ def test_listed_paths_exist() -> None:
 
 
 def test_every_test_runs_in_one_suite_and_in_one_part_of_ci() -> None:
-    divisions = [("quick", "slow"), ("quick-core", "quick-rest", "core", *PARTS)]
+    divisions = [
+        ("quick", "slow"),
+        ("quick", "pages", "slow-rest"),
+        ("quick-core", "quick-rest", "core", *PARTS),
+    ]
     for file in TESTS.rglob("test_*.py"):
         functions = re.findall(r"def (test_\w+)", file.read_text())
         for division in divisions:

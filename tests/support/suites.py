@@ -221,6 +221,7 @@ COSTLY: Final = (
     "test_architecture.py::test_generated_reference_is_current",
     "test_costs.py",
     "test_editor_stubs.py",
+    "test_failures.py",
 )
 """More of the slow suite: files and tests of a few seconds, for which `make test` has no time."""
 QUICK: Final = (
@@ -315,6 +316,13 @@ INTERPRETER: Final = (
 )
 """Tests of connections, threads and process hooks, which CI repeats on other versions of Python."""
 PARTS: Final = {
+    "pages": (
+        "examples/test_types.py",
+        "node/http/test_metrics.py",
+        "test_architecture.py",
+        "test_site.py",
+        "test_surface.py",
+    ),
     "surroundings": (
         "benchmarks/",
         "deploy/",
@@ -322,14 +330,16 @@ PARTS: Final = {
         "node/ui/",
         "platforms/",
         "test_released_tests.py",
-        "test_site.py",
     ),
     "lowest": ("test_lowest_versions.py",),
 }
-"""The parts into which CI divides the slow suite; the part `core` has its other files."""
+"""The parts into which CI divides the slow suite; the part `core` has its other files.
+
+A file belongs to the first part that lists it. The suite `slow-rest` has all parts but `pages`.
+"""
 QUICK_SUITES: Final = ("quick", "quick-core", "quick-rest")
 """The quick suite and its two parts, which run without the extra `dev`."""
-SUITES: Final = (*QUICK_SUITES, "slow", "both", "interpreter", "core", *PARTS)
+SUITES: Final = (*QUICK_SUITES, "slow", "slow-rest", "both", "interpreter", "core", *PARTS)
 
 
 def has_tests_in_suite(path: Path, suite: str) -> bool:
@@ -348,6 +358,8 @@ def is_in_suite(file: Path, suite: str, function: str | None = None) -> bool:
     """Return whether a suite has this test; without `function`, the file's unlisted tests."""
     if suite == "interpreter":
         return _is_listed(INTERPRETER, file)
+    if suite == "slow-rest":
+        return suite_of(file, function) == "slow" and part_of(file, function) != "pages"
     return suite in ("both", suite_of(file, function), part_of(file, function))
 
 
