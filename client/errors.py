@@ -12,6 +12,7 @@
     │   ├── UnknownIdempotencyKey  404: `window_start`
     │   ├── StreamExists           409: with another configuration
     │   ├── IdempotencyConflict    409: the key was used for other records
+    │   ├── TransactionUndone      409: an earlier call with the key was applied, and then undone
     │   ├── OutOfOrderSequence     409: `expected`
     │   ├── ProducerFenced         409
     │   ├── ProducerExpired        409
@@ -174,6 +175,14 @@ class StreamExists(Refused):
 
 class IdempotencyConflict(Refused):
     code = "idempotency_conflict"
+
+
+class TransactionUndone(Refused):
+    """An earlier transaction with this idempotency key was applied, but one of its streams was then
+    recreated, or one of its groups rewound or deleted. To do the work again, use a new key.
+    """
+
+    code = "transaction_undone"
 
 
 class OutOfOrderSequence(Refused):
@@ -355,6 +364,7 @@ REFUSALS: Mapping[str, type[Refused]] = {
         UnknownIdempotencyKey,
         StreamExists,
         IdempotencyConflict,
+        TransactionUndone,
         OutOfOrderSequence,
         ProducerFenced,
         ProducerExpired,

@@ -34,6 +34,7 @@
     │   ├── ProducerFenced       │
     │   ├── ProducerExpired      │
     │   ├── TransactionEnded     │
+    │   ├── TransactionUndone    │
     │   ├── RecordTooLarge       │
     │   ├── BatchTooLarge        │
     │   ├── OffsetTrimmed        │
@@ -271,6 +272,12 @@ class StaleMember(Refused):
 
 class IdempotencyConflict(Refused):
     code = "idempotency_conflict"
+
+
+class TransactionUndone(Refused):
+    """An earlier transaction with this key was applied and then undone; it got `receipt`."""
+
+    code = "transaction_undone"
 
 
 class UnknownIdempotencyKey(Refused):

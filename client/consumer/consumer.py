@@ -16,6 +16,7 @@ from ..api.groups import GroupCalls
 from ..arguments import checked_choice, checked_count, checked_timeout
 from ..cancellation import shielded_cleanup
 from ..errors import ClientUnusable, ConditionFailed, CuteError
+from ..generated_keys import GeneratedKey
 from ..iterators import mark_retrieved
 from ..models.groups import Lease, TxAppend, TxCommit, TxReceipt
 from ..models.log import LogPage
@@ -317,7 +318,7 @@ class Consumer:
         done, lease = self._progress_after(self._in_hand), self._lease
         offset, metadata = done
         commit = TxCommit(self._group, self._stream, offset, lease, lease.stream_id, metadata)
-        key = f"lease-{lease.number}-{offset}-{metadata}"
+        key = GeneratedKey(f"lease-{lease.number}-{offset}-{metadata}")
         receipt = await self._log.transact(appends, [commit], idempotency_key=key, timeout=timeout)
         self._done = self._committed = done
         self._in_hand = None

@@ -16,6 +16,7 @@ from typing import Final, Literal, NamedTuple
 import msgspec
 
 from ...replication.errors import ReplicationError
+from ...replication.model.types import TransactionReceipt
 
 
 class Row(NamedTuple):
@@ -89,6 +90,13 @@ TABLE: Final[Mapping[str, Row]] = {
         "A key identifies one append. The original append's records begin at `first_offset`; those"
         " of a transaction to the same streams at `first_offsets`.",
         ("first_offset", "first_offsets"),
+    ),
+    "transaction_undone": Row(
+        409,
+        "The transaction was applied earlier, and then undone",
+        "`stream` was recreated since, or `group` was rewound or deleted. To do the work again, use"
+        " a new key. If the request was only a retry, `receipt` is its result.",
+        ("stream", "id", "group", "receipt"),
     ),
     "out_of_order_sequence": Row(
         409,
@@ -307,6 +315,8 @@ class Facts(msgspec.Struct, kw_only=True, omit_defaults=True):
     """Position of the refused part in its list, from 0."""
     reason: str | None = None
     """One word that says why the node cannot serve the request."""
+    receipt: TransactionReceipt | None = None
+    """The receipt of the first transaction with this key."""
     setting: str | None = None
     """The node setting to change so that the request is allowed."""
     stream: str | None = None

@@ -48,6 +48,7 @@ CODES: Final = {
     "export_logs": _LOGS,
     "transact": (
         *_APPEND,
+        "transaction_undone",
         "unknown_stream",
         "stream_replaced",
         "lease_lost",
