@@ -10,10 +10,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
+from typing import NamedTuple
 
 from .. import levels
 from ..config import Address, address_text
 from ..engine.engine import Engine
+from ..engine.guards import Verdict
 from ..errors import (
     MembershipConflict,
     NoLeader,
@@ -49,11 +51,21 @@ CALLS_AGAIN_S = 2.0
 """Time within which a running node of another cluster reconnects."""
 
 
+class _Change(NamedTuple):
+    """A requested change of one member."""
+
+    node: str
+    description: str
+    """The change in words, with all its arguments."""
+    votes: bool | None = None
+    """True if the node is to be a voter, False if not; None if its role is not affected."""
+
+
 class Members:
     """Membership changes and leadership transfers. All raise NotLeader and NoLeader.
 
-    Only one change runs at a time. A leader never removes or demotes itself: it transfers
-    leadership first.
+    Only one change runs at a time, but a pending promotion can be cancelled. A leader never removes
+    or demotes itself: it transfers leadership first.
     """
 
     def __init__(self, writes: Writes, status: Status) -> None:
@@ -61,8 +73,8 @@ class Members:
         self._status = status
         self._engine: Engine
         self._core: RaftCore
-        self._running: list[tuple[object, ...]] = []
-        """The arguments of the running change, once for each request that waits for it."""
+        self._running: list[_Change] = []
+        """The running change, once for each request that waits for it."""
 
     def attach(self, engine: Engine) -> None:
         self._engine = engine
@@ -101,19 +113,20 @@ class Members:
 
         def is_done(config: Config) -> bool:
             member = config.get(node)
+            will_vote = member is not None and (member.is_voter or member.becomes_voter)
+            if as_voter and not will_vote and self._core.is_leader:
+                detail = f"another request has cancelled the promotion of {node}"
+                raise MembershipConflict(detail, node=node)
             return (
                 member is not None
                 and (member.address, member.is_voter) == (address, as_voter)
                 and not member.becomes_voter
             )
 
+        new_role = "voter" if as_voter else "learner"
+        description = f"adding {node} at {address_text(address)} as a {new_role}"
         try:
-            await self._run(
-                ("add", node, address, as_voter),
-                plan,
-                is_done,
-                timeout_s,
-            )
+            await self._run(_Change(node, description, votes=as_voter), plan, is_done, timeout_s)
         except OutcomeUnknown:
             member = self._core.members.newest.get(node)
             if not self._core.is_leader or member is None or not member.becomes_voter:
@@ -166,7 +179,7 @@ class Members:
         if node == self._core.node_id:
             await self._yield_leadership(timeout_s)
         await self._run(
-            ("remove", node),
+            _Change(node, f"removing {node}", votes=False),
             lambda old: without_member(old, node),
             lambda config: config.get(node) is None,
             timeout_s,
@@ -179,6 +192,7 @@ class Members:
                 while (applied := self._engine.machine.members) and applied.get(node):
                     self._check_is_leader(begun=True)
                     await asyncio.sleep(POLL_S)
+                await self._confirm_leadership()
         except TimeoutError:
             raise OutcomeUnknown(f"the removal of {node} is not committed yet") from None
 
@@ -206,7 +220,7 @@ class Members:
             return member is None or member.is_drained == is_drained
 
         await self._run(
-            ("drain", node, is_drained),
+            _Change(node, f"draining {node}" if is_drained else f"undraining {node}"),
             lambda old: with_drained(old, node, is_drained=is_drained),
             is_done,
             timeout_s,
@@ -282,7 +296,7 @@ class Members:
 
     async def _run(
         self,
-        change: tuple[object, ...],
+        change: _Change,
         plan: Callable[[Config], Config],
         is_done: Callable[[Config], bool],
         timeout_s: float,
@@ -296,7 +310,7 @@ class Members:
                 async with asyncio.timeout(timeout_s):
                     await self._propose_config(plan)
                     begun = True
-                    while not (is_done(self._core.members.newest) and self._is_applied()):
+                    while not (self._is_applied() and is_done(self._core.members.newest)):
                         self._check_is_leader(begun)
                         await asyncio.sleep(POLL_S)
             except TimeoutError:
@@ -320,6 +334,7 @@ class Members:
                 old = self._core.members.newest
                 wanted = plan(old)
                 if wanted == old:
+                    await self._confirm_leadership()
                     return
                 try:
                     if not self._core.awaits_replies(wanted, sequence):
@@ -329,6 +344,15 @@ class Members:
                     if loop.time() > patient_until:
                         raise
             await asyncio.sleep(POLL_S)
+
+    async def _confirm_leadership(self) -> None:
+        """Raise NoLeader unless a majority confirms this leader: its config may be outdated."""
+        check = self._engine.check_leadership()
+        while (verdict := check.verdict()) is Verdict.WAIT and self._core.is_leader:
+            await asyncio.sleep(POLL_S)
+        self._check_is_leader(begun=False)
+        if not isinstance(verdict, Verdict):
+            raise verdict
 
     def _is_applied(self) -> bool:
         return self._core.applied_index() >= self._core.members.index
@@ -341,12 +365,20 @@ class Members:
         raise NoLeader("leadership was lost before the change began")
 
     @contextlib.contextmanager
-    def _exclusive_change(self, change: tuple[object, ...]) -> Iterator[None]:
-        """Admit only repetitions of the running change: clients resend it to a new leader."""
-        if self._running and change not in self._running:
-            raise MembershipConflict("another membership change is in progress")
+    def _exclusive_change(self, change: _Change) -> Iterator[None]:
+        """Admit only the running change, which clients resend, and its cancellation."""
+        for running in self._running:
+            if change != running and not self._cancels(change, running):
+                detail = f"another membership change is in progress: {running.description}"
+                raise MembershipConflict(detail, node=running.node)
         self._running.append(change)
         try:
             yield
         finally:
-            self._running.pop()
+            self._running.remove(change)
+
+    def _cancels(self, change: _Change, running: _Change) -> bool:
+        """Return whether `change` ends the promotion for which `running` waits."""
+        member = self._core.members.newest.get(running.node)
+        is_waiting = running.votes is True and member is not None and member.becomes_voter
+        return is_waiting and change.node == running.node and change.votes is False

@@ -113,15 +113,15 @@ def with_member(config: Config, node: str, address: tuple[str, int], *, as_voter
     """Return `config` with `node` added, or its address or role changed.
 
     A new voter is added as a learner to be promoted. Raises MembershipConflict if the address is
-    taken, or another learner awaits promotion.
+    taken, or another learner awaits promotion while `node` does not.
     """
+    known = config.get(node) or Member(node, *address, is_voter=False)
     for member in config.members:
         if member.address == address and member.id != node:
             raise MembershipConflict(f"{member.id} already has this address", node=member.id)
-        if member.becomes_voter and member.id != node:
+        if member.becomes_voter and not known.becomes_voter:
             detail = f"{member.id} is still catching up; {cancel_hint(member.id, member.address)}"
             raise MembershipConflict(detail, node=member.id)
-    known = config.get(node) or Member(node, *address, is_voter=False)
     host, port = address
     changed = msgspec.structs.replace(
         known,

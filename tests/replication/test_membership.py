@@ -13,10 +13,12 @@ from cute_logger.replication.config import ReplicaConfig
 from cute_logger.replication.engine import reports
 from cute_logger.replication.errors import (
     MembershipConflict,
+    NoLeader,
     NotLeader,
     OutcomeUnknown,
     UnknownMember,
 )
+from cute_logger.replication.raft.members import Config, Member, with_member
 from cute_logger.replication.replica import Replica
 from cute_logger.storage.folder.data_folder import DataFolder
 from support.ports import free_ports
@@ -122,6 +124,40 @@ async def test_a_promotion_that_waits_can_be_cancelled(make_cluster: MakeCluster
         await add(cluster, "n5", "learner")
     await add(cluster, "n4", "learner")
     await add(cluster, "n5", "learner")
+
+
+async def test_promotion_can_be_cancelled_while_its_call_waits(make_cluster: MakeCluster) -> None:
+    cluster = await make_cluster(timing=PATIENT)
+    cluster.addresses["n4"] = ("127.0.0.1", free_ports(1)[0])
+    leader = await cluster.leader()
+    for cancel in (lambda: remove(cluster, "n4"), lambda: add(cluster, "n4", "learner")):
+        waiting = asyncio.create_task(add(cluster, "n4", timeout_s=60))
+        await all_see(cluster, {**voters("n1", "n2", "n3"), "n4": "learner"})
+        with pytest.raises(MembershipConflict, match=r"in progress: adding n4 at .* as a voter"):
+            await leader.members.drain("n2", is_drained=True, timeout_s=60)
+        await cancel()
+        with pytest.raises(MembershipConflict, match="cancelled the promotion of n4"):
+            await waiting
+
+
+def test_either_of_two_pending_promotions_can_be_cancelled() -> None:
+    pending = [Member(name, name, 1, is_voter=False, becomes_voter=True) for name in ("n2", "n3")]
+    config = Config.of([Member("n1", "n1", 1), *pending])
+    for member in pending:
+        assert with_member(config, member.id, member.address, as_voter=True) == config
+        cancelled = with_member(config, member.id, member.address, as_voter=False)
+        assert not cancelled.get(member.id).becomes_voter
+
+
+async def test_leader_without_a_majority_confirms_no_membership(make_cluster: MakeCluster) -> None:
+    cluster = await make_cluster(timing=PATIENT)
+    leader = await cluster.leader()
+    await add(cluster, leader.id)
+    await cluster.stop(*(name for name in cluster.running if name != leader.id))
+    with pytest.raises((MembershipConflict, NoLeader)):
+        await leader.members.add(leader.id, cluster.addresses[leader.id], "voter", timeout_s=0.2)
+    with pytest.raises((OutcomeUnknown, NoLeader)):
+        await leader.members.remove("n9", timeout_s=0.2)
 
 
 async def test_removed_follower_reports_its_removal_and_disrupts_no_other_node(
