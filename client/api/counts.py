@@ -112,7 +112,8 @@ class CountCalls(Calls):
             path, cursor = wire.build_path("v1", "streams", name, "counts"), None
             own = {"partition": 0} if name in topics else {}  # the pattern selects the others
             while True:
-                call = Call.read(path, query | own | {"cursor": cursor}, Freshness(min_index))
+                page_query = query | own | {"cursor": cursor}
+                call = Call.read(path, page_query, Freshness(min_index), hedge="scan")
                 attempts = self._new_attempts(timeout)
                 try:
                     page = await self._caller.call(call, attempts, attempts.checking_index(decode))

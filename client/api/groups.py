@@ -107,11 +107,8 @@ class GroupCalls(TermCalls):
         if metadata:
             body["metadata"] = metadata
         path = _group_path(group, stream, "offset")
-        is_numbered = lease is None or bool(metadata)  # a lease keeps the offset from going back
         cluster = _lease_cluster_id(lease)
-        receipt = await self._send_write(
-            "PUT", path, body, commit_receipt_from, timeout, cluster, is_numbered=is_numbered
-        )
+        receipt = await self._send_write("PUT", path, body, commit_receipt_from, timeout, cluster)
         self._caller.session.advance(receipt.index)
         return receipt
 
@@ -349,7 +346,6 @@ class GroupCalls(TermCalls):
         *,
         hold_ms: int = 0,
         resend: bool = True,
-        is_numbered: bool = True,
     ) -> T:
         """Send an idempotent write; if `cluster` is given, only that cluster may apply it."""
         attempts = self._new_attempts(timeout, hold_ms / 1000)
@@ -361,9 +357,10 @@ class GroupCalls(TermCalls):
             body=wire.json_body(body),
             wait_s=hold_ms / 1000,
             writes=True,
-            is_numbered=is_numbered,
             is_sent_once=not resend,
             tells_timeout=True,
+            # Closing the connection of a held renewal would end its lease.
+            hedge="write" if resend and not hold_ms else None,
         )
         try:
             return await self._caller.call(call, attempts, decode)
@@ -399,6 +396,7 @@ def transaction_call(idempotency_key: str, body: bytes) -> Call:
         writes=True,
         is_numbered=False,
         tells_timeout=True,
+        hedge="write",
     )
 
 

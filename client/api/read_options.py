@@ -115,10 +115,12 @@ class ReadOptions:
         """True if the node can serve this read with whole stored batches: it is ascending and has
         no filter.
         """
-        is_whole = (
-            self.key is None and self.wanted is None and self.from_time is self.to_time is None
-        )
-        return is_whole and self.order == "asc"
+        return self.order == "asc" and not self.is_filtered
+
+    @property
+    def is_filtered(self) -> bool:
+        has_times = self.from_time is not None or self.to_time is not None
+        return has_times or self.key is not None or self.wanted is not None
 
     def query(self) -> Mapping[str, wire.Parameter]:
         """Return the query parameters of a `Call`, without those that have the API's default."""

@@ -57,7 +57,8 @@ class StreamCalls(Calls):
         shape: dict[str, object] = {"config": checked_config({} if config is None else config)}
         if partitions is not None:
             shape["partitions"] = checked_count("partitions", partitions, least=1)
-        call = Call("PUT", _stream_path(name), body=wire.json_body(shape), writes=True)
+        body = wire.json_body(shape)
+        call = Call("PUT", _stream_path(name), body=body, writes=True, hedge="write")
         return await self._caller.call(call, self._new_attempts(timeout), stream_info_from)
 
     async def _create_for_append(
@@ -68,7 +69,7 @@ class StreamCalls(Calls):
         Failures are raised as Refused, never as OutcomeUnknown, since no record has been sent yet.
         """
         body = wire.json_body({"config": settings} if settings else {})
-        call = Call("PUT", _stream_path(name), body=body, is_numbered=True)
+        call = Call("PUT", _stream_path(name), body=body, is_numbered=True, hedge="write")
         with suppress(StreamExists):  # with other settings
             await self._caller.call(call, Attempts(deadline), stream_info_from)
 

@@ -110,6 +110,7 @@ class NodePages:
             {**options.query(), "min_index": seen, **(origin or {})},
             {"Accept": wire.LOG},
         )
+        is_filtered = options.key is not None or options.headers or options.wanted
         call = Call(
             "GET",
             wire.build_path("v1", "log"),
@@ -117,6 +118,7 @@ class NodePages:
             accept,
             wait_s=wait_s,
             freshness=Freshness(options.min_index, options.after, session="in_query"),
+            hedge="scan" if is_filtered else None,
         )
         try:
             page = await self._caller.call(call, attempts, decode)

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
+from typing import Literal, TypeAlias
 
 from ..protocol import wire
 from .framed_pool import FramedAppend
 from .freshness import SESSION, Freshness
+
+Hedge: TypeAlias = Literal["scan", "write"]
 
 
 @dataclass(slots=True)
@@ -65,6 +68,12 @@ class Call:
     """The demands of a read that any node can serve, and to which `read_from` applies; None for
     every other call.
     """
+    hedge: Hedge | None = None
+    """The treatment of silence at a load balancer; by default, reads are copied and writes wait.
+
+    "scan" is a read that is copied later, because a node may spend a second on its page. "write" is
+    a short, idempotent write that is repeated early (`write_hedging.py`).
+    """
 
     @staticmethod
     def read(
@@ -73,9 +82,10 @@ class Call:
         freshness: Freshness = SESSION,
         *,
         is_inline: bool = False,
+        hedge: Hedge | None = None,
     ) -> Call:
         """Return a plain GET that any node can serve."""
-        return Call("GET", path, query or {}, is_inline=is_inline, freshness=freshness)
+        return Call("GET", path, query or {}, is_inline=is_inline, freshness=freshness, hedge=hedge)
 
     @property
     def given_index(self) -> int:
@@ -89,7 +99,7 @@ class Call:
 
     @property
     def may_be_hedged(self) -> bool:
-        """True if copies of the request may be in flight at several nodes."""
+        """True for a read of which copies may be in flight at several nodes."""
         is_read = self.freshness is not None or self.method == "GET"
         return is_read and not (self.affinity or self.is_costly)
 

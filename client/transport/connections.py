@@ -15,21 +15,24 @@ from ..errors import (
     NoLeader,
     Refused,
 )
+from ..models.cluster import ClusterInfo, cluster_from
 from ..protocol import wire
 from ..protocol.frames import ProblemResponse
 from . import selection
 from .call import Call
+from .diagnosis import Diagnosis
 from .direct import BATCH_BYTES_MAX, DirectConnection, DirectHttp, DirectPool, DirectReads
 from .endpoints import Endpoints
-from .failures import NoResponse, NotSent
+from .failures import NoResponse, NoRoute, NotSent, RefusedByProxy
 from .framed import error_from_frame
 from .framed_pool import FramedPool, FramedResponse
-from .hedging import HedgedRead, Hedging
+from .hedging import SCAN_EXTRA_S, HedgedRead, Hedging
 from .http import HttpPool, HttpResponse, build_response, parse_destination
 from .leader_watch import LAG_S, WAITED_S, LeaderWatch, Waiting
 from .lifetime import Lifetime
 from .retry import Attempts, is_conclusive
 from .session import Session
+from .write_hedging import HedgedWrite, WritePacing
 
 ATTEMPT_S = 10.0
 """Longest wait for a response, besides the time to send the body and a long poll's wait. An
@@ -40,6 +43,8 @@ SERVER_SHARE = 0.8
 """Fraction of an attempt's time that the node may use, so that its response still arrives."""
 FIRST_BYTES_MAX = 64 * 1024
 """Largest first batch that is sent over HTTP. A follower would have to forward all of its bytes."""
+
+_PROBE = Call("GET", wire.build_path("v1", "cluster"))
 
 T = TypeVar("T")
 Response: TypeAlias = HttpResponse | FramedResponse
@@ -70,6 +75,8 @@ class Connections:
         self._direct = DirectPool(trust, token, DirectConnection)
         self._direct_reads = DirectReads(trust)
         self._hedging = Hedging(self._responds)
+        self._diagnosis = Diagnosis(self._fetch_view)
+        self._pacing = WritePacing(self._diagnosis, partial(selection.may_be_balancer, endpoints))
         self._has_appended = False
 
     def send(self, call: Call, node: str, attempts: Attempts) -> Awaitable[Response]:
@@ -149,6 +156,8 @@ class Connections:
             return self._http.is_receiving(attempts) or bool(direct and direct.is_receiving())
 
         since = waiting.since - call.wait_s + call.poll_s
+        if call.hedge == "scan":
+            since += SCAN_EXTRA_S
         send_copy = partial(self._send_copy, call, waiting.node, attempts)
         read = HedgedRead(waiting.node, since, send_copy, is_receiving, waiting.give_up)
         self._hedging.begin(read)
@@ -164,13 +173,33 @@ class Connections:
             response = await self.send_http(call, node, attempts, reuses_connection=False)
         except (NotSent, NoResponse, ClientUnusable):
             return None
+        return response if self.is_final(response) else None
+
+    def is_final(self, response: HttpResponse) -> bool:
+        """Return whether a copy's response is conclusive, and from a fit node of this cluster."""
         if wire.UNFIT_HEADER in response.headers or not is_conclusive(response.failure()):
-            return None
-        return response if self._session.accepts_cluster(response.cluster) else None
+            return False
+        return self._session.accepts_cluster(response.cluster)
 
     async def _responds(self, node: str, timeout_s: float) -> bool:
-        probe = Call("GET", wire.build_path("v1", "cluster"))
-        return await self._send_copy(probe, node, Attempts(monotonic() + timeout_s)) is not None
+        return await self._send_copy(_PROBE, node, Attempts(monotonic() + timeout_s)) is not None
+
+    async def _fetch_view(self, node: str, timeout_s: float) -> ClusterInfo | None:
+        """Probe a balancer on a new connection; see `diagnosis.FetchView`."""
+        attempts = Attempts(monotonic() + timeout_s)
+        try:
+            response = await self.send_http(_PROBE, node, attempts, reuses_connection=False)
+            return cluster_from(response.parse_body()) if response.status == 200 else None
+        except (NoRoute, RefusedByProxy, wire.MalformedResponse):
+            return None
+        except (NotSent, NoResponse, ClientUnusable) as error:
+            raise ConnectionError(str(error)) from error
+
+    def _request_http(self, call: Call, node: str, attempts: Attempts) -> Awaitable[HttpResponse]:
+        """Send an attempt over HTTP, as a hedged write if it is one. Raises NotSent, NoResponse."""
+        if call.hedge == "write" and selection.may_be_balancer(self._endpoints, node):
+            return HedgedWrite(self._pacing, self, call, node, attempts).run()
+        return self.send_http(call, node, attempts)
 
     async def _request_directly(self, call: Call, node: str, attempts: Attempts) -> Response:
         """Send `call` from the calling thread if the direct connection can take it, and otherwise
@@ -191,7 +220,8 @@ class Connections:
                 self._direct.open_soon(node)
             return await self._watched(self._request(call, node, attempts), call, node, attempts)
         if self._must_forward(response.failure()):
-            return await self._watched(self.send_http(call, node, attempts), call, node, attempts)
+            forwarded = self._request_http(call, node, attempts)
+            return await self._watched(forwarded, call, node, attempts)
         return response
 
     async def _read_directly(
@@ -266,7 +296,7 @@ class Connections:
                 try:
                     late = connection.response(timeout_s)
                     outcome = await self._watched(late, call, node, attempts, sent=(began, term))
-                    assert not isinstance(outcome, HttpResponse)  # only reads are hedged
+                    assert not isinstance(outcome, HttpResponse)  # frames are not hedged
                     response = outcome
                 except NoResponse:
                     self.framed.drop_if_silent(node, began)  # the retry would use that one
@@ -282,22 +312,21 @@ class Connections:
     def _request(self, call: Call, node: str, attempts: Attempts) -> Awaitable[Response]:
         """Send an append as a frame if the node may be the leader, and all else over HTTP.
 
-        A small first append opens no framed connection: that costs up to four round trips, and
-        many programs make no second append. Raises NotSent, NoResponse.
+        A small first append without a key opens no framed connection: that costs up to four round
+        trips, and many programs make no second append. Raises NotSent, NoResponse.
         """
         if call.framed is None:
-            return self.send_http(call, node, attempts)
+            return self._request_http(call, node, attempts)
         if not self._has_appended:
             self._has_appended = True
             is_small = len(call.body or b"") <= FIRST_BYTES_MAX
-            # Programs pipeline such appends, which fail if a later frame overtakes this one.
-            needs_order = call.framed.if_offset is not None and call.framed.idempotency_key
-            suits_http = is_small and not needs_order
+            # A node that wakes forwards HTTP but no frame, and a recreated stream lacks the key.
+            suits_http = is_small and call.framed.idempotency_key is None
             if suits_http and not self.framed.is_open(node, self._session.cluster):
-                return self.send_http(call, node, attempts)
+                return self._request_http(call, node, attempts)
         if self._endpoints.may_lead(node):
             return self._send_frame(call, node, attempts)
-        return self.send_http(call, node, attempts)
+        return self._request_http(call, node, attempts)
 
     async def _send_frame(self, call: Call, node: str, attempts: Attempts) -> Response:
         """Send an append as a frame, and over HTTP if the node cannot take it that way."""
@@ -315,7 +344,7 @@ class Connections:
         if response is not None and not self._must_forward(response.failure()):
             return response
         # Over HTTP the node waits for a leader, and forwards the append.
-        return await self.send_http(call, node, attempts)
+        return await self._request_http(call, node, attempts)
 
     def _must_forward(self, failure: CuteError | None) -> bool:
         """Return whether a refused framed append must be resent over HTTP, so that the node
@@ -385,6 +414,7 @@ class Connections:
 
     async def close(self) -> None:
         self._hedging.close()
+        await self._diagnosis.close()
         await self._direct.close()
         await self._direct_reads.close()
         await self.framed.close()

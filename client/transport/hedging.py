@@ -18,6 +18,8 @@ from .lifetime import BackgroundLoop
 
 HEDGE_S = 1.0
 """Silence after which a read is first copied. Further pauses double."""
+SCAN_EXTRA_S = 0.6
+"""Further silence before a scan is copied, since a node ends a full page only after a second."""
 PROMPT_S = 0.3
 """Response time of a copy which shows that the read is cheap, and that its first node is silent."""
 CHECK_S = 0.1

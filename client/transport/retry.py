@@ -75,6 +75,8 @@ class Attempts:
     lease; None if any cluster may.
     """
     preference: Preference | None = None
+    abandoned: int = 0
+    """Number of consecutive attempts that were given up early at a load balancer."""
 
     def remaining_s(self, now: float) -> float:
         return max(0.0, self.deadline - now)

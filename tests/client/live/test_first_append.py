@@ -13,7 +13,6 @@ from cute_logger.client import (
     AsyncClient,
     Client,
     ConditionFailed,
-    IdempotencyConflict,
     RecordTooLarge,
     Unchanged,
     UnknownStream,
@@ -129,12 +128,11 @@ async def test_frames_that_overtake_the_first_batch_are_appended_after_it(
     assert b"out_of_order_sequence" not in relay.responses, "later batches were refused too"
 
 
-@pytest.mark.parametrize("key", [None, "k"])
 async def test_late_first_append_is_a_duplicate_of_its_framed_retry(
-    relay: Relay, log: AsyncClient, key: str | None
+    relay: Relay, log: AsyncClient
 ) -> None:
     relay.passes.clear()
-    first = asyncio.create_task(log.produce("s", "first", idempotency_key=key))
+    first = asyncio.create_task(log.produce("s", "first"))
     await until(lambda: relay.http_appends)
     relay.cut()
     await first
@@ -147,12 +145,10 @@ async def test_late_first_append_is_a_duplicate_of_its_framed_retry(
     assert await stored_values(log) == [b"first", b"second"]
 
 
-async def test_one_key_in_flight_over_both_protocols_is_appended_once(
-    relay: Relay, log: AsyncClient
-) -> None:
+async def test_first_append_with_a_key_is_a_frame(relay: Relay, log: AsyncClient) -> None:
     appends = [log.produce("s", "once", idempotency_key="k") for _ in range(2)]
     receipts = await asyncio.gather(*appends)
-    assert len(relay.http_appends) == relay.framed.count(b"once") == 1
+    assert not relay.http_appends, "a node that wakes could forward it into a recreated stream"
     assert sorted(receipt.duplicate for receipt in receipts) == [False, True]
     assert await stored_values(log) == [b"once"]
 
@@ -160,14 +156,13 @@ async def test_one_key_in_flight_over_both_protocols_is_appended_once(
 async def test_refusals_are_the_same_over_both_protocols(relay: Relay, log: AsyncClient) -> None:
     await log.create_stream("tiny", {"max.message.bytes": 1024})
     await log.create_index("s", "by-key", on="key")
-    await log.produce("s", "original", key="a", idempotency_key="k")
+    await log.produce("s", "original", key="a")
     for error, stream, options in (
         (UnknownStream, "missing", {}),
         (RecordTooLarge, "tiny", {}),
         (RecordTooLarge, "tiny", {"compression": "zstd"}),
         (ConditionFailed, "s", {"if_offset": 0}),
         (ConditionFailed, "s", {"only_if": Unchanged("a", -1)}),
-        (IdempotencyConflict, "s", {"idempotency_key": "k"}),
     ):
         relay.http_appends.clear()
         async with AsyncClient(relay.url) as new:

@@ -109,6 +109,17 @@ async def test_late_copies_of_forgotten_calls_change_nothing(node, monkeypatch) 
         await check_copies_change_nothing(proxy, node)
 
 
+async def test_late_commit_under_a_lease_keeps_newer_metadata(node) -> None:
+    await node.create("orders")
+    async with behind_proxy([node]) as (proxy, log):
+        lease = await log.lease("billing", "orders", ttl_ms=300_000)
+        await log.commit_offset("billing", "orders", 0, lease=lease)
+        await log.commit_offset("billing", "orders", 0, lease=lease, metadata="newer")
+        for request in proxy.copies:
+            await proxy.deliver(request)
+        assert (await log.lease("billing", "orders")).metadata == "newer"
+
+
 async def test_late_copy_of_a_refused_call_changes_nothing(node) -> None:
     await node.create("orders")
     async with behind_proxy([node]) as (proxy, log):

@@ -11,7 +11,7 @@ import pytest
 from cute_logger.client.errors import (
     UnknownStream,
 )
-from cute_logger.client.transport import hedging
+from cute_logger.client.transport import connections, hedging
 from cute_logger.client.transport.call import Affinity, Call
 from cute_logger.client.transport.endpoints import Endpoints
 from cute_logger.client.transport.failures import NoResponse, NotSent
@@ -21,6 +21,8 @@ from cute_logger.client.transport.retry import Attempts
 from cute_logger.client.transport.selection import (
     may_be_balancer,
 )
+from cute_logger.node.requests.reads.pages import SEARCH_S
+from cute_logger.replication.streams.search.search import PAGE_S
 from support.routing import (
     BALANCER,
     READ,
@@ -122,6 +124,18 @@ async def test_further_copy_needs_a_prompt_probe_or_an_earlier_prompt_copy(
 )
 async def test_only_overdue_reads_are_copied(calls: ScriptedCalls, call: Call) -> None:
     assert await calls.call(call, slow, ok("copy")) == "slow"
+
+
+async def test_scan_is_copied_later(calls: ScriptedCalls, monkeypatch: pytest.MonkeyPatch) -> None:
+    scan = replace(READ, hedge="scan")
+    monkeypatch.setattr(connections, "SCAN_EXTRA_S", 3600)
+    assert await calls.call(scan, slow, ok("copy")) == "slow"
+    monkeypatch.setattr(connections, "SCAN_EXTRA_S", 0.01)
+    assert await calls.call(scan, frozen, ok("copy")) == "copy"
+
+
+def test_full_page_of_a_scan_ends_well_before_its_copy() -> None:
+    assert max(PAGE_S, SEARCH_S) + 0.5 <= hedging.HEDGE_S + hedging.SCAN_EXTRA_S
 
 
 async def test_copy_of_a_long_poll_does_not_wait(calls: ScriptedCalls) -> None:

@@ -1,0 +1,270 @@
+"""Hedged writes: further requests for an idempotent write that a load balancer leaves unanswered.
+
+A write with a key or a sequence is copied, and the original stays in flight. A numbered attempt is
+abandoned for the next one instead: only the response to the highest number ends its call for good.
+
+A slow cluster is silent too, and must not get more writes for it. So a further request needs a
+silence of twice the recent latency, a diagnosis that allows it, and a share of the budget.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from time import monotonic
+from typing import Protocol
+
+from ...common.attempts import ATTEMPT_HEADER
+from ..errors import ClientUnusable, Refused
+from ..protocol import wire
+from .call import Call
+from .diagnosis import Cause, Diagnosis
+from .failures import NoResponse, NotSent
+from .hedging import CHECK_S, HEDGE_S, HedgeBudget
+from .http import HttpResponse
+from .retry import Attempts
+
+UNEXPLAINED_S = 3.0
+"""Silence after which an attempt is repeated, once, although the probes show no fault."""
+UNEXPLAINED_BYTES_MAX = 256 * 1024
+"""Largest body of such an attempt. A larger one may still be on its way over a slow link."""
+UPLOAD_BYTES_PER_S = 1024 * 1024
+"""Assumed rate at which a body is sent, before its response is due."""
+PROMPT_S = 0.5
+"""Response time of a numbered attempt which shows that the abandoned one was at a silent node."""
+
+
+class Sender(Protocol):
+    """The part of `Connections` that a hedged write uses."""
+
+    def is_final(self, response: HttpResponse) -> bool: ...
+
+    def send_http(
+        self, call: Call, node: str, attempts: Attempts, *, reuses_connection: bool = True
+    ) -> Awaitable[HttpResponse]: ...
+
+
+class WritePacing:
+    """The decision when one client's silent writes are repeated; used on its event loop."""
+
+    def __init__(self, diagnosis: Diagnosis, may_be_balancer: Callable[[str], bool]) -> None:
+        self.budget = HedgeBudget()
+        self._diagnosis = diagnosis
+        self._may_be_balancer = may_be_balancer
+        self._latency_s = 0.0
+        """Longest recent response time of a write; it halves with each later attempt."""
+
+    async def wait_for_turn(self, call: Call, node: str, since: float, copies: int) -> None:
+        """Wait until a write may be repeated, and pay for that.
+
+        `copies` is the number of its repetitions so far, and `since` the time from which the latest
+        request's response is due.
+        """
+        while True:
+            now = monotonic()
+            if self._may_be_balancer(node) and self.budget.take(now):
+                if now - since >= self._patience_s(call, node, copies):
+                    return
+                self.budget.refund(1)
+            await asyncio.sleep(CHECK_S)
+
+    def _patience_s(self, call: Call, node: str, copies: int) -> float:
+        cause = self._diagnosis.poll(node)
+        is_small = len(call.body or b"") <= UNEXPLAINED_BYTES_MAX
+        if cause is Cause.SLOW_CLUSTER:
+            return float("inf")
+        if cause is Cause.SILENT_FOLLOWER or self.budget.has_silent_node:
+            pause_s = self.budget.pause_s(copies) if copies else HEDGE_S
+        elif cause is Cause.UNEXPLAINED and is_small and not copies:
+            pause_s = UNEXPLAINED_S
+        else:
+            return float("inf")
+        return max(pause_s, 2 * self._latency_s)
+
+    def record_response(self, latency_s: float, copies: int, *, has_helped: bool) -> None:
+        """Note the end of an attempt; `has_helped` is True if a repetition has saved it time."""
+        self._latency_s = max(latency_s, self._latency_s / 2)
+        self.budget.record_read()  # a write earns as much
+        if copies:
+            self.budget.record_outcome(copies, 0.0 if has_helped else None)
+
+    def record_silence(self, copies: int) -> None:
+        """Note an attempt without any response; a node that is only slow reports its timeout."""
+        self._latency_s /= 2
+        self.budget.refund(copies)
+
+
+class HedgedWrite:
+    """One attempt of a write, with its copies. Until it is overdue, it costs only a timer."""
+
+    def __init__(
+        self, pacing: WritePacing, sender: Sender, call: Call, node: str, attempts: Attempts
+    ) -> None:
+        self._pacing = pacing
+        self._sender = sender
+        self._call = call
+        self._node = node
+        self._attempts = attempts
+        self._due_at = self._response_due_at()
+        self._original = asyncio.timeout(None)
+        """The scope of the original request, which expires when that is given up."""
+        self._repeating: asyncio.Task[None] | None = None
+        self._copies: list[asyncio.Task[None]] = []
+        self._refusals = 0
+        """Number of requests that certainly had no effect."""
+        self._winner: HttpResponse | None = None
+        """A copy's response that ends the attempt."""
+        self._has_helped = False
+        self._duplicate: HttpResponse | None = None
+        """A copy's receipt for a duplicate, in case that no request gets the first receipt."""
+
+    async def run(self) -> HttpResponse:
+        """Return the best response. Raises NotSent, NoResponse, ClientUnusable."""
+        delay_s = self._due_at + HEDGE_S - monotonic()
+        timer = asyncio.get_running_loop().call_later(delay_s, self._begin_repeating)
+        try:
+            async with self._original:
+                return await self._send_original()
+        except TimeoutError:
+            if self._winner is None:
+                self._attempts.abandoned += 1
+                raise NoResponse(f"no response for {monotonic() - self._due_at:.1f} s") from None
+            return self._accept_copy(self._winner)
+        except (NotSent, NoResponse):
+            if response := self._winner or self._duplicate:
+                return self._accept_copy(response)
+            self._pacing.record_silence(len(self._copies) + self._attempts.abandoned)
+            self._attempts.abandoned = 0
+            raise
+        finally:
+            timer.cancel()
+            if self._repeating is not None:
+                self._repeating.cancel()
+            for copy in self._copies:
+                copy.cancel()
+            if self._copies and self._refusals <= len(self._copies):
+                self._attempts.unanswered = True
+
+    def _response_due_at(self) -> float:
+        """Return the time from which the response to a request that is sent now is due."""
+        return monotonic() + self._call.wait_s + len(self._call.body or b"") / UPLOAD_BYTES_PER_S
+
+    async def _send_original(self) -> HttpResponse:
+        attempts = self._attempts
+        abandoned = attempts.abandoned
+        # A TCP balancer may have bound the idle connections to the silent node.
+        response = await self._sender.send_http(
+            self._call, self._node, attempts, reuses_connection=not abandoned
+        )
+        latency_s = monotonic() - self._due_at
+        if self._copies:
+            response = await self._compare_with_copies(response)
+        has_helped = abandoned > 0 and latency_s < PROMPT_S
+        if not has_helped:
+            latency_s += abandoned * HEDGE_S
+        copies = abandoned + len(self._copies)
+        self._pacing.record_response(latency_s, copies, has_helped=has_helped)
+        attempts.abandoned = 0
+        return response
+
+    async def _compare_with_copies(self, original: HttpResponse) -> HttpResponse:
+        """Return the original's response, after a wait if a copy may have been applied instead."""
+        assert self._repeating is not None
+        self._repeating.cancel()
+        failure = original.failure()
+        if failure is not None:
+            self._refusals += isinstance(failure, Refused)
+            await asyncio.wait(self._copies, timeout=HEDGE_S)
+            return self._winner or self._duplicate or original
+        if not _is_duplicate(original):
+            return original
+        if self._has_sequence:
+            return self._as_first_receipt(original)
+        self._duplicate = original
+        await asyncio.wait(self._copies)
+        return self._winner or original
+
+    def _accept_copy(self, response: HttpResponse) -> HttpResponse:
+        was_only_slow = response is self._winner and not self._has_helped
+        latency_s = monotonic() - self._due_at if was_only_slow else 0.0
+        self._pacing.record_response(latency_s, len(self._copies), has_helped=self._has_helped)
+        return response
+
+    def _begin_repeating(self) -> None:
+        is_numbered = ATTEMPT_HEADER in self._call.headers
+        work = self._abandon_when_due() if is_numbered else self._copy_when_due()
+        self._repeating = asyncio.create_task(work)
+
+    async def _abandon_when_due(self) -> None:
+        abandoned = self._attempts.abandoned
+        await self._pacing.wait_for_turn(self._call, self._node, self._due_at, abandoned)
+        if self._attempts.remaining_s(monotonic()) > PROMPT_S:
+            self._give_up_original()
+        else:
+            self._pacing.budget.refund(1)
+
+    async def _copy_when_due(self) -> None:
+        since = self._due_at
+        while True:
+            await self._pacing.wait_for_turn(self._call, self._node, since, len(self._copies))
+            since = self._response_due_at()
+            self._copies.append(asyncio.create_task(self._send_copy()))
+
+    async def _send_copy(self) -> None:
+        try:
+            response = await self._sender.send_http(
+                self._call, self._node, self._attempts, reuses_connection=False
+            )
+        except (NotSent, ClientUnusable):
+            self._refusals += 1
+            return
+        except NoResponse:
+            return
+        failure = response.failure()
+        self._refusals += isinstance(failure, Refused)
+        if failure is not None and not self._sender.is_final(response):
+            return
+        assert self._repeating is not None
+        self._repeating.cancel()
+        if failure is not None:
+            # An original that is only slow is refused about now, which makes the refusal definite.
+            await asyncio.sleep(CHECK_S)
+            if self._duplicate is None:
+                self._win(response, has_helped=True)
+        elif not _is_duplicate(response):
+            self._win(response, has_helped=True)
+        elif self._has_sequence:
+            self._win(self._as_first_receipt(response), has_helped=False)
+        else:
+            self._duplicate = response
+
+    @property
+    def _has_sequence(self) -> bool:
+        """True if a duplicate can only be this call's own, whereas any program may reuse a key."""
+        return wire.IDEMPOTENCY_KEY_HEADER not in self._call.headers
+
+    def _as_first_receipt(self, duplicate: HttpResponse) -> HttpResponse:
+        """Return the receipt that this attempt would have got without its copies."""
+        if self._attempts.unanswered:
+            return duplicate  # an earlier attempt may have been applied
+        body = wire.json_body(duplicate.parse_body() | {"duplicate": False})
+        headers = {**duplicate.headers, "Content-Type": wire.JSON}
+        return replace(duplicate, headers=headers, body=body)
+
+    def _win(self, response: HttpResponse, *, has_helped: bool) -> None:
+        if self._winner is None:
+            self._winner = response
+            self._has_helped = has_helped
+            self._give_up_original()
+
+    def _give_up_original(self) -> None:
+        self._original.reschedule(asyncio.get_running_loop().time())
+
+
+def _is_duplicate(response: HttpResponse) -> bool:
+    try:
+        receipt = response.parse_body()
+    except wire.MalformedResponse:
+        return False
+    return isinstance(receipt, dict) and receipt.get("duplicate") is True
