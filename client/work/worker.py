@@ -16,6 +16,7 @@ from ...common.removed_jobs import BEFORE_FIRST_WORKER, RemovedJobs
 from ..api.jobs import JobCalls
 from ..cancellation import shielded_cleanup
 from ..errors import ClientUnusable, CuteError, Gap
+from ..generated_keys import GeneratedKey
 from ..models.groups import TxAppend, TxJob, TxReceipt
 from ..transport.retry import Backoff
 from ..uptime import uptime_s
@@ -193,7 +194,7 @@ class Worker:
         job._check_undecided()
         assert job.record.offset is not None
         done = TxJob(self._group, self._stream, job.record.offset, job.lease)
-        key = f"job-{job.lease}-{self._stream}-{done.offset}"
+        key = GeneratedKey(f"job-{job.lease}-{self._stream}-{done.offset}")
         receipt = await self._log.transact(
             appends, jobs=[done], idempotency_key=key, timeout=timeout
         )
