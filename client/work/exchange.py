@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from time import monotonic
 from typing import Any
@@ -12,7 +12,7 @@ import msgpack  # type: ignore[import-untyped]  # it ships no types
 import msgspec
 
 from ...common.removed_jobs import RemovedJobs
-from ..errors import ClientUnusable, CuteError
+from ..errors import ClientUnusable, CuteError, InvalidRequest
 from ..models.decoding import convert_response
 from ..models.groups import tx_receipt_from
 from ..protocol import wire
@@ -53,6 +53,8 @@ class WorkResponse:
     """
     removed: list[RemovedJobs]
     """Jobs of the group whose records were removed before they were done."""
+    is_ahead: bool = False
+    """True if the leader wants the jobs reported as `begun` before they run."""
 
 
 class _LeasedJob(msgspec.Struct):
@@ -67,6 +69,8 @@ class _Response(msgspec.Struct):
     suspects: list[int] | None = None
     removed: list[RemovedJobs] = []
     index: int | None = None
+    term: int = 0
+    ahead: bool = False
 
 
 class Exchange:
@@ -84,6 +88,10 @@ class Exchange:
         """True if the cluster distinguishes begun from prefetched jobs; None until it responds."""
         self._taken_index: int | None = None
         """Raft index at which this worker last got jobs."""
+        self._term = 0
+        """Raft term of the last response."""
+        self._term_without_polls: int | None = None
+        """The last term whose leader refused the ids of polls, as nodes before 0.11.0 do."""
 
     async def send_reports(
         self,
@@ -93,12 +101,17 @@ class Exchange:
         is_ahead: bool = False,
         wait_s: float = 0.0,
         timeout_s: float = 0.0,
+        poll: str | None = None,
+        abandoned: Sequence[str] = (),
     ) -> WorkResponse:
         """Send job reports and request up to `take` new jobs.
 
         The new jobs count as begun unless `is_ahead`, which marks them as prefetched. If the first
         request is a prefetch, it takes no jobs and only detects whether the cluster supports
         prefetching. Every report is idempotent. Raises as `ClusterCaller.call` does.
+
+        `poll` is a new id for this request, with which each retry releases the jobs of the earlier
+        attempts. The jobs of the `abandoned` polls are released too.
         """
         if is_ahead and self.knows_ahead is None:
             take = 0  # without `ahead`, a job counts as attempted even if the response is lost
@@ -115,8 +128,32 @@ class Exchange:
             body |= {"take": take, "wait_ms": int(wait_s * 1000)}
             if is_ahead and self.knows_ahead:
                 body["ahead"] = True
-        response = await self._send(body, wait_s, timeout_s)
+        polls: dict[str, object] = {}
+        if poll is not None:
+            polls["poll"] = poll
+        if abandoned:
+            polls["abandoned"] = abandoned
+        response = await self._send_with_polls(body, polls, wait_s, timeout_s)
         return replace(response, removed=removed + response.removed) if removed else response
+
+    @property
+    def may_know_polls(self) -> bool:
+        """False while the leader is known to be older than 0.11.0."""
+        return self._term != self._term_without_polls
+
+    async def _send_with_polls(
+        self, body: dict[str, object], polls: dict[str, object], wait_s: float, timeout_s: float
+    ) -> WorkResponse:
+        """Send `body` with the fields in `polls`, or without them if the leader refuses them."""
+        if not (polls and self.may_know_polls):
+            return await self._send(body, wait_s, timeout_s)
+        try:
+            return await self._send(body | polls, wait_s, timeout_s)
+        except InvalidRequest as refusal:
+            if refusal.facts.get("field") not in polls:
+                raise
+        self._term_without_polls = self._term
+        return await self._send(body, wait_s, timeout_s)
 
     async def _send(self, body: dict[str, object], wait_s: float, timeout_s: float) -> WorkResponse:
         call = Call(
@@ -134,11 +171,17 @@ class Exchange:
     def _parse_response(self, shape: Any) -> WorkResponse:
         response = convert_response(_Response, shape)
         self.knows_ahead = response.suspects is not None
+        self._term = response.term
         if response.jobs:
             self._taken_index = response.index
         jobs = [(job.attempt, wire.decode_record(job.record)) for job in response.jobs]
         return WorkResponse(
-            response.lease or 0, jobs, response.lost, response.suspects or [], response.removed
+            response.lease or 0,
+            jobs,
+            response.lost,
+            response.suspects or [],
+            response.removed,
+            response.ahead,
         )
 
     async def claim_first_rerun(self, group: str, stream: str, record: Record) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -37,6 +38,10 @@ IDLE_S = 1.0
 """Time after which prefetched jobs that no loop has taken are given back."""
 LEAVING_S = 10.0
 """Timeout for reporting the final job outcomes, when the worker's `with` block exits."""
+ABANDONING_S = 1.0
+"""Timeout of the worker's last request if it has no outcomes, and only abandons polls."""
+ABANDONED_MAX = 100
+"""Maximum number of unreported abandoned polls; the jobs of older ones return after `ttl`."""
 GAPS_MAX = 100
 """Maximum number of Gap errors queued for the application's loops; older ones are only logged."""
 
@@ -98,6 +103,10 @@ class Worker:
         self._held: dict[Job, None] = {}
         """All jobs whose outcome has not been reported."""
         self._ended: deque[tuple[Job, Report]] = deque()
+        self._starting: set[Job] = set()
+        """Jobs that are being reported as begun."""
+        self._abandoned: deque[str] = deque(maxlen=ABANDONED_MAX)
+        """Ids of the polls that ended without a response, and may have taken jobs."""
         self._turns = Turns(lambda: [*self._held, *(job for job, _ in [*self._ended])])
         self._suspects = SuspectQueue(
             attempts,
@@ -162,6 +171,9 @@ class Worker:
         try:
             if self._ended:
                 await self._send(timeout_s=LEAVING_S)
+            elif self._abandoned and self._exchange.may_know_polls:
+                with suppress(CuteError):  # their jobs, if any, return after `ttl`
+                    await self._send(timeout_s=ABANDONING_S)
         except CuteError as failure:
             if error is None:
                 raise
@@ -377,6 +389,7 @@ class Worker:
                 failures = 0
             except CuteError as failure:
                 await self._wait_or_raise(failure, backoff.pause_s(failures))
+                self._has_reports.set()  # the poll is abandoned, and there may be no next one
                 failures += 1
                 continue
             jobs = [
@@ -403,6 +416,8 @@ class Worker:
                 self._has_reports.set()
             elif taken.suspects:
                 self._suspects.add(jobs)
+            elif taken.is_ahead:
+                self._deliver_jobs(await self._report_started(jobs))
             elif jobs:
                 self._deliver_jobs(jobs)
 
@@ -412,12 +427,14 @@ class Worker:
 
     async def _report_started(self, jobs: list[Job]) -> list[Job]:
         """Report `jobs` as begun; return those that no other worker has taken."""
+        self._starting.update(jobs)
         while True:
             try:
-                lost = (await self._send(begun=jobs)).lost
+                lost = (await self._send(kept=jobs, begun=jobs)).lost
             except CuteError as failure:
                 await self._wait_or_raise(failure, GATHER_S)
                 continue
+            self._starting.difference_update(jobs)
             for job in jobs:
                 if job.record.offset in lost:
                     self._held.pop(job, None)
@@ -448,9 +465,8 @@ class Worker:
                 if self._cancelled[0][2] < now - IDLE_S:
                     self._fail_cancelled()
             self._warn_if_job_skipped(older_than_s=min(IDLE_S, self._ttl_s / 3))
-            if now >= keep_at:
+            if now >= keep_at and await self._send_pending(keeps=True):
                 keep_at = now + self._ttl_s / 3
-                await self._send_pending(keeps=True)
 
     def _warn_if_job_skipped(self, *, older_than_s: float) -> None:
         """Warn if a loop took a job and moved on without entering `with job`.
@@ -503,15 +519,17 @@ class Worker:
     def _return_jobs(self, jobs: list[Job]) -> None:
         self._ended.extend((job, job.said("returned")) for job in jobs)
 
-    async def _send_pending(self, *, keeps: bool = False) -> None:
-        """Send the pending reports; after a failure they stay pending."""
-        if not (self._ended or (keeps and self._held)):
-            return
+    async def _send_pending(self, *, keeps: bool = False) -> bool:
+        """Send the pending reports. Return False after a failure: they then stay pending."""
+        if not (self._ended or self._abandoned or (keeps and self._held)):
+            return True
         try:
             await self._send(kept=self._jobs_to_renew() if keeps else [])
         except CuteError as failure:
             self._has_reports.set()
             await self._wait_or_raise(failure, GATHER_S)
+            return False
+        return True
 
     async def _send(
         self,
@@ -532,12 +550,24 @@ class Worker:
         is_ahead = is_ahead or self._suspects.shares_process()
         ends_at = uptime_s() + self._ttl_s
         wait_s = min(POLL_S, self._ttl_s / 3) if take else 0.0
+        poll = os.urandom(8).hex() if take else None
+        abandoned = [*self._abandoned]
+        self._abandoned.clear()
         try:
             taken = await self._exchange.send_reports(
-                reports, take=take, is_ahead=is_ahead, wait_s=wait_s, timeout_s=timeout_s
+                reports,
+                take=take,
+                is_ahead=is_ahead,
+                wait_s=wait_s,
+                timeout_s=timeout_s,
+                poll=poll,
+                abandoned=abandoned,
             )
         except BaseException:
             self._ended.extendleft(reversed(ended))
+            self._abandoned.extend(abandoned)
+            if poll is not None:
+                self._abandoned.append(poll)
             raise
         for job, _ in ended:
             job.is_noted = True
@@ -545,13 +575,13 @@ class Worker:
         for job in kept:
             if job.record.offset not in taken.lost:
                 job.ends_at = ends_at
-        if taken.lost:
+        if lost := sorted(set(taken.lost)):
             _log.warning(
                 "worker of group %s on stream %s lost jobs to other workers: offsets %s",
                 self._group,
                 self._stream,
-                taken.lost,
-                extra={"offsets": taken.lost},
+                lost,
+                extra={"offsets": lost},
             )
         for removed in taken.removed:
             self._report_removed(removed)
@@ -566,13 +596,16 @@ class Worker:
             self._arrived.set()
 
     def _jobs_to_renew(self) -> list[Job]:
-        """Return the jobs whose leases must be renewed, and drop expired jobs that were never
-        begun.
+        """Return the jobs whose leases must be renewed, and drop expired jobs that a loop has
+        taken but never begun.
         """
-        now, waiting = uptime_s(), {*self._ready, *self._suspects.waiting}
+        now = uptime_s()
+        waiting = {*self._ready, *self._suspects.waiting, *self._starting}
         for job in [job for job in self._held if not job.is_begun and now >= job.ends_at]:
+            if job in waiting:
+                continue
             del self._held[job]
-            if job not in waiting and not job.is_noted:
+            if not job.is_noted:
                 self._warn_of_unstarted_job(job)
         return [job for job in self._held if job.is_begun or job in waiting]
 

@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 from bisect import bisect_left
-from collections import defaultdict
+from collections import OrderedDict, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -35,7 +35,14 @@ from ..engine.matching import INLINE_BYTES, small_body
 from ..errors import OffsetTrimmed, OutcomeUnknown, Refused, ReplicationError, unknown_stream
 from ..model.derived_work import reporting_errors
 from ..model.open_jobs import JobInfo
-from ..model.types import CommitReceipt, LeasedJobs, OffsetCommit, TakenJobs, WorkerRequest
+from ..model.types import (
+    CommitReceipt,
+    LeasedJobs,
+    OffsetCommit,
+    ReturnedJobs,
+    TakenJobs,
+    WorkerRequest,
+)
 from ..state.commands import (
     AppendBatch,
     Command,
@@ -68,6 +75,8 @@ CLOCK_LAG_MS = int(TICK_S * 1000) + 3
 
 Apply counts the delay from the last `Tick`, and the clocks are rounded down to milliseconds.
 """
+ABANDONED_MAX = 20_000
+"""Number of abandoned holders that the leader remembers, in case their requests arrive late."""
 
 OfferRows: TypeAlias = list[tuple[int, int, int]]
 """The `records` of an `OfferJobs` command."""
@@ -122,6 +131,8 @@ class Jobs:
         self._dispatchers: dict[tuple[str, str], _Dispatcher]
         self._awaited: dict[str, dict[_Dispatcher, None]]
         """The dispatchers that have idle workers, by stream."""
+        self._abandoned: OrderedDict[int, None] = OrderedDict()
+        """The `_poll_key` of each poll that must take no more jobs, oldest first."""
 
     def attach(self, engine: Engine) -> None:
         self._engine, self._machine, self._clocks = engine, engine.machine, engine.clocks
@@ -249,19 +260,70 @@ class Jobs:
                 is_free = work.take > 0 and await self._read_ahead(dispatcher, work, stream)
                 # Apply closes and reports trimmed jobs at the group's next command.
                 has_report = has_report or self._has_trimmed_jobs(work, stream)
+                may_take = self._may_take(work)
+                is_free = is_free and may_take
                 if is_free or has_report:
-                    taken = await self._propose(dispatcher, work, timeout_s)
+                    allowed = work if may_take else dataclasses.replace(work, take=0)
+                    taken = await self._propose(dispatcher, allowed, timeout_s)
                     lost += taken.lost
                     if taken.jobs or not work.take:
                         return dataclasses.replace(taken, lost=lost)
                 left_s = deadline - asyncio.get_running_loop().time()
                 reports = self._machine.groups.jobs.removed
-                if left_s <= 0 or reports.has_for_workers(work.group, work.stream):
+                is_over = left_s <= 0 or self._is_abandoned(work)
+                if is_over or reports.has_for_workers(work.group, work.stream):
                     return self._empty_result(work, lost)
                 if is_free or has_report:  # check again: jobs may have arrived meanwhile
                     work, has_report = without_report(work), False
+                elif not may_take:
+                    await asyncio.sleep(min(left_s, TICK_S))
                 elif early := await self._wait(dispatcher, work, left_s, timeout_s):
                     return dataclasses.replace(early, lost=lost)
+
+    def abandon(self, work: WorkerRequest, holders: Sequence[str]) -> None:
+        """Let the polls of `holders` take no more jobs, even if they have not arrived yet."""
+        for holder in holders:
+            self._abandoned[_poll_key(work, holder)] = None
+        while len(self._abandoned) > ABANDONED_MAX:
+            self._abandoned.popitem(last=False)
+
+    async def release(self, work: WorkerRequest, holders: Sequence[str], timeout_s: float) -> bool:
+        """Free the jobs of `holders` without counting an attempt; return whether there were any.
+
+        Their requests must be unable to take more. Raises as `report_and_take` does.
+        """
+        empty = dataclasses.replace(without_report(work), take=0)
+        with self._use_dispatcher(work) as dispatcher:
+            # Their last command may be queued, or in the log with nobody waiting for it.
+            if dispatcher.asked:
+                await self._propose(dispatcher, empty, timeout_s)
+            else:
+                await self._writes.wait_for_log(timeout_s)
+                await self._reads.barrier(timeout_s=timeout_s)
+            if (queue := self._find_queue(work)) is None:
+                return False
+            returned = [
+                ReturnedJobs(leased.lease, leased.offsets, 0, is_tried=False)
+                for holder in holders
+                for leased in queue.leases_of(holder)
+            ]
+            if returned:
+                report = dataclasses.replace(empty, returned=returned)
+                await self._propose(dispatcher, report, timeout_s)
+            return bool(returned)
+
+    def _is_abandoned(self, work: WorkerRequest) -> bool:
+        return bool(self._abandoned) and _poll_key(work, work.member) in self._abandoned
+
+    def _may_take(self, work: WorkerRequest) -> bool:
+        """Return whether a command that is submitted now may ask for the worker's jobs.
+
+        Apply hands out expired jobs like any others, so one reserved job pauses its whole queue.
+        """
+        if self._is_abandoned(work):
+            return False
+        queue = self._find_queue(work)
+        return queue is None or not self._engine.outages.reserves_jobs(queue)
 
     async def reopen(
         self, commit: OffsetCommit, offsets: Sequence[int], *, timeout_s: float
@@ -472,6 +534,8 @@ class Jobs:
         for idle in workers:
             if due <= 0:
                 break
+            if not self._may_take(idle.work):
+                continue
             requests[idle] = self._build_command(idle.work)
             due -= idle.work.take
         check_readable(offer)
@@ -599,6 +663,11 @@ class Jobs:
         except ValueError:
             return 0
         return left_ms + CLOCK_LAG_MS if left_ms >= 0 else 0
+
+
+def _poll_key(work: WorkerRequest, holder: str) -> int:
+    """Return a digest that identifies the poll of `holder` in the queue of `work`."""
+    return xxh3_64_intdigest(f"{work.group}/{work.stream}/{holder}".encode())
 
 
 def _make_work_command(dispatcher: _Dispatcher, idle: _IdleWorker) -> OnOutcome:

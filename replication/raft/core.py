@@ -387,6 +387,12 @@ class RaftCore:
     def applied_index(self) -> int:
         return self._applier.applied_index
 
+    def quorum_heard_at(self) -> float:
+        """Return when this leader last heard from a majority, or this follower from a leader."""
+        if self._leadership is not None:
+            return self._leadership.tracker.majority_heard_at()
+        return self._follower.accepted_at
+
     def silence_s(self) -> float:
         """Return the seconds since a leader was last heard, or since the start; 0 on the leader."""
         if self.is_leader:

@@ -36,6 +36,7 @@ from ..errors import (
 )
 from ..model.limits import LIMITS, refusal
 from ..model.patterns import is_global_order
+from ..model.polls import member_of
 from ..model.types import CommitReceipt, GroupPosition, LeaseGrant, LeaseInfo
 from .commands import AcquireLease, CommitOffset, ReleaseLease, Timestamp
 from .jobs import JobTable
@@ -242,8 +243,9 @@ class GroupTable:
         if held is None:
             return None
         left_ms = held.free_at - self.time_ms
-        detail = f"worker {held.member} holds some of the group's records"
-        return LeaseLost(detail, member=held.member, expires_in_ms=left_ms)
+        member = member_of(held.member)
+        detail = f"worker {member} holds some of the group's records"
+        return LeaseLost(detail, member=member, expires_in_ms=left_ms)
 
     def queue(self, group: str, stream: Stream) -> JobQueue | Refused:
         """Return the group's job queue, after dropping trimmed jobs and freeing due ones.

@@ -11,9 +11,11 @@ import msgspec
 from aiohttp import web
 from msgspec import UNSET, Meta, UnsetType
 
+from cute_logger.common.attempts import ATTEMPT_HEADER, Attempt
 from cute_logger.common.removed_jobs import RemovedJobs
 from cute_logger.replication.errors import UnknownGroup
 from cute_logger.replication.model.open_jobs import JobInfo
+from cute_logger.replication.model.polls import holder_of
 from cute_logger.replication.model.types import LeasedJobs, ReturnedJobs, WorkerRequest
 from cute_logger.storage.batches.record import StoredRecord
 
@@ -22,7 +24,7 @@ from ...requests.problems import invalid
 from ...requests.queries import Count, StreamQuery, WriteQuery
 from ...requests.reads.freshness import find_or_catch_up, stream_or_catch_up
 from ...requests.reads.pages import R, TextRecord
-from ...requests.writes.jobs import DeadLetters, FailedJobs, WorkerCall
+from ...requests.writes.jobs import DeadLetters, FailedJobs, Polls, WorkerCall
 from ..request import Request, long_poll, wait_for_consistency
 from ..responses import deliver_records, respond
 from .groups import TTL_MS_DEFAULT, TTL_MS_MAX, Member
@@ -32,6 +34,7 @@ TAKE_MAX: Final = 1_000
 DELAY_MS_MAX: Final = 366 * 24 * 3600 * 1000
 
 Offsets: TypeAlias = Annotated[list[Count], Meta(max_length=10_000)]
+PollId: TypeAlias = Annotated[str, Meta(pattern="^[0-9A-Za-z_-]{8,64}$")]
 Delay: TypeAlias = Annotated[int, Meta(ge=0, le=DELAY_MS_MAX)]
 
 
@@ -81,6 +84,13 @@ class WorkBody(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):
     """Attempts after which a record becomes a dead letter; needs `dead_letters`."""
     dead_letters: str | UnsetType = UNSET
     """Name of the stream for dead letters; needs `attempts`."""
+    poll: PollId | UnsetType = UNSET
+    """A new random id for this request, which `abandoned` can name later. A retry with a higher
+    number in `Cute-Attempt` releases the jobs of the earlier attempts. The worker must obey the
+    response's `ahead`."""
+    abandoned: Annotated[list[PollId], Meta(max_length=100)] = []
+    """The `poll` of each request by this `member` whose response it will never use. Those requests
+    take no more jobs, and their jobs are released; the attempt does not count."""
 
 
 class LeasedJob(msgspec.Struct, Generic[R], frozen=True, gc=False):
@@ -111,6 +121,9 @@ class Jobs(msgspec.Struct, Generic[R]):
     removed: list[RemovedJobs] | UnsetType = UNSET
     """Jobs whose records were removed before they were done; missing if there are none. Only one
     worker of the group gets each report."""
+    ahead: bool | UnsetType = UNSET
+    """True if the jobs of a request with `poll` were taken `ahead` without its asking; otherwise
+    missing. The worker must list them in `begun` before it starts them."""
 
 
 class OpenJobs(msgspec.Struct):
@@ -138,10 +151,14 @@ async def work_jobs(request: Request, query: WriteQuery, body: WorkBody) -> web.
     group, stream = request.names["group"], request.names["stream"]
     context, timeout_s = request.context, query.timeout_ms / 1000
     caller = request.caller
+    member = caller.name if isinstance(body.member, UnsetType) else body.member
+    holder = member
+    if not isinstance(body.poll, UnsetType):
+        holder = holder_of(member, body.poll, is_numbered=ATTEMPT_HEADER in request.headers)
     work = WorkerRequest(
         group,
         stream,
-        caller.name if isinstance(body.member, UnsetType) else body.member,
+        holder,
         body.take,
         body.ttl_ms,
         [LeasedJobs(each.lease, each.offsets) for each in body.done],
@@ -158,8 +175,9 @@ async def work_jobs(request: Request, query: WriteQuery, body: WorkBody) -> web.
         for each in body.failed
     ]
     wait_s = min(body.wait_ms / 1000, timeout_s / 2) if body.take else 0.0
+    call = WorkerCall(context, work, dead_letters, _polls(request, body, member), timeout_s)
     with long_poll(request, kind="member") if wait_s else nullcontext():
-        handed = await WorkerCall(context, work, dead_letters, timeout_s).run(failed, wait_s)
+        handed = await call.run(failed, wait_s)
     try:
         taken, attempts = handed.taken, dict(handed.taken.jobs)
         records: Sequence[TextRecord | StoredRecord] = await records_for_response(
@@ -176,12 +194,25 @@ async def work_jobs(request: Request, query: WriteQuery, body: WorkBody) -> web.
             taken.index,
             UNSET if taken.suspects is None else taken.suspects,
             context.live_replica().jobs.take_removal_reports(group, stream) or UNSET,
+            handed.is_ahead or UNSET,
         )
         # Delivered here, so that its bytes count against the budget until they are sent.
         response = await deliver_records(request, described, handed.held_bytes, may_refuse=False)
     finally:
         context.responses.give_back(handed.held_bytes)
     return response
+
+
+def _polls(request: Request, body: WorkBody, member: str) -> Polls:
+    has_id = body.poll is not UNSET
+    attempt = request.headers.get(ATTEMPT_HEADER)
+    is_retry = has_id and attempt is not None and Attempt.parse(attempt).number > 1
+    abandoned = [
+        holder_of(member, poll, is_numbered=is_numbered)
+        for poll in body.abandoned
+        for is_numbered in (True, False)
+    ]
+    return Polls(has_id, is_retry, abandoned)
 
 
 def _dead_letter_policy(body: WorkBody, stream: str) -> DeadLetters | None:

@@ -3,6 +3,9 @@
 A record that has used up its attempts becomes a dead letter: one Raft entry appends it to another
 stream and marks it done. That happens when its worker reports a failure, or when it would be handed
 out again because its worker timed out.
+
+A job must not lose an attempt with a response. So a retry of a poll first releases the jobs of its
+earlier attempts, and any request releases those of the polls that it lists as abandoned.
 """
 
 from __future__ import annotations
@@ -57,6 +60,10 @@ NOTICE_KEY_MAX: Final = 1_000
 """Longest record key, in bytes, that is copied into a notice (see STREAM_ID)."""
 AGAIN_MS: Final = 60_000
 """Delay before a job is retried if its dead letter could not be written."""
+SHORT_TTL_MS: Final = 16_000
+"""Duration below which a lease may expire before the client retries a poll without a response."""
+HEAD_START_S: Final = 0.05
+"""Time in which other workers may take released jobs: their holder may lose every response."""
 _MARKING: Final = 4
 """Number of passes over the headers to add or remove dead-letter headers, for cost estimates."""
 
@@ -73,6 +80,17 @@ class DeadLetters(NamedTuple):
     """Attempts after which a record becomes a dead letter."""
 
 
+class Polls(NamedTuple):
+    """The polls that a request names (`replication/model/polls.py`)."""
+
+    has_id: bool
+    """True if the request is a poll itself."""
+    is_retry: bool
+    """True if it is a poll that has replaced earlier attempts."""
+    abandoned: list[str]
+    """Holders for the polls whose responses the worker will never use."""
+
+
 @dataclass(frozen=True, slots=True)
 class AssignedJobs:
     taken: TakenJobs
@@ -80,6 +98,8 @@ class AssignedJobs:
     """The jobs' records, except those that were removed from the stream."""
     held_bytes: int
     """Bytes of the response budget that the records hold; the caller releases them."""
+    is_ahead: bool = False
+    """True if the jobs were taken ahead, although the worker did not ask for that."""
 
 
 class WorkerCall:
@@ -94,12 +114,14 @@ class WorkerCall:
         context: Context,
         work: WorkerRequest,
         dead_letters: DeadLetters | None,
+        polls: Polls,
         timeout_s: float,
     ) -> None:
         self._context = context
         self._replica = context.live_replica()
         self._work = work
         self._dead_letters = dead_letters
+        self._polls = polls
         self._timeout_s = timeout_s
 
     async def run(self, failed: Sequence[FailedJobs], wait_s: float) -> AssignedJobs:
@@ -120,21 +142,60 @@ class WorkerCall:
             self._replica.jobs.retain_dead_letter_stream(self._dead_letters.stream, for_ms)
             await self._replica.dead_letters.register(self._dead_letters.stream, self._timeout_s)
         deadline = asyncio.get_running_loop().time() + wait_s
+        await self._release_undelivered()
         returned = [*self._work.returned]
         for each in failed:
             returned += await self._dead_letter_exhausted(each)
         work, lost = replace(self._work, returned=returned), list[int]()
+        if self._may_take_ahead(work) and self._may_expire_undelivered():
+            work = replace(work, is_ahead=True)
         while True:
             left_s = max(0.0, deadline - asyncio.get_running_loop().time())
             taken = await self._replica.jobs.report_and_take(
                 work, wait_s=left_s, timeout_s=self._timeout_s
             )
             lost += taken.lost
+            if self._may_take_ahead(work) and self._has_job_at_risk(taken):
+                offsets = [offset for offset, _ in taken.jobs]
+                untried = ReturnedJobs(taken.lease or 0, offsets, 0, is_tried=False)
+                work = replace(without_report(work), returned=[untried], is_ahead=True)
+                continue
             handed = await self._load_jobs(replace(taken, lost=lost))
+            if handed.records and work.is_ahead != self._work.is_ahead:
+                return replace(handed, is_ahead=taken.suspects is not None)
             if handed.records or not taken.jobs:
                 return handed
             # All of them are gone or dead letters: there may be more.
             work = without_report(work)
+
+    async def _release_undelivered(self) -> None:
+        """Release the jobs of abandoned polls, and of this poll's earlier attempts."""
+        holders = [*self._polls.abandoned]
+        if self._polls.is_retry:
+            holders.append(self._work.member)
+        if not holders:
+            return
+        self._replica.jobs.abandon(self._work, self._polls.abandoned)
+        has_released = await self._replica.jobs.release(self._work, holders, self._timeout_s)
+        if has_released and self._work.take:
+            await asyncio.sleep(HEAD_START_S)
+
+    def _may_take_ahead(self, work: WorkerRequest) -> bool:
+        """Return whether the worker can be made to confirm its jobs before their attempts count.
+
+        That costs a round trip, but saves the attempt if the release comes too late.
+        """
+        return self._polls.has_id and self._dead_letters is not None and not work.is_ahead
+
+    def _may_expire_undelivered(self) -> bool:
+        has_lost_responses = self._polls.is_retry or bool(self._polls.abandoned)
+        return has_lost_responses or self._work.ttl_ms < SHORT_TTL_MS
+
+    def _has_job_at_risk(self, taken: TakenJobs) -> bool:
+        """Return whether a job has already lost a lease, or is in its last attempt."""
+        assert self._dead_letters is not None
+        limit = self._dead_letters.attempts
+        return bool(taken.suspects) or any(attempt == limit for _, attempt in taken.jobs)
 
     def _find_streams(self) -> None:
         self._replica.reads.find(self._work.stream)

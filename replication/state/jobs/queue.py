@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from heapq import heappop, heappush
 from itertools import islice, takewhile
 from typing import NamedTuple
@@ -13,6 +13,7 @@ import msgspec
 from cute_logger.storage.numbers import NUMBER_MAX, Number
 
 from ...model.open_jobs import JobCounts, JobInfo
+from ...model.polls import member_of
 from ...model.types import LeasedJobs, ReturnedJobs
 from ..commands import OfferJobs, Timestamp, WorkJobs
 
@@ -42,6 +43,7 @@ class OpenJob(msgspec.Struct, frozen=True, array_like=True, gc=False):
     lease: Number = 0
     """The lease under which the job was last handed out; 0 if never, or if it was given back."""
     member: str = ""
+    """The last holder, as `model/polls.py` defines it."""
     taken_at: Timestamp = 0
     """Time of the last assignment in ms since the epoch, for display only; 0 if unknown."""
     is_begun: bool = True
@@ -88,6 +90,8 @@ class JobQueue:
         """Key digests that have blocked jobs."""
         self._leased_count = 0
         """Number of open jobs that a worker holds, or held when it timed out."""
+        self._leased: dict[str, set[int]] = {}
+        """Offsets of those jobs, by holder."""
         self._counted: _CachedCounts | None = None
         self._reported_at: int | None = None
         """The result of `free_at` at the last call of `has_changes`."""
@@ -118,6 +122,17 @@ class JobQueue:
         """Return any job that a worker holds, or None."""
         return next((job for job in self.open.values() if job.lease and job.free_at > now), None)
 
+    def leased_jobs(self) -> Iterator[OpenJob]:
+        """Return the jobs that a worker holds, or held when it timed out."""
+        return (self.open[offset] for offsets in self._leased.values() for offset in offsets)
+
+    def leases_of(self, holder: str) -> list[LeasedJobs]:
+        """Return the jobs of one holder, including expired ones that nobody else has taken."""
+        by_lease: dict[int, list[int]] = {}
+        for offset in sorted(self._leased.get(holder, ())):
+            by_lease.setdefault(self.open[offset].lease, []).append(offset)
+        return [LeasedJobs(lease, offsets) for lease, offsets in by_lease.items()]
+
     # ---- changes
 
     def offer(self, offer: OfferJobs, room: int, now: int) -> None:
@@ -142,7 +157,8 @@ class JobQueue:
     def _add(self, offset: int, job: OpenJob) -> bool:
         """Add a job; return False if it is blocked by an earlier job with the same key."""
         self.open[offset] = job
-        self._leased_count += job.lease > 0
+        if job.lease:
+            self._add_leased(job.member, [offset])
         if not job.key:
             return True
         line = self._lines.setdefault(job.key, [])
@@ -152,6 +168,17 @@ class JobQueue:
         elif len(line) == LIST_MAX and isinstance(line, list):
             self._lines[job.key] = deque(line)
         return len(line) == 1
+
+    def _add_leased(self, holder: str, offsets: list[int]) -> None:
+        self._leased.setdefault(holder, set()).update(offsets)
+        self._leased_count += len(offsets)
+
+    def _remove_leased(self, holder: str, offset: int) -> None:
+        offsets = self._leased[holder]
+        offsets.remove(offset)
+        if not offsets:
+            del self._leased[holder]
+        self._leased_count -= 1
 
     def _defer(self, free_at: int, offsets: list[int]) -> None:
         """Schedule the jobs at `offsets` to become available at time `free_at`."""
@@ -171,7 +198,8 @@ class JobQueue:
             offset = heappop(self._free)
             job = self.open.get(offset)
             if job is not None and job.free_at <= now:
-                self._leased_count += not job.lease
+                if job.lease and offset not in taken:
+                    self._remove_leased(job.member, offset)
                 attempts, doubt = (
                     _attempts_of(job) if has_suspects else (job.attempts + 1, NO_DOUBT)
                 )
@@ -185,6 +213,8 @@ class JobQueue:
                     not command.is_ahead,
                     doubt,
                 )
+        if taken:
+            self._add_leased(command.member, [*taken])
         self._defer(until, [*taken])
         return taken
 
@@ -237,7 +267,7 @@ class JobQueue:
                 if not returned.is_tried:
                     attempts, doubt = attempts - 1, job.doubt
                 self.open[offset] = OpenJob(job.key, free_at, attempts, 0, job.member, doubt=doubt)
-                self._leased_count -= 1
+                self._remove_leased(job.member, offset)
                 own.append(offset)
         self._defer(free_at, own)
 
@@ -253,7 +283,8 @@ class JobQueue:
     def _remove(self, offset: int) -> None:
         """Remove a job, and unblock the next job with the same key."""
         job = self.open.pop(offset)
-        self._leased_count -= job.lease > 0
+        if job.lease:
+            self._remove_leased(job.member, offset)
         if not job.key:
             return
         line = self._lines[job.key]
@@ -385,7 +416,7 @@ class JobQueue:
                 offset,
                 _state_of(job, now, is_blocked=offset in blocked),
                 job.attempts,
-                job.member or None,
+                member_of(job.member) or None,
                 max(0, job.free_at - now),
                 job.taken_at or None if job.free_at > now else None,
             )
