@@ -293,6 +293,28 @@ def _content(record: Record | bytes | str) -> tuple[object, ...]:
     return record.key, record.value, *record.header_list
 
 
+def _parse_object(line: bytes) -> tuple[dict[str, Any], bytes]:
+    """Return the fields of a JSON line, and its normalized form. Raises InvalidRecord."""
+    try:
+        shape = json.loads(line)
+        if isinstance(shape, dict):
+            _stringify_fields(shape, line)
+        encoded = json.dumps(shape, ensure_ascii=False).encode() + b"\n"
+    except json.JSONDecodeError as error:
+        raise InvalidRecord(f"invalid JSON at character {error.pos + 1}") from error
+    except RecursionError as error:
+        raise InvalidRecord("JSON is nested too deeply") from error
+    except UnicodeDecodeError as error:
+        raise InvalidRecord(f"invalid UTF-8 at byte {error.start + 1}") from error
+    except UnicodeEncodeError as error:
+        raise InvalidRecord("unpaired surrogate") from error
+    except msgspec.DecodeError as error:
+        raise InvalidRecord(f"invalid JSON: {error}") from error
+    if not isinstance(shape, dict):
+        raise InvalidRecord("expected a JSON object")
+    return shape, encoded
+
+
 def parse_record(line: bytes) -> tuple[Record, bytes, str | None]:
     """Parse a JSON line into its record, its `cute export` form, and the partition it names.
 
@@ -303,17 +325,7 @@ def parse_record(line: bytes) -> tuple[Record, bytes, str | None]:
             return parsed
     except (TypeError, ValueError, msgspec.ValidationError) as error:
         raise InvalidKcatMessage(f"kcat -J output: {error}") from error
-    try:
-        shape = json.loads(line)
-        if isinstance(shape, dict):
-            _stringify_fields(shape, line)
-        said = json.dumps(shape, ensure_ascii=False).encode() + b"\n"
-    except json.JSONDecodeError as error:
-        raise InvalidRecord(f"invalid JSON at character {error.pos + 1}") from error
-    except (UnicodeError, RecursionError, msgspec.DecodeError) as error:
-        raise InvalidRecord("unpaired surrogate, invalid UTF-8 or invalid JSON") from error
-    if not isinstance(shape, dict):
-        raise InvalidRecord("expected a JSON object")
+    shape, said = _parse_object(line)
     strange = shape.keys() - FIELDS
     if strange or not shape.keys() & {"value", "value_b64"}:
         raise InvalidRecord(f"unknown field {min(strange)}" if strange else "missing value")

@@ -135,7 +135,8 @@ def test_invalid_record_is_not_detected_as_another_format(line: bytes) -> None:
         (b'{"value": "v", "headers": {"n": 1}}', "headers: expected str names and values"),
         (b'{"value": "v", "timestamp": "2026-01-31 12:00"}', "has no time zone"),
         (b'{"value": "\\ud800"}', "unpaired surrogate"),
-        (b"[" * 900_000, "invalid UTF-8 or invalid JSON"),
+        pytest.param(b"[" * 900_000, "^JSON is nested too deeply$", id="nested"),
+        (b'{"value": "\xff"}', "^invalid UTF-8 at byte 12$"),
     ],
 )
 def test_invalid_record_error_gives_the_reason(line: bytes, reason: str) -> None:
