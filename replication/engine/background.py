@@ -20,7 +20,7 @@ All components are polled every `PERIOD_S`, and as soon as a job of theirs has e
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from functools import partial
 
@@ -51,6 +51,7 @@ from .idle_deletions import IdleDeletions
 from .leftovers import Leftovers
 from .reports import Reports
 from .service_watch import ServiceWatch
+from .stream_scan import stream_steps
 
 logger = logging.getLogger(__name__)
 
@@ -97,14 +98,13 @@ class Background:
         self.idle_deletions = IdleDeletions(self._machine, clocks)
         self.expiry = Expiry(context, clocks, self.idle_deletions)
         self.inodes = Inodes(context, lambda: self.reports.health_by_node())
+        self._forecast = Forecast(self._growth_limits)
         self.capacity = Capacity(
             context.files,
             context.folder.path,
             limits.disk_reserve_bytes,
             context.jobs,
-            Forecast(
-                lambda: retention.growth_limits(self._machine.streams.values(), clocks.log_ms())
-            ),
+            self._forecast,
             lambda: context.stream_files.deferred_bytes,
             self.inodes,
         )
@@ -245,10 +245,15 @@ class Background:
             self._tick_at = now + KEEP_TIME_S
             self._propose(Tick(self._clocks.log_ms()), 0, lambda outcome: None)
 
+    def _growth_limits(self) -> Iterator[Iterator[tuple[float, float]]]:
+        for streams in stream_steps(self._machine):
+            yield retention.growth_limits(streams, self._clocks.log_ms())
+
     def _watch_disk(self) -> None:
         """Update the core's disk state, and the room for appends."""
         core = self._core
         self.capacity.poll()
+        self._forecast.poll()
         core.set_disk_state(
             is_short=self.capacity.is_short(),
             is_full=self.capacity.is_full(),

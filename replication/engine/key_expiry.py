@@ -15,8 +15,9 @@ from .. import levels
 from ..state.commands import Command, ExpireKeys
 from ..state.idempotency_keys import KeyTable
 from ..state.machine import StateMachine
+from ..state.stream import Stream
 from ..state.transactions import TransactionTable
-from .idle_scan import IdleScan
+from .stream_scan import StreamScan
 
 STEP_STREAMS: Final = 50
 STEP_KEYS: Final = 500_000
@@ -33,15 +34,20 @@ class KeyExpiry:
     ) -> None:
         self._machine = machine
         self._propose = propose
-        self._scan = IdleScan(machine, self._next_due)
+        self._scan = StreamScan(machine, self._next_due)
         self._waiting: deque[ExpireKeys] = deque()
         self._is_in_flight = False
 
+    @property
+    def is_scanning(self) -> bool:
+        """True if `scan` has yet to reach some streams in its current pass."""
+        return self._scan.is_in_progress
+
     def scan(self, now_ms: int) -> None:
-        """Plan a sweep at log time `now_ms`, unless one is in progress."""
+        """Plan a sweep of the next streams at log time `now_ms`, unless one is in progress."""
         is_sweeping = self._waiting or self._is_in_flight
         if self._machine.feature_level >= levels.KEY_EXPIRY and not is_sweeping:
-            self._waiting.extend(self._scan.run(self._due_commands(now_ms), now_ms))
+            self._waiting.extend(self._scan.step(self._due_commands, now_ms))
 
     def poll(self) -> None:
         if self._waiting and not self._is_in_flight:
@@ -52,11 +58,11 @@ class KeyExpiry:
     def _on_done(self, outcome: object) -> None:
         self._is_in_flight = False  # after a refusal, the next scan finds the keys again
 
-    def _due_commands(self, now_ms: int) -> Iterator[ExpireKeys]:
+    def _due_commands(self, streams: list[Stream], now_ms: int) -> Iterator[ExpireKeys]:
         names, count = list[str](), 0
-        for name, stream in self._machine.streams.items():
+        for stream in streams:
             if stream.keys.count and _due_at(stream.keys) <= now_ms:
-                names.append(name)
+                names.append(stream.name)
                 count += stream.keys.count
                 if len(names) >= STEP_STREAMS or count >= STEP_KEYS:
                     yield ExpireKeys(names, now_ms)
@@ -64,8 +70,8 @@ class KeyExpiry:
         if names or min(map(_due_at, self._machine.transaction_tables)) <= now_ms:
             yield ExpireKeys(names, now_ms)
 
-    def _next_due(self, now_ms: int) -> float:
-        times = [_due_at(stream.keys) for stream in self._machine.streams.values()]
+    def _next_due(self, streams: list[Stream], now_ms: int) -> float:
+        times = [_due_at(stream.keys) for stream in streams]
         return min([*map(_due_at, self._machine.transaction_tables), *times])
 
 

@@ -29,21 +29,19 @@ class State(Protocol):
     open_transactions: OpenTransactionTable
 
 
-def deletion_candidates(machine: State) -> Iterator[Stream]:
-    """Yield the first partition of each stream that has the setting, if that partition is empty."""
-    for name, stream in machine.streams.items():
-        is_candidate = (
-            stream.log_start_offset == stream.next_offset and DELETE_IDLE in stream.config
-        )
-        if is_candidate and "@" not in name and stream.number(DELETE_IDLE) >= 0:
-            yield stream
+def is_deletion_candidate(stream: Stream) -> bool:
+    """Return whether this is the first partition of a stream that has the setting, and is empty."""
+    return (
+        stream.log_start_offset == stream.next_offset
+        and "@" not in stream.name
+        and stream.number(DELETE_IDLE) >= 0
+    )
 
 
 def due_deletions(machine: State, now_ms: int) -> Iterator[str]:
     """Yield the names of the streams whose deletion apply would accept at log time `now_ms`."""
-    return (
-        each.name for each in deletion_candidates(machine) if is_idle(machine, each.name, now_ms)
-    )
+    candidates = filter(is_deletion_candidate, machine.streams.values())
+    return (stream.name for stream in candidates if is_idle(machine, stream.name, now_ms))
 
 
 def streams_in_use(machine: State, streams: Iterable[Stream], now_ms: int) -> set[str]:
@@ -53,12 +51,13 @@ def streams_in_use(machine: State, streams: Iterable[Stream], now_ms: int) -> se
         return names
     transactions = machine.open_transactions.by_producer.values()
     used = {base_stream_name(name) for each in transactions for name in each.streams()}
-    for name in groups.position_table.streams():
-        if base_stream_name(name) in names and any(
-            _is_group_active(machine, group, name, now_ms)
-            for group in groups.position_table.groups_in(name)
+    for name in names - used:
+        if any(
+            _is_group_active(machine, group, partition, now_ms)
+            for partition in partitions_of(machine.streams, name)
+            for group in groups.position_table.groups_in(partition)
         ):
-            used.add(base_stream_name(name))
+            used.add(name)
     return used & names
 
 

@@ -23,11 +23,13 @@ def after(monkeypatch: pytest.MonkeyPatch) -> Callable[..., float | None]:
     def after(taken_gb: Iterable[int], ends: Iterable[tuple[float, float]] = ()) -> float | None:
         now, free_gb = 0.0, 10_000
         monkeypatch.setattr(clock, "now", lambda: now)
-        forecast = Forecast(lambda: ends)
+        forecast = Forecast(lambda: [[], ends])
         forecast.add_sample(free_gb * GB)
         for hour, gb in enumerate(taken_gb, 1):
             now, free_gb = hour * HOUR_S, free_gb - gb
             forecast.add_sample(free_gb * GB)
+        for _ in range(3):
+            forecast.poll()
         gone_in_s = forecast.full_in_s(300 * GB)
         return None if gone_in_s is None else gone_in_s / HOUR_S
 

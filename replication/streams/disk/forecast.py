@@ -9,7 +9,7 @@ start.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from itertools import pairwise
 from typing import Final, TypeAlias
 
@@ -20,8 +20,11 @@ TRENDS: Final = ((1, 6), (24, 3))
 """Windows that establish a trend, each as (hours per period, consecutive periods)."""
 _LOOKS_MAX: Final = max(hours * times for hours, times in TRENDS) + 1
 
-Bounds: TypeAlias = Callable[[], Iterable[tuple[float, float]]]
-"""Callback that returns (seconds until retention caps it, bytes/s) for each growing stream."""
+Bounds: TypeAlias = Callable[[], Iterable[Iterable[tuple[float, float]]]]
+"""Callback that returns (seconds until retention caps it, bytes/s) for each growing stream.
+
+The streams come in steps, of which each poll takes one.
+"""
 
 
 class Forecast:
@@ -33,15 +36,29 @@ class Forecast:
         self._pace = 0.0
         """Bytes per second by which free space shrinks; at most 0 without a trend."""
         self._ends: list[tuple[float, float]] = []
+        self._update: Iterator[None] = iter(())
 
     def add_sample(self, free_bytes: int) -> None:
-        """Sample the free disk space and update the forecast, at most once an hour."""
+        """Sample the free disk space and begin to update the forecast, at most once an hour."""
         if clock.now() < self._check_at:
             return
         self._check_at = clock.now() + HOUR_S
         self._free.append(free_bytes)
-        self._pace = max(self._lowest_fill_rate(hours, times) for hours, times in TRENDS)
-        self._ends = sorted(self._bounds()) if self._pace > 0 else []
+        self._update = self._update_steps()
+
+    def poll(self) -> None:
+        """Take the next step of an update; the previous forecast holds until the last."""
+        next(self._update, None)
+
+    def _update_steps(self) -> Iterator[None]:
+        pace = max(self._lowest_fill_rate(hours, times) for hours, times in TRENDS)
+        ends: list[tuple[float, float]] = []
+        if pace > 0:
+            for step in self._bounds():
+                ends += step
+                yield
+        self._pace = pace
+        self._ends = sorted(ends)
 
     def _lowest_fill_rate(self, hours: int, times: int) -> float:
         """Return the lowest fill rate, in bytes/s, of the last `times` periods of `hours` each.
