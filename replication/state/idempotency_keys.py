@@ -118,5 +118,9 @@ class KeyTable(PackedKeys[AppendRecord]):
 
     def load(self, rows: list[tuple[str, AppendRecord]]) -> None:
         """Add the rows of one checkpoint section."""
-        for key, each in rows:
-            self.add(key, each if each.log_time else replace(each, log_time=each.timestamp))
+        self.extend([row if row[1].log_time else _with_log_time(*row) for row in rows])
+
+
+def _with_log_time(key: str, appended: AppendRecord) -> tuple[str, AppendRecord]:
+    """Complete a row of an older build, which stored no log time."""
+    return key, replace(appended, log_time=appended.timestamp)

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from array import array
 from bisect import bisect_left
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from functools import cache
 from typing import ClassVar, Final, Generic, Protocol, TypeVar
 
@@ -23,6 +23,12 @@ import msgspec
 BLOCK_ROWS: Final = 32
 REPACK_ROWS_MAX: Final = 64
 """Largest queue that is rebuilt to release the space of dropped rows (about 0.2 ms)."""
+REINDEX_ROWS_MAX: Final = 50_000
+"""Largest queue whose hash table is rebuilt after it has lost most of its rows (about 15 ms)."""
+QUEUE_BYTES: Final = 450
+"""Memory of a queue's storage, beside its rows."""
+ROW_BYTES: Final = 44
+"""Memory of a row beside its encoding: its time, links and slots, and the allocator's slack."""
 _SLOTS_MIN: Final = 8
 _SLOTS_PER_ROW: Final = 3
 _MASK: Final = 2**30 - 1
@@ -67,13 +73,30 @@ class EncodedRows(msgspec.Struct, frozen=True, gc=False):
 _NO_ROWS: Final = EncodedRows()
 
 
+class SizeTotal(msgspec.Struct, gc=False):
+    """The sum of `size_bytes` over the queues that share this object."""
+
+    size_bytes: int = 0
+
+
 class PackedKeys(Generic[Result]):
     """Keys and their results in the order of log time. A row's *rank* counts from the oldest, 0.
 
     A subclass sets `decoder`, and decides when rows are dropped.
     """
 
-    __slots__ = ("_base", "_blocks", "_links", "_slots", "_start", "_times", "count", "oldest_at")
+    __slots__ = (
+        "_base",
+        "_blocks",
+        "_links",
+        "_slots",
+        "_start",
+        "_times",
+        "_total",
+        "count",
+        "oldest_at",
+        "size_bytes",
+    )
     decoder: ClassVar[msgspec.msgpack.Decoder]  # type: ignore[type-arg]
     """Decoder of one row, `tuple[str, Result]`."""
 
@@ -81,6 +104,19 @@ class PackedKeys(Generic[Result]):
         self.count = 0
         self.oldest_at = 0
         """Log time of the oldest row; 0 if there is none."""
+        self.size_bytes = 0
+        """Counted memory. It differs slightly between nodes, so apply must not depend on it."""
+        self._total = SizeTotal()
+
+    def count_in(self, total: SizeTotal) -> None:
+        """Move this queue's size to `total`, and keep it up to date there."""
+        self._total.size_bytes -= self.size_bytes
+        self._total = total
+        total.size_bytes += self.size_bytes
+
+    def _count_bytes(self, change: int) -> None:
+        self.size_bytes += change
+        self._total.size_bytes += change
 
     def _allocate(self) -> None:
         """Create the storage, which exists only while there are rows: most streams have none."""
@@ -98,6 +134,7 @@ class PackedKeys(Generic[Result]):
         """Position of the first row in `_blocks`."""
         self._start = 0
         """Count of dropped rows that are still in `_blocks`."""
+        self._count_bytes(QUEUE_BYTES)
 
     def __len__(self) -> int:
         return self.count
@@ -123,6 +160,11 @@ class PackedKeys(Generic[Result]):
         count = min(BLOCK_ROWS, len(self._times) - number * BLOCK_ROWS)
         return _rows_of(self._blocks[number], count)
 
+    def oldest_key(self) -> str:
+        """Return the key of the oldest row, which must exist."""
+        key: str = self.decoder.decode(self._block_at(self._start)[self._start % BLOCK_ROWS])[0]
+        return key
+
     def time_at(self, rank: int) -> int:
         return self._times[self._start + rank]
 
@@ -137,10 +179,12 @@ class PackedKeys(Generic[Result]):
             self.oldest_at = result.log_time
         slots, links = self._slots, self._links
         self.count += 1
+        row = _encode((key, result))
+        self._count_bytes(len(row) + ROW_BYTES)
         if len(self._times) % BLOCK_ROWS:
-            self._blocks[-1] += _encode((key, result))
+            self._blocks[-1] += row
         else:
-            self._blocks.append(_encode((key, result)))
+            self._blocks.append(row)
         if len(slots) < _SLOTS_PER_ROW * self.count:
             slots *= 2
         hashed, position = hash(key) & _MASK, (self._base + len(links)) & _MASK
@@ -149,6 +193,44 @@ class PackedKeys(Generic[Result]):
         links.append(hashed)
         links.append((position - slots[slot]) & _MASK or _MASK)
         slots[slot] = position
+
+    def extend(self, rows: list[tuple[str, Result]]) -> None:
+        """Like `add` for each row, but encode whole blocks at once."""
+        single_count = -len(self._times) % BLOCK_ROWS if self.count else BLOCK_ROWS
+        for key, result in rows[:single_count]:
+            self.add(key, result)
+        rows = rows[single_count:]
+        if not rows:
+            return
+        blocks = [_block_of(rows[at : at + BLOCK_ROWS]) for at in range(0, len(rows), BLOCK_ROWS)]
+        self._blocks += blocks
+        self._times.fromlist([result.log_time for _, result in rows])
+        self.count += len(rows)
+        self._count_bytes(sum(map(len, blocks)) + ROW_BYTES * len(rows))
+        self._index_rows([hash(key) & _MASK for key, _ in rows])
+
+    def _index_rows(self, hashes: Iterable[int]) -> None:
+        """Add the rows that have no links yet to the hash table, as `add` does for one."""
+        slots = self._slots
+        while len(slots) < _SLOTS_PER_ROW * self.count:
+            slots *= 2
+        slot_count = len(slots)
+        position = (self._base + len(self._links)) & _MASK
+        links = []
+        for hashed in hashes:
+            slot = hashed % slot_count
+            links.append(hashed)
+            links.append((position - slots[slot]) & _MASK or _MASK)
+            slots[slot] = position
+            position = (position + 2) & _MASK
+        self._links.fromlist(links)
+
+    def _shrink_index(self) -> None:
+        hashes = self._links[::2]
+        self._links = array("I")
+        self._slots = array("I", [_MASK - 1]) * _SLOTS_MIN
+        self._base = 0
+        self._index_rows(hashes)
 
     def drop_oldest(self, count: int) -> None:
         if count >= self.count:
@@ -164,18 +246,21 @@ class PackedKeys(Generic[Result]):
         elif start >= BLOCK_ROWS + self.count // 64:  # not for each block: it moves the arrays
             blocks, self._start = divmod(start, BLOCK_ROWS)
             rows = blocks * BLOCK_ROWS
+            self._count_bytes(-sum(map(len, self._blocks[:blocks])) - ROW_BYTES * rows)
             del self._blocks[:blocks], self._times[:rows], self._links[: 2 * rows]
             self._base = (self._base + 2 * rows) & _MASK
+            if self.count <= REINDEX_ROWS_MAX and len(self._slots) > 16 * self.count:
+                self._shrink_index()
 
     def _clear(self) -> None:
         if self.count:
             del self._blocks, self._times, self._links, self._slots
         self.count = self.oldest_at = 0
+        self._count_bytes(-self.size_bytes)
 
     def replace_all(self, rows: list[tuple[str, Result]]) -> None:
         self._clear()
-        for key, result in rows:
-            self.add(key, result)
+        self.extend(rows)
 
     def clamp_times(self, now: int) -> None:
         """Clamp all log times to at most `now`."""
@@ -206,6 +291,10 @@ class PackedKeys(Generic[Result]):
 @cache
 def _array_header(count: int) -> bytes:
     return _encode([None] * count)[:-count]  # each None takes one byte
+
+
+def _block_of(rows: list[tuple[str, Result]]) -> bytes:
+    return _encode(rows)[len(_array_header(len(rows))) :]
 
 
 def _rows_of(block: bytes, count: int) -> list[msgspec.Raw]:

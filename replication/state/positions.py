@@ -98,6 +98,8 @@ class PositionTable:
         self._uncommitted: dict[tuple[str, str], None] = {}
         """Group and stream of the positions that have only a lease, and no offset."""
         self.count = 0
+        self.text_length = 0
+        """Total length of the positions' group names and metadata."""
         self.on_change: Callable[[str], None] = lambda stream: None
         """An observer of the streams whose positions change; it must not change the state."""
 
@@ -153,7 +155,11 @@ class PositionTable:
         found = self._streams.get(stream)
         if found is None:
             found = self._streams[stream] = _StreamPositions()
-        if group not in found.by_group:
+        self.text_length += len(position.metadata)
+        if group in found.by_group:
+            self.text_length -= len(found.by_group[group].metadata)
+        else:
+            self.text_length += len(group)
             self.count += 1
             self._counts[group] = self._counts.get(group, 0) + 1
         found.by_group[group] = position
@@ -166,7 +172,8 @@ class PositionTable:
 
     def remove(self, group: str, stream: str) -> None:
         found = self._streams[stream]
-        del found.by_group[group]
+        removed = found.by_group.pop(group)
+        self.text_length -= len(group) + len(removed.metadata)
         found.lowest.update(group, None)
         self.on_change(stream)
         if not found.by_group:

@@ -95,6 +95,10 @@ class JobTable:
         return min(own, in_all)
 
     @property
+    def queue_count(self) -> int:
+        return len(self._queues)
+
+    @property
     def open_count(self) -> int:
         """Number of unfinished jobs in all queues."""
         return sum(len(each.open) for each in self._queues.values())
