@@ -20,7 +20,6 @@ from cute_logger.common.units import count_text
 from cute_logger.replication.model.raft_entries import RaftEntries
 from cute_logger.replication.state.sections import decode_meta
 from cute_logger.storage.errors import StorageError
-from cute_logger.storage.folder import checkpoint
 
 from .archive import FORMAT, Archive, ArchivePiece, write_piece
 from .catalog import (
@@ -28,9 +27,10 @@ from .catalog import (
     BackupFile,
     BadBackup,
     backups_in,
+    check_file,
     damage_marker_name,
     load_manifest,
-    read_checked,
+    read_sections,
     time_text,
 )
 from .create import PIECE_BYTES, record_backup, run_concurrently, take
@@ -457,8 +457,8 @@ def _piece_after_readable_backup(
 
 def _piece_after_backup(location: BackupLocation, file: BackupFile) -> ArchivePiece:
     backup = load_manifest(location, file.name)
-    sections = checkpoint.parse(read_checked(location, backup.checkpoint), backup.checkpoint)
-    term = decode_meta(sections).applied_term
+    check_file(location, backup.checkpoint)
+    term = decode_meta(read_sections(location, backup)).applied_term
     return ArchivePiece(FORMAT, backup.cluster_id, backup.index + 1, term, None, file.timestamp, [])
 
 

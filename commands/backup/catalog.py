@@ -23,7 +23,7 @@ from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import closing, contextmanager, suppress
 from datetime import UTC, datetime
 from functools import lru_cache, partial
 from itertools import chain, pairwise
@@ -35,21 +35,28 @@ import xxhash
 from msgspec import Meta
 
 from cute_logger.common.moments import to_ms
-from cute_logger.replication.levels import NEWEST_LEVEL
-from cute_logger.replication.state.batch_cache import BatchCache
 from cute_logger.replication.state.envelope import unwrap
 from cute_logger.replication.state.machine import StateMachine
-from cute_logger.replication.state.sections import BadCheckpoint, known_sections, level_in, restore
+from cute_logger.replication.state.sections import BadCheckpoint
 from cute_logger.storage.batches.batch import Batch
 from cute_logger.storage.batches.segment_reference import is_reference, resolve_batches, source_of
-from cute_logger.storage.errors import StorageError
+from cute_logger.storage.errors import Damaged, StorageError
 from cute_logger.storage.folder import checkpoint
-from cute_logger.storage.log.state import LogState
 from cute_logger.storage.numbers import Number
 from cute_logger.storage.segments.names import SegmentName, parse_stem, stem
 from cute_logger.storage.segments.store import parse_all
 
-from .location import IN_FLIGHT_MAX, BackupLocation, UnreadableFile, read_ahead
+from .location import (
+    IN_FLIGHT_MAX,
+    PART_BYTES,
+    BackupLocation,
+    UnreachableLocation,
+    UnreadableFile,
+    read_ahead,
+)
+from .states import BackupState, decode_state
+from .states import BadBackup as BadBackup
+from .states import NewerBackup as NewerBackup
 
 _NAME = re.compile(r"(.+)\.([0-9a-f]{32})", re.ASCII)
 _MANIFEST = re.compile(
@@ -58,16 +65,9 @@ _MANIFEST = re.compile(
     re.ASCII,
 )
 _PIECE = re.compile(r"(?:.*/)?segments/([0-9]{10})/([0-9-]{20,40})\.([0-9]+)\.([0-9]+)", re.ASCII)
+_WRONG_DIGEST = "is damaged: its checksum does not match"
 UNUSED_S = 86_400.0
 """Age up to which a file that no backup names may belong to one that is being made."""
-
-
-class BadBackup(StorageError):
-    """A backup cannot be used; the message says which file, and why."""
-
-
-class NewerBackup(BadBackup):
-    """A file has the right checksum, but only a newer version can read it."""
 
 
 class Backup(msgspec.Struct, forbid_unknown_fields=True):
@@ -175,11 +175,40 @@ def read_checked(location: BackupLocation, name: str) -> bytes:
     else:
         if has_digest(name, data):
             return data
-        fault = "is damaged: its checksum does not match"
+        fault = _WRONG_DIGEST
+    raise _mark_damaged(location, name, fault)
+
+
+def _read_in_parts(location: BackupLocation, name: str) -> Iterator[bytes]:
+    """Like `read_checked`, for a large file. It is known to be intact only at its end."""
+    hasher = xxhash.xxh3_128()
+    size = 0
+    try:
+        for part in location.parts(name, PART_BYTES):
+            hasher.update(part)
+            size += len(part)
+            yield part
+    except (OSError, UnreachableLocation):
+        # Only a plain read distinguishes a faulty file from a faulty location.
+        rest = read_checked(location, name)[size:]
+        hasher.update(rest)
+        yield rest
+    if not name.endswith(f".{hasher.hexdigest()}"):
+        raise _mark_damaged(location, name, _WRONG_DIGEST)
+
+
+def check_file(location: BackupLocation, name: str) -> None:
+    """Raise as `read_checked` does, without holding the file in memory."""
+    for _ in _read_in_parts(location, name):
+        pass
+
+
+def _mark_damaged(location: BackupLocation, name: str, fault: str) -> BadBackup:
+    """Mark a file as damaged, and return the error to raise."""
     if not name.startswith("backups/"):
         with suppress(StorageError, OSError):  # a reader may lack the right to write
             location.write(damage_marker_name(name), b"")
-    raise BadBackup(f"{location.url}/{name} {fault}")
+    return BadBackup(f"{location.url}/{name} {fault}")
 
 
 def has_digest(name: str, data: bytes) -> bool:
@@ -288,7 +317,8 @@ def _has_later_append(location: BackupLocation, name: str, other: str) -> bool:
 
 @lru_cache(maxsize=256)
 def _last_append_ms(location: BackupLocation, name: str) -> int:
-    return last_append_ms(load_known_state(location, load_manifest(location, name)).machine)
+    with closing(load_known_state(location, load_manifest(location, name))) as state:
+        return last_append_ms(state.machine)
 
 
 def last_append_ms(machine: StateMachine) -> int:
@@ -389,7 +419,7 @@ def can_replace(
                 shared &= set(load_manifest(location, each).pieces)
         except BadBackup:
             shared.clear()
-        read_checked(location, backup.checkpoint)
+        check_file(location, backup.checkpoint)
         sizes = {
             n: p.size for n in backup.pieces if n not in shared and (p := SegmentPiece.parse(n))
         }
@@ -401,52 +431,58 @@ def can_replace(
     return True
 
 
-class BackupState(NamedTuple):
-    """A backup's content without the records."""
+def read_sections(location: BackupLocation, backup: Backup) -> Iterator[bytes]:
+    """Yield the sections of a backup's checkpoint. Raises BadBackup, at the latest at the end."""
+    name = backup.checkpoint
+    with checkpoint_errors(location, backup):
+        yield from map(unwrap, checkpoint.parse_lazily(_read_in_parts(location, name), name))
 
-    sections: list[bytes]
-    machine: StateMachine
-    logs: dict[int, LogState]
-    """The extent of each stream's segments, by the stream's number."""
+
+@contextmanager
+def checkpoint_errors(location: BackupLocation, backup: Backup) -> Iterator[None]:
+    """Raise a failure to decode the backup's checkpoint as BadBackup; a wrong checksum first."""
+    name = backup.checkpoint
+    try:
+        yield
+    except (NewerBackup, BadCheckpoint, Damaged) as error:
+        check_file(location, name)
+        if isinstance(error, NewerBackup):
+            raise NewerBackup(f"{location.url}/{error}") from error
+        raise BadBackup(f"{location.url}/{name} cannot be restored: {error}") from error
 
 
 def load_state(location: BackupLocation, backup: Backup) -> BackupState:
     """Load a backup's whole checkpoint. Raises BadBackup, which may be a NewerBackup."""
-    return _load(location, backup, is_whole=True)
+    return _load(location, backup, is_outline=False, allows_newer=False)
+
+
+def load_outline(location: BackupLocation, backup: Backup) -> BackupState:
+    """Like `load_state`, but keep only an outline (`states.py`)."""
+    return _load(location, backup, is_outline=True, allows_newer=False)
 
 
 def load_known_state(location: BackupLocation, backup: Backup) -> BackupState:
-    """Load a checkpoint of any feature level, as `parse_state` does. Raises BadBackup."""
-    return _load(location, backup, is_whole=False)
+    """Like `load_outline`, for a checkpoint of any feature level."""
+    return _load(location, backup, is_outline=True, allows_newer=True)
 
 
-def _load(location: BackupLocation, backup: Backup, *, is_whole: bool) -> BackupState:
-    name = backup.checkpoint
-    data = read_checked(location, name)
-    try:
-        return parse_state(data, name, is_whole=is_whole)
-    except NewerBackup as error:
-        raise NewerBackup(f"{location.url}/{error}") from error
-    except StorageError as error:
-        raise BadBackup(f"{location.url}/{name} cannot be restored: {error}") from error
+def _load(
+    location: BackupLocation, backup: Backup, *, is_outline: bool, allows_newer: bool
+) -> BackupState:
+    read = partial(read_sections, location, backup)
+    with checkpoint_errors(location, backup):
+        return decode_state(
+            read, backup.checkpoint, is_outline=is_outline, allows_newer=allows_newer
+        )
 
 
 def parse_state(data: bytes, name: str, *, is_whole: bool = False) -> BackupState:
-    """Parse a checkpoint, called `name` in errors. Raises StorageError.
+    """Parse a checkpoint in memory, called `name` in errors. Raises StorageError.
 
-    Above this build's feature level, the result is only what it takes to copy and to compare
-    backups. Raises NewerBackup instead if that cannot be decoded, or with `is_whole`.
+    The result is that of `load_known_state`; with `is_whole`, that of `load_state`.
     """
-    sections = [unwrap(each) for each in checkpoint.parse(data, name)]
-    machine, level = StateMachine(BatchCache(0), 0), level_in(sections)
-    if level <= NEWEST_LEVEL:
-        return BackupState(sections, machine, restore(sections, machine))
-    if not is_whole:
-        machine.set_feature_level(level)
-        with suppress(BadCheckpoint):
-            sections = known_sections(sections)
-            return BackupState(sections, machine, restore(sections, machine))
-    raise NewerBackup(
-        f"{name} requires a newer version of cute: it has feature level {level}, and this version"
-        f" supports up to {NEWEST_LEVEL}"
-    )
+
+    def read() -> Iterator[bytes]:
+        return map(unwrap, checkpoint.parse_lazily([data], name))
+
+    return decode_state(read, name, is_outline=not is_whole, allows_newer=not is_whole)

@@ -4,15 +4,17 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
+from contextlib import closing
 from functools import partial
 
 from cute_logger.replication.state.stream import Stream
 from cute_logger.storage.segments.names import SegmentName
 
-from .catalog import Backup, BackupState, BadBackup, SegmentPiece, load_state, read_checked
+from .catalog import Backup, BadBackup, SegmentPiece, load_state, read_checked
 from .chain import ChainLink, ChainVerifier
 from .location import BackupLocation, read_ahead
 from .progress import Progress
+from .states import BackupState
 
 
 def check(
@@ -25,8 +27,9 @@ def check(
 
     Raises BadBackup.
     """
-    for _ in read_segments(location, backup, load_state(location, backup), progress, known):
-        pass
+    with closing(load_state(location, backup)) as state:
+        for _ in read_segments(location, backup, state, progress, known):
+            pass
 
 
 def check_digests(

@@ -15,6 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, closing, suppress
 from dataclasses import dataclass
 from functools import partial
+from io import BytesIO
 from typing import Any, NamedTuple, NoReturn, TypeVar
 
 from cute_logger.client import NoLeader, Refused
@@ -33,6 +34,7 @@ from .catalog import (
     BadBackup,
     Lineage,
     SegmentPiece,
+    check_file,
     digest,
     has_digest,
     last_append_ms,
@@ -46,6 +48,7 @@ from .history import compare, last_recorded, log_after
 from .location import IN_FLIGHT_MAX, BackupLocation
 from .progress import Progress
 from .reuse import StoredPieces, is_intact
+from .states import BackupState
 
 PIECE_BYTES = 16 << 20
 """Maximum bytes of a segment in one file."""
@@ -225,10 +228,10 @@ class _BackupRun:
     async def attempt(self) -> BackupResult:
         began_ms, began = time.time_ns() // 1_000_000, time.monotonic()
         async with AsyncExitStack() as holding:
-            state = await self._fetch_checkpoint(holding)
-            _, machine, logs = await self._run_in_thread(
-                parse_state, state, "the node's checkpoint"
-            )
+            data = await self._fetch_checkpoint(holding)
+            state = await self._run_in_thread(parse_state, data, "the node's checkpoint")
+            holding.callback(state.close)
+            machine = state.machine
             assert machine.cluster_id is not None, "nobody acknowledges anything before it has one"
             self._cluster_id, index = machine.cluster_id, machine.applied_index
             asked = time.monotonic()
@@ -240,21 +243,18 @@ class _BackupRun:
                 earliest = log.timestamp - int((time.monotonic() - began) * 1000)
                 latest = log.timestamp - int((asked - began) * 1000)
                 now_ms = began_ms if earliest - 2 <= began_ms <= latest + 2 else earliest
-            await self._list_location(log.digest_before if log is not None else None, now_ms)
-            pieces = await self._copy_segments(logs)
+            await self._list_location(state, log.digest_before if log is not None else None, now_ms)
+            pieces = await self._copy_segments(state.logs)
+            timestamp = max(now_ms, last_append_ms(machine))
+            records = {name: extent.records for name, extent in extents(machine).items()}
+            size = len(data) + sum(segment.size for segment in _whole_segments(state.logs))
         label = f"{self._cluster_id}/checkpoints/{index:020d}"
+        stored = await self._run_in_thread(self._store_checkpoint, label, data)
         backup = Backup(
-            1,
-            self._cluster_id,
-            index,
-            max(now_ms, last_append_ms(machine)),
-            await self._run_in_thread(self._store, label, state),
-            sorted(pieces),
-            {name: extent.records for name, extent in extents(machine).items()},
-            len(state) + sum(size for log in logs.values() for _, size in log.segments),
+            1, self._cluster_id, index, timestamp, stored, sorted(pieces), records, size
         )
         name = await self._run_in_thread(self._save_manifest, backup)
-        return BackupResult(name, backup, self._sent_bytes + len(state), now_ms, [*self._warnings])
+        return BackupResult(name, backup, self._sent_bytes + len(data), now_ms, [*self._warnings])
 
     async def _fetch_checkpoint(self, holding: AsyncExitStack) -> bytes:
         """Return a node's checkpoint. Raises NoLeader after `LEADERLESS_S` without a leader."""
@@ -280,7 +280,7 @@ class _BackupRun:
             " To save a node's data meanwhile, stop that node and copy its data folder"
         )
 
-    async def _list_location(self, entry: bytes | None, now_ms: int) -> None:
+    async def _list_location(self, state: BackupState, entry: bytes | None, now_ms: int) -> None:
         """List the location, and decide which history the backup belongs to."""
         url = self._location.url
         label = await last_recorded(self._calls, self._cluster_id, url)
@@ -291,7 +291,7 @@ class _BackupRun:
                 f"the previous backup, {label}, is missing at {url}: check that the location is"
                 " mounted, and that nothing else removes its files"
             ] = None
-        found = await compare(self._calls, archive)
+        found = await compare(self._calls, archive, state)
         history = archive.history
         if not found.is_same_history or history == self._discarded_history:
             history = archive.unused_history
@@ -434,6 +434,19 @@ class _BackupRun:
         )
         self._sent_bytes += size
         return name, size
+
+    def _store_checkpoint(self, label: str, data: bytes) -> str:
+        """Like `_store`, but make no second copy of a large checkpoint in memory."""
+        if len(data) <= PIECE_BYTES:
+            return self._store(label, data)
+        name = f"{label}.{digest(data)}"
+        if name in self._stored.files:
+            with suppress(BadBackup):
+                check_file(self._location, name)
+                return name
+            name = f"{label}.{self._lineage.number}.{digest(data)}"
+        self._location.upload(name, BytesIO(data))
+        return name
 
     def _store(self, label: str, data: bytes) -> str:
         """Write a file and return its name; a new name if a stored file cannot be replaced."""

@@ -7,7 +7,7 @@ the result is the same. Otherwise the restore fails, and names the newest state 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 
 from cute_logger.replication.state.machine import StateMachine
 
@@ -78,7 +78,8 @@ def readable_states(
 ) -> Iterator[tuple[BackupFile, StateMachine]]:
     """Yield the backups up to `last_index` with their states, newest first.
 
-    A damaged one is left out if it has a `substitute_backup`. Raises BadBackup.
+    Each state is usable until the next is requested. A damaged backup is left out if it has a
+    `substitute_backup`. Raises BadBackup.
     """
     files = [
         each for each in archive.backups if last_index is None or each.raft_index <= last_index
@@ -86,13 +87,12 @@ def readable_states(
     while files:
         file = files.pop()
         try:
-            machine = load_state(
-                archive.location, load_manifest(archive.location, file.name)
-            ).machine
+            state = load_state(archive.location, load_manifest(archive.location, file.name))
         except BadBackup as damage:
             del files[files.index(substitute_backup(archive, file, damage, warnings)[0]) + 1 :]
         else:
-            yield file, machine
+            with closing(state):
+                yield file, state.machine
 
 
 def histories_newest_first(archive: Archive) -> list[Archive]:

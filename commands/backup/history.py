@@ -7,8 +7,9 @@ Raft indexes and terms. So none of those numbers proves that stored data is the 
 from __future__ import annotations
 
 import asyncio
+from collections import defaultdict
 from collections.abc import AsyncGenerator
-from contextlib import aclosing, suppress
+from contextlib import ExitStack, aclosing, suppress
 from typing import NamedTuple
 
 import msgspec
@@ -19,12 +20,12 @@ from cute_logger.client.api.base import DEFAULT_TIMEOUT_S
 from cute_logger.client.api.reads import ReadCalls
 from cute_logger.replication.api.backups import BACKUPS, PIECE_BYTES
 from cute_logger.replication.model.raft_entries import RaftEntries
-from cute_logger.replication.state.groups import GroupTable
 from cute_logger.replication.state.machine import StateMachine
-from cute_logger.replication.state.positions import to_rows
+from cute_logger.replication.state.sections import GroupRows
 
 from .archive import Archive, ArchivePiece
 from .catalog import (
+    Backup,
     BackupFile,
     BadBackup,
     SegmentPiece,
@@ -34,6 +35,7 @@ from .catalog import (
     owner_of,
     parse_state,
 )
+from .states import BackupState
 
 SEARCH_S = 5.0
 """Time limit of the search for an entry at the other nodes, one of which may hang."""
@@ -67,8 +69,13 @@ class Comparison(NamedTuple):
         return self.may_have_newest_backup and not self.contradicts_archive
 
 
-async def compare(calls: BackupCalls, archive: Archive) -> Comparison:
-    """Compare the cluster with a listing from before this call. Raises what the client raises."""
+async def compare(
+    calls: BackupCalls, archive: Archive, recent: BackupState | None = None
+) -> Comparison:
+    """Compare the cluster with a listing from before this call. Raises what the client raises.
+
+    `recent` is a state that the caller has just fetched, which may spare fetching another.
+    """
     contradicts = await _contradicts(calls, archive)
     if not archive.backups:
         return Comparison(False, True, contradicts)
@@ -80,24 +87,37 @@ async def compare(calls: BackupCalls, archive: Archive) -> Comparison:
     if got is None or got.first <= newest.raft_index:
         return Comparison(False, False, contradicts)
     if got.digest_before is None or newest.entry is None:  # a node has dropped that entry
-        return Comparison(False, await _has_records_of(calls, archive, newest), contradicts)
+        return Comparison(False, await _has_records_of(calls, archive, newest, recent), contradicts)
     return Comparison(False, got.digest_before == newest.entry, contradicts)
 
 
-async def _has_records_of(calls: BackupCalls, archive: Archive, file: BackupFile) -> bool:
-    """Return whether the cluster's streams continue those of a backup.
+async def _has_records_of(
+    calls: BackupCalls, archive: Archive, file: BackupFile, new: BackupState | None
+) -> bool:
+    """Return whether the cluster continues a backup; False if that is damaged."""
+    with ExitStack() as states:
+        if new is None or new.machine.applied_index < file.raft_index:
+            data = await calls.checkpoint()
+            new = await asyncio.to_thread(parse_state, data, "the node's checkpoint")
+            states.callback(new.close)
+        with suppress(BadBackup):
+            backup = await asyncio.to_thread(load_manifest, archive.location, file.name)
+            old = await asyncio.to_thread(load_known_state, archive.location, backup)
+            states.callback(old.close)
+            return await _continues(calls, backup, old, new)
+    return False
+
+
+async def _continues(
+    calls: BackupCalls, backup: Backup, old: BackupState, new: BackupState
+) -> bool:
+    """Return whether the cluster's state `new` continues the backup's state `old`.
 
     The backup's last append decides, among those that the cluster has not removed or compacted.
     """
-    try:
-        backup = await asyncio.to_thread(load_manifest, archive.location, file.name)
-        old = await asyncio.to_thread(load_known_state, archive.location, backup)
-    except BadBackup:
-        return False
-    new = await asyncio.to_thread(parse_state, await calls.checkpoint(), "the node's checkpoint")
     if not _has_only_advanced(old.machine, new.machine):
         return False
-    if _has_lost_commits(old.machine.groups, new.machine.groups):
+    if await asyncio.to_thread(_has_lost_commits, old, new):
         return False
     pieces = sorted((piece, name) for name in backup.pieces if (piece := SegmentPiece.parse(name)))
     last_pieces = {piece.stream: (piece, name) for piece, name in pieces}
@@ -123,11 +143,18 @@ def _has_only_advanced(old: StateMachine, new: StateMachine) -> bool:
     )
 
 
-def _has_lost_commits(old: GroupTable, new: GroupTable) -> bool:
+def _has_lost_commits(old: BackupState, new: BackupState) -> bool:
     """Return whether the groups' clock, or a position's last commit, is earlier in `new`."""
-    return new.time_ms < old.time_ms or any(
-        (now := new.find(group, stream)) and 0 < (now.committed_at or 0) < (then.committed_at or 0)
-        for group, stream, then in to_rows(old.dump())
+    if new.machine.groups.time_ms < old.machine.groups.time_ms:
+        return True
+    committed_at = defaultdict[str, dict[str, int]](dict)
+    for section in old.sections_of(GroupRows):
+        for group, stream, position in section.rows:
+            committed_at[stream][group] = position.committed_at or 0
+    return any(
+        0 < (position.committed_at or 0) < committed_at[stream].get(group, 0)
+        for section in new.sections_of(GroupRows)
+        for group, stream, position in section.rows
     )
 
 

@@ -43,6 +43,7 @@ IN_FLIGHT_MAX = 48
 READ_AHEAD_BYTES = 48 << 20
 PART_BYTES = 8 << 20
 """Bytes per request for a file that is not held in memory."""
+_FILE_READ_BYTES = 256 << 10
 LISTING_S = 10.0
 """Time for which a listing tells that a file whose read was denied exists."""
 _COLD = ("GLACIER", "DEEP_ARCHIVE")
@@ -222,7 +223,7 @@ class Folder:
 
     def parts(self, name: str, size: int) -> Iterator[bytes]:
         with open(self._root / name, "rb") as file:
-            while part := file.read(PART_BYTES):
+            while part := file.read(_FILE_READ_BYTES):
                 yield part
 
     def write(self, name: str, data: bytes) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Collection
-from contextlib import suppress
+from contextlib import closing, suppress
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -84,7 +84,8 @@ def _describe_cluster(location: BackupLocation, names: list[str]) -> str:
     for name in reversed(names):
         with suppress(BadBackup):
             newest = load_manifest(location, name)
-            members = load_known_state(location, newest).machine.members or Config(())
+            with closing(load_known_state(location, newest)) as state:
+                members = state.machine.members or Config(())
             nodes = ", ".join(f"{each.id} {each.host}:{each.port}" for each in members.members)
             streams = sorted({base_stream_name(each) for each in newest.streams if each[0] != "_"})
             told = ", ".join(streams[:_STREAMS_TOLD])

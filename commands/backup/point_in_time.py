@@ -8,16 +8,20 @@ ends there and is reported. So transactions may be torn: `Differences` says wher
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Iterator
-from contextlib import suppress
+from contextlib import closing, suppress
 from typing import NamedTuple
 
 from cute_logger.replication.engine.forced_recovery import WRITE_BYTES, write_applied
 from cute_logger.replication.engine.recovery import Recovered
 from cute_logger.replication.model.partitions import base_stream_name
+from cute_logger.replication.state.groups import GroupTable
+from cute_logger.replication.state.jobs import JobRows
 from cute_logger.replication.state.jobs.letter_marks import LetterMarks
 from cute_logger.replication.state.machine import StateMachine
 from cute_logger.replication.state.roll_forward import RollForward
+from cute_logger.replication.state.sections import GroupRows, KeyRows
 from cute_logger.storage.batches.batch import Batch
 from cute_logger.storage.batches.codec import CODEC_KAFKA
 from cute_logger.storage.batches.segment_reference import is_reference
@@ -30,6 +34,7 @@ from .catalog import (
     BadBackup,
     SegmentPiece,
     load_manifest,
+    load_outline,
     load_state,
     read_checked,
     time_text,
@@ -38,6 +43,7 @@ from .catalog import (
 from .fallback import histories_newest_first, suggest_alternative
 from .location import BackupLocation
 from .restore_plan import RestorePlan
+from .states import BackupState
 
 
 class RestorePoint(NamedTuple):
@@ -56,9 +62,8 @@ class RestorePoint(NamedTuple):
         """Return whether everything in the backup lies before this point. Raises BadBackup."""
         if self.stream is None:
             return file.timestamp <= self.timestamp
-        stream = load_state(location, load_manifest(location, file.name)).machine.streams.get(
-            self.stream
-        )
+        with closing(load_outline(location, load_manifest(location, file.name))) as state:
+            stream = state.machine.streams.get(self.stream)
         return stream is None or stream.next_offset <= self.offset
 
     def history_in(self, archive: Archive) -> Archive:
@@ -98,7 +103,8 @@ def backups_around(
             return backup, None
         is_needed = point != RestorePoint(file.timestamp)
         with suggest_alternative(archive, later) if is_needed else suppress(BadBackup):
-            load_state(location, following := load_manifest(location, later.name))
+            following = load_manifest(location, later.name)
+            load_state(location, following).close()
             return backup, following
         return backup, None
     if later is None and point.stream is not None:
@@ -159,7 +165,7 @@ class Differences(NamedTuple):
 class BackupRollForward(RestorePlan):
     """Rolls a restored backup forward to a restore point, using the next backup's records.
 
-    Owns the later backup's state and the list of its new pieces. Only Raft entries before the first
+    Owns the later backup's outline and its new pieces' names. Only Raft entries before the first
     excluded one are replayed, and a batch is appended only if it continues its stream's offsets, so
     no gap arises. Streams that may end early are collected in `lacking`.
     """
@@ -175,7 +181,8 @@ class BackupRollForward(RestorePlan):
         self._state_ms = backup.timestamp
         self._later = later
         self._point = point
-        self._then = load_state(location, later).machine
+        self._outline = load_outline(location, later)._replace(logs={})
+        self._then = self._outline.machine
         self._names = {stream.id: name for name, stream in self._then.streams.items()}
         new = set(later.pieces) - set(backup.pieces)
         parsed = [(piece, name) for name in new if (piece := SegmentPiece.parse(name)) is not None]
@@ -235,7 +242,7 @@ class BackupRollForward(RestorePlan):
             end = self._end_index()
         if end is None and self._point.stream is not None:
             raise BadBackup(f"no backup has the record {self._point} any more")
-        rolling = RollForward(machine, self._then)
+        rolling = RollForward(machine, self._then, self._outline.sections_of(KeyRows))
         unwanted: dict[int, int] = {}
         """First unwanted offset by stream number."""
         for number, batch, is_linked in self._later_batches():
@@ -249,6 +256,7 @@ class BackupRollForward(RestorePlan):
         self.lacking = rolling.incomplete_streams(unwanted)
         self.differences = self._compare(machine, rolling.extended, end)
         self.warnings += self._letter_warnings(machine)
+        self._outline.close()
 
     def _letter_warnings(self, machine: StateMachine) -> Iterator[str]:
         """Warn of the marks that only the later backup has: it does not say when they were set."""
@@ -269,7 +277,8 @@ class BackupRollForward(RestorePlan):
         incomplete = self.lacking | {
             each.name for each in deleted if end is None or each.since < end
         }
-        before, after = _progress_in(machine), _progress_in(self._then)
+        groups = _groups_with_other_offsets(machine.groups, self._outline)
+        groups |= _groups_with_other_jobs(machine.groups, self._outline)
         both = [(ours[name], theirs[name]) for name in ours.keys() & theirs.keys()]
         altered = {
             new.name
@@ -280,7 +289,7 @@ class BackupRollForward(RestorePlan):
         return Differences(
             _user_stream_names(extended),
             _user_stream_names(incomplete),
-            sorted({key[0] for key in before | after if before.get(key) != after.get(key)}),
+            sorted(groups),
             _user_stream_names(theirs.keys() - ours.keys() - incomplete),
             sorted(
                 f"{name}/{index}"
@@ -297,12 +306,39 @@ def _user_stream_names(streams: Iterable[str]) -> list[str]:
     return sorted({name for name in streams if not name.startswith("_")})
 
 
-def _progress_in(machine: StateMachine) -> dict[tuple[str, str], object]:
-    """Return a value by group and stream that changes when records are committed or jobs done."""
-    groups = machine.groups
-    jobs = {(group, stream): (end, [*opened]) for group, stream, end, opened in groups.jobs.dump()}
-    return {
-        (group, stream): (position.offset, position.metadata, jobs.get((group, stream)))
-        for group, stream, position in groups.position_table.rows()
-        if position.offset is not None
-    }
+def _groups_with_other_offsets(groups: GroupTable, later: BackupState) -> set[str]:
+    """Return the groups whose committed offsets, or their metadata, differ in `later`."""
+    rows = groups.position_table.rows()
+    unmatched = Counter(group for group, _, position in rows if position.offset is not None)
+    changed = set()
+    for section in later.sections_of(GroupRows):
+        for group, stream, new in section.rows:
+            if new.offset is None:
+                continue
+            old = groups.find(group, stream)
+            if old is not None and (old.offset, old.metadata) == (new.offset, new.metadata):
+                unmatched[group] -= 1
+            else:
+                changed.add(group)
+    changed.update(group for group, count in unmatched.items() if count)
+    return changed
+
+
+def _groups_with_other_jobs(groups: GroupTable, later: BackupState) -> set[str]:
+    """Return the groups that have taken or finished jobs in `later`."""
+    open_counts = Counter[tuple[str, str]]()
+    changed = set()
+    for section in later.sections_of(JobRows):
+        for group, stream, read_to, jobs in section.rows:  # a long queue has several rows
+            open_counts[group, stream] += len(jobs)
+            queue = groups.jobs.find(group, stream)
+            if (
+                queue is None
+                or queue.read_to != read_to
+                or any(offset not in queue.open for offset, _ in jobs)
+            ):
+                changed.add(group)
+    for group, stream, _, opened in groups.jobs.dump():
+        if open_counts.get((group, stream)) != len(opened):
+            changed.add(group)
+    return changed

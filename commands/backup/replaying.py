@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator
-from contextlib import suppress
+from contextlib import closing, suppress
 
 from cute_logger.replication.engine.forced_recovery import WRITE_BYTES
 from cute_logger.replication.engine.job_delays import wall_time_of
@@ -31,7 +31,7 @@ from cute_logger.replication.streams.inspection.survey import replay
 from cute_logger.storage.wal.wal import Entry
 
 from .archive import Archive
-from .catalog import BackupFile, BadBackup, NewerBackup, load_manifest, load_state, time_text
+from .catalog import BackupFile, BadBackup, NewerBackup, load_manifest, load_outline, time_text
 from .fallback import substitute_backup
 from .progress import Progress
 from .restore_plan import RestorePlan
@@ -99,7 +99,8 @@ class ArchiveReplay(RestorePlan):
     def end_index(self) -> int:
         """Return the Raft index of the last entry that `apply` applies. Raises BadBackup."""
         try:
-            term = load_state(self.location, self.backup).machine.applied_term
+            with closing(load_outline(self.location, self.backup)) as state:
+                term = state.machine.applied_term
         except BadBackup as damage:
             self.replace_backup(damage)
             return self.end_index()

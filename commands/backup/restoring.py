@@ -11,12 +11,14 @@ import errno
 import posixpath
 from collections.abc import Iterator, Mapping
 from contextlib import closing, contextmanager
+from functools import partial
 from tempfile import TemporaryDirectory, gettempdir
 
 from cute_logger.common.units import approx_size
 from cute_logger.replication.config import Address, ReplicaConfig
 from cute_logger.replication.engine.forced_recovery import NoSpace, Recovery, rebootstrap
 from cute_logger.replication.engine.recovery import Recovered, open_folder
+from cute_logger.replication.state.release import release
 from cute_logger.storage.errors import WrongFormat
 from cute_logger.storage.filesystem import OS_FILES, FileSystem
 from cute_logger.storage.folder import checkpoint
@@ -25,12 +27,13 @@ from cute_logger.storage.segments.names import SegmentName, store_path
 from cute_logger.storage.segments.store import Store
 from cute_logger.storage.wal.wal import Wal
 
-from .catalog import Backup, BadBackup, load_state
+from .catalog import Backup, BadBackup, checkpoint_errors, read_sections
 from .contents import read_segments
 from .expiry import removal_warnings
 from .location import BackupLocation
 from .progress import Progress
 from .restore_plan import BackupOnly, RestorePlan
+from .states import decode_state
 
 BUILDING = "restoring"
 _PARTS = ("checkpoint", "wal", "streams", "node", FORMAT_NAME)
@@ -103,6 +106,7 @@ def restore_to_temporary(
             opened = _restore_base(plan, f"{path}/data", "n1", unused, progress, OS_FILES)
             with closing(opened) as recovered:
                 yield recovered
+            release(recovered.machine)
         except OSError as error:
             if error.errno not in (errno.ENOSPC, errno.EDQUOT):
                 raise
@@ -142,11 +146,14 @@ def _restore_files(
 ) -> Recovered:
     """Write the backup as a data folder, and open that."""
     with DataFolder.open(path, node, files) as folder:
-        state = load_state(location, backup)
-        for stream, segment, data in read_segments(location, backup, state, progress, {}):
-            _append(files, folder.stream_folder(stream), segment, data)
+        checkpoint.save(files, path, read_sections(location, backup))
+        read_copy = partial(checkpoint.read_lazily, files, checkpoint.path_in(path))
+        with checkpoint_errors(location, backup):
+            state = decode_state(read_copy, backup.checkpoint)
+        with closing(state):
+            for stream, segment, data in read_segments(location, backup, state, progress, {}):
+                _append(files, folder.stream_folder(stream), segment, data)
         Wal.open(folder.wal_folder, files=files).close()
-        checkpoint.save(files, path, state.sections)
     return open_folder(ReplicaConfig(id=node, data=path, raft_address=address, peers={}), files)
 
 

@@ -11,7 +11,7 @@ import sys
 import time
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, suppress
+from contextlib import AbstractContextManager, closing, suppress
 from dataclasses import dataclass, field
 from functools import cache, partial
 from itertools import groupby, islice
@@ -23,9 +23,9 @@ from .archive import Archive
 from .catalog import (
     Backup,
     BackupFile,
-    BackupState,
     BadBackup,
     load_manifest,
+    load_outline,
     load_state,
     time_text,
 )
@@ -45,6 +45,7 @@ from .owners import InvalidChoice, owners_with
 from .planning import plan_replay
 from .point_in_time import RestorePoint
 from .progress import NO_PROGRESS, Progress
+from .states import BackupState
 from .stream_source import SavedStream, from_backup, from_moments, from_trims
 
 ARCHIVE_WAIT_S = 15.0
@@ -291,6 +292,8 @@ class _Planner:
                 names = [*filter(self._is_wanted, backup.streams)]
                 state = load_state(location, backup) if names else None
             if state is None or not (names := [n for n in names if self._is_lost(state, n)]):
+                if state is not None:
+                    state.close()
                 is_newest = False
                 continue
             below = self._trimmed.starts if self._is_trimmed(state) and self._trimmed else {}
@@ -445,7 +448,8 @@ def _older_stream_backups(
         with suppress(BadBackup):  # a damaged old backup must not stop the restore of a sound one
             found = load_manifest(location, file)
             if name in found.streams:
-                return load_state(location, found).machine.streams[name].id
+                with closing(load_outline(location, found)) as state:
+                    return state.machine.streams[name].id
         return 0
 
     def last_until(at: int) -> tuple[int, str]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Callable, Sequence
 from typing import NamedTuple
 
-from cute_logger.client import AsyncClient, LeaseLost, StreamExists
+from cute_logger.client import AsyncClient, InvalidRequest, LeaseLost, StreamExists
 from cute_logger.replication import levels
 from cute_logger.replication.model.patterns import compile_patterns, is_global_order
 from cute_logger.replication.model.types import StreamConfig
@@ -45,19 +45,13 @@ async def restore_streams(
                 warned.add(text)
                 warn(text)
 
-    positions = [
-        (group.name, each.stream)
-        for group in await client.groups()
-        for each in group.streams
-        if is_global_order(each.stream)
-    ]
     for source in plan.sources:
         warn_once(*plan.warnings)
         with source() as streams:
             warn_once(*plan.warnings)
             for saved in sorted(streams, key=lambda each: each.stream.name):
                 try:
-                    yield await _restore(client, plan, saved, positions, warn_once)
+                    yield await _restore(client, plan, saved, warn_once)
                 except RestoreError as error:
                     yield error
 
@@ -66,7 +60,6 @@ async def _restore(
     client: AsyncClient,
     plan: StreamPlan,
     saved: SavedStream,
-    positions: Sequence[tuple[str, str]],
     warn: Callable[[str], None],
 ) -> RestoredStream:
     name, when = saved.stream.name, time_text(saved.timestamp)
@@ -83,7 +76,7 @@ async def _restore(
             )
     try:
         names = await restorer.create()
-        repeating = [at for at in positions if any(map(compile_patterns(at[1][1:]).match, names))]
+        repeating = await _pattern_positions(client, names)
         for group, position in repeating:  # now: they may be running
             warn(
                 f"group {group} reads {position[1:]} in the global order, so it gets all restored"
@@ -114,6 +107,26 @@ async def _restore(
         ) from error
     except BadBackup as error:
         raise RestoreError(f"{target} is incomplete, so delete it: {error}") from error
+
+
+async def _pattern_positions(
+    client: AsyncClient, partitions: Sequence[str]
+) -> list[tuple[str, str]]:
+    """Return each group and position in the global order that includes one of `partitions`."""
+    found = set[tuple[str, str]]()
+    for partition in partitions:
+        try:
+            groups = await client.groups(stream=partition)
+        except InvalidRequest:  # nodes before 0.6.0 list only all groups
+            groups = await client.groups()
+        found.update(
+            (group.name, position.stream)
+            for group in groups
+            for position in group.streams
+            if is_global_order(position.stream)
+            and compile_patterns(position.stream[1:]).match(partition)
+        )
+    return sorted(found)
 
 
 def _restored_settings(

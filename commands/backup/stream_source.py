@@ -24,13 +24,14 @@ from cute_logger.storage.batches.record import StoredRecord
 from cute_logger.storage.segments.store import parse_all
 
 from .archive import Archive
-from .catalog import Backup, BackupFile, BackupState, BadBackup, SegmentPiece, with_links_resolved
+from .catalog import Backup, BackupFile, BadBackup, SegmentPiece, with_links_resolved
 from .contents import read_segments
 from .deletion_search import ExistingStream, LastState, TrimPeriod
 from .fallback import suggest_alternative
 from .progress import Progress
 from .replaying import ArchiveReplay
 from .restoring import restore_to_temporary
+from .states import BackupState
 
 _READ_BYTES = 1 << 20
 

@@ -3,21 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from itertools import zip_longest
 from typing import NamedTuple, TypeAlias
 
-from msgspec.structs import replace
-
 from cute_logger.client.api.backups import BackupCalls
 from cute_logger.replication.engine.offline_replay import match_background_work
-from cute_logger.replication.state.machine import StateMachine
-from cute_logger.replication.state.sections import Snapshot, decode_section
 
 from .archive import Archive, archives_in
 from .catalog import (
     BackupFile,
-    BackupState,
     BadBackup,
     NewerBackup,
     backups_in,
@@ -28,6 +23,7 @@ from .catalog import (
 )
 from .chain import ChainLink
 from .contents import check, check_digests
+from .fingerprint import Fingerprint
 from .history import compare, last_recorded
 from .location import BackupLocation
 from .progress import Progress
@@ -215,7 +211,8 @@ def _read_entries(
     """Check the checksums and the order of the entries between two backups. Raises BadBackup."""
     location = archive.location
     with suppress(NewerBackup):  # the entries cannot be found without the backup's term
-        term = load_known_state(location, load_manifest(location, base.name)).machine.applied_term
+        with closing(load_known_state(location, load_manifest(location, base.name))) as state:
+            term = state.machine.applied_term
         for entry in archive.entries(base.raft_index, term, progress):
             if later is not None and entry.index >= later.raft_index:
                 return
@@ -238,34 +235,17 @@ def _check_replay(
     location, end = archive.location, archive.restorable_range(base).last_index
     if end == base.raft_index:
         return 0
-    machine = load_state(location, load_manifest(location, base.name)).machine
     if later is None or later.raft_index > end:
-        return sum(1 for _ in replay_in_memory(archive, machine, end, progress))
-    expected = load_state(location, load_manifest(location, later.name))
-    pending = expected.machine.backlog.compactions
-    count = sum(1 for _ in replay_in_memory(archive, machine, later.raft_index, progress, pending))
-    match_background_work(machine, expected.machine)
-    if (difference := _describe_difference(machine, expected)) is not None:
+        with closing(load_state(location, load_manifest(location, base.name))) as state:
+            return sum(1 for _ in replay_in_memory(archive, state.machine, end, progress))
+    with closing(load_state(location, load_manifest(location, later.name))) as state:
+        expected = Fingerprint(state.machine, state.logs)
+        pending = state.machine.backlog.compactions
+    with closing(load_state(location, load_manifest(location, base.name))) as state:
+        entries = replay_in_memory(archive, state.machine, later.raft_index, progress, pending)
+        count = sum(1 for _ in entries)
+        match_background_work(state.machine, pending)
+        difference = expected.describe_difference(state.machine)
+    if difference is not None:
         raise BadBackup(f"replaying the archive does not reproduce {later.name}: {difference}")
     return count
-
-
-def _describe_difference(machine: StateMachine, expected: BackupState) -> str | None:
-    """Return what differs. A stream's chain digest covers every batch that it ever had."""
-    ours, theirs = (
-        {
-            (each.id, each.name): (each.chain, each.log_start_offset, each.segments.rows())
-            for each in side.with_staging_streams()
-        }
-        for side in (machine, expected.machine)
-    )
-    for key in sorted(ours.keys() | theirs.keys()):
-        if ours.get(key) != theirs.get(key):
-            return f"stream {key[1]} differs"
-    for tokens in (machine.tokens, expected.machine.tokens):  # an older build drops lifetimes
-        tokens.load([replace(each, lifetime_ms=None) for each in tokens.dump()])
-    sections = (Snapshot(side).sections(expected.logs) for side in (machine, expected.machine))
-    for got, wanted in zip_longest(*sections):
-        if got != wanted:
-            return f"the checkpoint section {type(decode_section(wanted or got)).__name__} differs"
-    return None

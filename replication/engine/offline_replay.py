@@ -32,9 +32,9 @@ def discard_backlog(machine: StateMachine, pending: Collection[PendingRun] = ())
         backlog.compactions = deque(run for run in backlog.compactions if run in pending)
 
 
-def match_background_work(machine: StateMachine, other: StateMachine) -> None:
-    """Leave the same compactions pending as in a node's checkpoint at the same Raft index."""
-    machine.backlog.compactions = other.backlog.compactions
+def match_background_work(machine: StateMachine, pending: Collection[PendingRun]) -> None:
+    """Leave the compactions `pending`, as in a node's checkpoint at the same Raft index."""
+    machine.backlog.compactions = deque(pending)
     machine.drop_unused_staging()
 
 

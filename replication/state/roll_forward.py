@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 from ...storage.batches.batch import NO_PRODUCER, Batch
 from ...storage.batches.codec import CODEC_KAFKA
@@ -12,27 +12,38 @@ from ..model.partitions import base_stream_name, partitions_of
 from .commands import AddPartitions, AppendBatch, Command, CreateStream, encode_commands
 from .idempotency_keys import AppendRecord, body_digest, kafka_digest
 from .machine import StateMachine
+from .sections import KeyRows
+
+NEW_KEYS_MAX = 20_000
+"""Number of decoded keys at which they are moved to their streams' compact tables."""
 
 
 class RollForward:
     """Appends batches of the state `later` to `machine`, as apply did. Streams are named by their
     ids in `later`.
+
+    Batches must come in the order of stream id and offset. A checkpoint has its keys in that order
+    too, so those of `later` are read from its sections in step with the batches.
     """
 
-    def __init__(self, machine: StateMachine, later: StateMachine) -> None:
+    def __init__(self, machine: StateMachine, later: StateMachine, keys: Iterable[KeyRows]) -> None:
         self.extended: set[str] = set()
         """Names of the streams that got a batch."""
         self._machine = machine
         self._later = later
         self._later_names = {stream.id: name for name, stream in later.streams.items()}
         self._names = {stream.id: name for name, stream in machine.streams.items()}
-        self._keys = {
-            (stream.id, appended.first_offset): key
-            for stream in later.streams.values()
-            for key, appended in stream.keys.dump()
-        }
+        base_index = machine.applied_index
+        self._keys = (
+            (later.streams[section.stream].id, appended.first_offset, key)
+            for section in keys
+            for key, appended in section.rows
+            if appended.index > base_index
+        )
+        self._next_key = next(self._keys, None)
         self._new_keys: dict[str, dict[str, AppendRecord]] = {}
-        """The idempotency keys of the appended batches, by stream."""
+        """The idempotency keys of the appended batches that no table has yet, by stream."""
+        self._new_key_count = 0
         self._last = (machine.applied_index, machine.applied_term)
         self._rechained: set[int] = set()
 
@@ -54,7 +65,7 @@ class RollForward:
             return
         if is_linked:
             self._rechained.add(stream_id)
-        key = self._keys.get((stream_id, batch.base_offset))
+        key = self._key_at(stream_id, batch.base_offset)
         machine.batch_number = batch.number
         appended = machine.write(
             stream, _append_command(batch, stream.name, key), batch.index, batch.term
@@ -62,12 +73,35 @@ class RollForward:
         self.extended.add(stream.name)
         if key is not None:
             self._new_keys.setdefault(stream.name, {})[key] = appended
+            self._new_key_count += 1
+            if self._new_key_count >= NEW_KEYS_MAX:
+                self._remember_keys()
         self._last = max(self._last, (batch.index, batch.term))
+
+    def _key_at(self, stream_id: int, offset: int) -> str | None:
+        """Return the idempotency key of the batch at `offset`, and skip the keys before it."""
+        key = None
+        while self._next_key is not None and self._next_key[:2] <= (stream_id, offset):
+            if self._next_key[:2] == (stream_id, offset):
+                key = self._next_key[2]
+            self._next_key = next(self._keys, None)
+        return key
+
+    def _remember_keys(self) -> None:
+        log_time = self._machine.log_time
+        for name, keys in self._new_keys.items():
+            table = self._machine.streams[name].keys
+            if any(map(table.look_up, keys)):
+                table.merge(keys, log_time)  # this decodes the whole table
+            else:
+                for key, appended in keys.items():
+                    table.remember(key, appended, log_time)
+        self._new_keys.clear()
+        self._new_key_count = 0
 
     def finish(self) -> None:
         """Remember the appended batches' keys, and make the newest entry the last applied one."""
-        for name, keys in self._new_keys.items():
-            self._machine.streams[name].keys.merge(keys, self._machine.log_time)
+        self._remember_keys()
         self._machine.applied_index, self._machine.applied_term = self._last
 
     def incomplete_streams(self, ends: Mapping[int, int]) -> set[str]:

@@ -40,14 +40,33 @@ class _Readable(Protocol):
     def read_at(self, position: int, length: int) -> bytes: ...
 
 
-class _Bytes(bytes):
-    """A file's contents in memory, readable like the file."""
+class _Window:
+    """A file that arrives in parts, of which only the range being read is kept."""
+
+    def __init__(self, parts: Iterable[bytes]) -> None:
+        self._parts = iter(parts)
+        self._data = b""
+        self._start = 0
 
     def size(self) -> int:
-        return len(self)
+        """Return the number of bytes that have arrived."""
+        return self._start + len(self._data)
 
     def read_at(self, position: int, length: int) -> bytes:
-        return self[position : position + length]
+        start = position - self._start
+        return self._data[start : start + length]
+
+    def move_to(self, start: int, end: int) -> None:
+        """Make the bytes `[start, end)` readable, as far as the file has them."""
+        size = self.size()
+        if size >= end:
+            return
+        kept = [self._data[start - self._start :]]
+        while size < end and (part := next(self._parts, None)) is not None:
+            kept.append(part)
+            size += len(part)
+        self._data = b"".join(filter(None, kept))  # a single part is not copied
+        self._start = start
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,7 +141,24 @@ def encode(sections: Iterable[bytes]) -> Iterator[bytes]:
 
 def parse(data: bytes, path: str) -> list[bytes]:
     """Return the sections of a checkpoint in memory; `path` is for messages. Raises Damaged."""
-    return [section for _, section in _read(_Bytes(data), path)]
+    return list(parse_lazily([data], path))
+
+
+def parse_lazily(parts: Iterable[bytes], path: str) -> Iterator[bytes]:
+    """Like `parse`, but one section at a time, from consecutive parts of the file."""
+    window = _Window(parts)
+    at = SectionCursor()
+    while True:
+        position = at.position or len(_MAGIC)
+        window.move_to(at.position, position + _SECTION.size)
+        # The trailer's length takes all the remaining parts, so that any excess is noticed.
+        length = int.from_bytes(window.read_at(position, _LENGTH.size), "little")
+        window.move_to(at.position, position + _SECTION.size + length)
+        found = _next_section(window, path, window.size(), at)
+        if found is None:
+            return
+        section, at = found
+        yield section
 
 
 def read_with_positions(files: FileSystem, path: str) -> list[tuple[int, bytes]]:

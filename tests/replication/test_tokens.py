@@ -7,8 +7,7 @@ from hashlib import sha256
 import pytest
 from msgspec.structs import replace
 
-from cute_logger.commands.backup.catalog import BackupState
-from cute_logger.commands.backup.verify import _describe_difference
+from cute_logger.commands.backup.fingerprint import Fingerprint
 from cute_logger.replication import levels
 from cute_logger.replication.errors import InvalidRequest, NotReady, UnknownToken
 from cute_logger.replication.state import tokens
@@ -135,6 +134,6 @@ def test_verification_accepts_a_checkpoint_from_which_an_older_build_dropped_a_l
     replayed, stored = StateMachine(BatchCache(0), 0), StateMachine(BatchCache(0), 0)
     replayed.tokens.load([replace(token("job", ends_at=99), lifetime_ms=9)])
     stored.tokens.load([token("job", ends_at=99)])
-    assert _describe_difference(replayed, BackupState([], stored, {})) is None
+    assert Fingerprint(stored, {}).describe_difference(replayed) is None
     stored.tokens.load([token("job", ends_at=98)])
-    assert "TokenRows" in _describe_difference(replayed, BackupState([], stored, {}))
+    assert "TokenRows" in Fingerprint(stored, {}).describe_difference(replayed)

@@ -172,7 +172,7 @@ async def test_this_build_restores_the_exact_checkpoint_that_a_release_copied(
     (cluster_id,) = (each.name for each in site.path.iterdir() if each.name != "backups")
     state = load_state(location, newest_backup(location, cluster_id))
     stored = checkpoint.parse((site.node.data_of("n1") / "checkpoint").read_bytes(), "stored")
-    assert state.sections == stored
+    assert list(state.read_sections()) == stored
 
 
 async def test_restore_by_an_older_release_keeps_the_marks_of_dead_letters(
