@@ -96,11 +96,10 @@ class LetterCounts:
 
     def by_stream(self) -> dict[str, int]:
         """Return the number of open letters of each stream that has any."""
-        streams = self._engine.machine.streams
         return {
             name: count
             for name, tally in self._tallies.items()
-            if streams.get(name) is tally.stream
+            if self._engine.machine.streams.get(name) is tally.stream
             and (count := tally.count_open(self._letters.marks_of(tally.stream)))
         }
 

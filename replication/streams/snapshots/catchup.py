@@ -18,7 +18,13 @@ from typing import Any, NamedTuple, TypeAlias
 from ...raft.messages import NO_SNAPSHOT, Message, SnapshotData, SnapshotOffer, SnapshotRead
 from ...runtime import clock
 from ...runtime.runtime import Jobs, WorkerThread
-from ...state.sections import BadCheckpoint, StreamRow, decode_section, log_states
+from ...state.sections import (
+    BadCheckpoint,
+    StreamRow,
+    decode_section,
+    is_meta_or_stream,
+    log_states,
+)
 from ...transport.fetcher import PIECE_BYTES, DiskJob, Fetcher, GiveUp, Pause, PendingRequest, Steps
 from ..disk.local_extent import LocalExtent
 from ..disk.stream_files import StreamFiles
@@ -180,10 +186,10 @@ class Catchup:
         checkpoint = _byte_ranges(None, 0, 0, offer.size)
         yield from self._receive((staging.write_checkpoint, ask) for ask in checkpoint)
         pieces, local = yield from self._run_or_give_up(self._compare_with_local)
-        starts = yield lambda: [piece.start + staging.staged_bytes(piece) for piece in pieces]
+        planned = yield partial(self._in_fetch_order, pieces)
         yield from self._receive(
             (partial(staging.write_piece, piece), ask)
-            for piece, start in sorted(zip(pieces, starts, strict=True), key=_fetch_priority)
+            for piece, start in planned
             for ask in _byte_ranges(
                 piece.stream_id, piece.base_offset, start, piece.end, piece.generation
             )
@@ -196,6 +202,11 @@ class Catchup:
         size = sum(piece.end - piece.start for piece in pieces)
         logger.info("fetched a snapshot", extra={"index": offer.index, "segment_bytes": size})
         self._on_fetched()
+
+    def _in_fetch_order(self, pieces: list[Piece]) -> list[tuple[Piece, int]]:
+        """Return each piece with the position at which its fetch starts. Blocks."""
+        planned = ((piece, piece.start + self._staging.staged_bytes(piece)) for piece in pieces)
+        return sorted(planned, key=_fetch_priority)
 
     def _receive(self, wanted: Iterable[tuple[Write, ByteRange]]) -> Steps:
         """Request all ranges, many at a time, and write them in order."""
@@ -272,11 +283,11 @@ class Catchup:
 
         Return the segment ranges to fetch, and the extents of the local logs, which are now synced.
         """
-        sections = self._staging.checkpoint_sections()
         try:
-            wanted = log_states(sections)
+            wanted = log_states(self._staging.checkpoint_sections())
         except BadCheckpoint as error:
             raise BadSnapshot(str(error)) from error
+        sections = filter(is_meta_or_stream, self._staging.checkpoint_sections())
         rows = (row for row in map(decode_section, sections) if isinstance(row, StreamRow))
         local = self._stream_files.local_extents(wanted)
         return plan_pieces(wanted, local, {row.id: row.chain for row in rows}), local

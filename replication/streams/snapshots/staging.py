@@ -101,10 +101,10 @@ class Staging:
     def write_checkpoint(self, position: int, data: bytes) -> None:
         self._write(self._fetching, position, data)
 
-    def checkpoint_sections(self) -> list[bytes]:
-        """Return the fetched checkpoint's sections. Raises BadSnapshot."""
+    def checkpoint_sections(self) -> Iterator[bytes]:
+        """Yield the fetched checkpoint's sections, one at a time. Raises BadSnapshot."""
         try:
-            return checkpoint.read(self._files, self._fetching)
+            yield from checkpoint.read_lazily(self._files, self._fetching)
         except (Damaged, FileNotFoundError) as error:
             raise BadSnapshot(str(error)) from error
 
