@@ -1,10 +1,11 @@
-"""Rescue of a file that another program has deleted while this process has it open."""
+"""Rescue of a file that another program has deleted while this process uses it."""
 
 from __future__ import annotations
 
 import errno
 import posixpath
-from contextlib import suppress
+from contextlib import closing, suppress
+from typing import Protocol, runtime_checkable
 
 from .filesystem import File, FileSystem
 
@@ -13,6 +14,23 @@ _NEW_SUFFIX = ".new"
 _COPY_BYTES = 1024 * 1024
 _SPARE_BYTES = 1024 * 1024
 """Space that a copy leaves free. On a full disk, a write to the log would end the node."""
+
+
+@runtime_checkable
+class ReplacesLostFiles(Protocol):
+    """A file system whose owner can repair a deleted segment from other copies."""
+
+    def replace_lost(self, path: str, size: int) -> bool:
+        """Create the file again as `size` damaged bytes; return False if it cannot be repaired."""
+
+
+def create_zeroed(files: FileSystem, path: str, size: int) -> None:
+    """Create a file of `size` zeros under a durable name. Raises OSError."""
+    folder = posixpath.dirname(path)
+    restore_folder(files, folder)
+    with closing(files.open(path, create=True)) as file:
+        file.truncate(size)
+    files.sync_folder(folder)
 
 
 def restore_folder(files: FileSystem, folder: str) -> None:

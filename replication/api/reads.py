@@ -353,7 +353,7 @@ class Reads(BatchReads):
         start = stream.log_start_offset
         job = partial(self._files.lower_bound_for_time, stream.id, timestamp_ms, start)
         try:
-            return await self.read_with_repair(stream, start, job)
+            return await self.search_in_steps(stream, start, job)
         except OffsetTrimmed:
             return start
 
@@ -372,8 +372,8 @@ class Reads(BatchReads):
         there if a file has them. Raises OffsetTrimmed.
         """
         start, stream_id, swaps = stream.log_start_offset, stream.id, self._machine.cache.swaps
-        offset, found = await self.read_with_repair(
-            stream, start, lambda: self._files.read_at_time(stream_id, timestamp_ms, start)
+        offset, found = await self.search_in_steps(
+            stream, start, partial(self._files.read_at_time, stream_id, timestamp_ms, start)
         )
         self._cache_batches(stream, found, swaps)
         return offset, found

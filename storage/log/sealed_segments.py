@@ -10,9 +10,12 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections import OrderedDict
 
+from ..deleted_files import ReplacesLostFiles
 from ..filesystem import FileSystem
+from ..segments.names import store_path
 from ..segments.sealed import SealedSegment as SealedSegment
 from ..segments.segment import Segment
+from ..segments.time_search import SearchBudget
 from .idle_segments import IdleSegments
 
 
@@ -111,20 +114,24 @@ class SealedSegments:
         known = self.holding(offset)
         return self._open_segment(known) if known is not None else None
 
-    def find_timestamp(self, timestamp: int, start: int, *, is_exact: bool = True) -> int | None:
+    def find_timestamp(
+        self, timestamp: int, start: int, budget: SearchBudget, *, is_exact: bool
+    ) -> int | None:
         """Return the base offset of the first batch with a record at or after `timestamp` (ms).
 
-        Searches from the segment that holds `start`; None if there is none. Raises DamagedBatch.
+        Searches from the segment that holds `start`; None if there is none. Raises DamagedBatch,
+        SearchPaused.
         """
         first = bisect_right(self._known, start, key=lambda known: known.next_offset)
         for known in self._known[first:]:
             if self._newest.get(known.base_offset, timestamp) < timestamp:
                 continue
             segment = self._open_segment(known)
-            found = segment.find_timestamp(timestamp, is_exact=is_exact)
+            found = segment.find_timestamp(timestamp, budget, is_exact=is_exact)
             self._newest[known.base_offset] = segment.max_timestamp()
             if found is not None:
                 return found
+            budget.charge_segment(known.size)
         return None
 
     def last(self) -> Segment | None:
@@ -150,13 +157,28 @@ class SealedSegments:
         base_offset = known.base_offset
         segment = self._unsynced.get(base_offset) or self._idle.get(self._folder, base_offset)
         if segment is None:
-            segment = Segment.open(
-                self._files,
-                self._folder,
-                known.name,
-                self._interval_bytes,
-                next_offset=known.next_offset,
-                tolerates_damage=True,
-            )
+            try:
+                segment = self._open_files(known)
+            except FileNotFoundError:
+                if not self._replace_lost(known):
+                    raise
+                segment = self._open_files(known)
             self._idle.add(self._folder, segment)
         return segment
+
+    def _open_files(self, known: SealedSegment) -> Segment:
+        return Segment.open(
+            self._files,
+            self._folder,
+            known.name,
+            self._interval_bytes,
+            next_offset=known.next_offset,
+            tolerates_damage=True,
+        )
+
+    def _replace_lost(self, known: SealedSegment) -> bool:
+        """Create a deleted data file again if it can be repaired; return whether one exists now."""
+        if not isinstance(self._files, ReplacesLostFiles):
+            return False
+        path = store_path(self._folder, *known.name)
+        return self._files.exists(path) or self._files.replace_lost(path, known.size)

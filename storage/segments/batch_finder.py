@@ -119,6 +119,16 @@ class BatchFinder:
             raise self.damage_error(error, walk.next_offset) from error
         return walk
 
+    def index_from(self, start: IndexEntry) -> None:
+        """Scan from the batch at `start`, and extend a short index. Raises DamagedBatch."""
+
+        def add_to_index(walk: Walk) -> bool:
+            if walk.position < self._store.size:
+                self._index.add(walk.next_offset - self._base_offset, walk.position)
+            return False
+
+        self.walk(start, add_to_index)
+
     def damage_error(self, error: CorruptBatch, offset: int) -> DamagedBatch:
         """Return the DamagedBatch for `error` in the batch expected at `offset`."""
         return DamagedBatch(

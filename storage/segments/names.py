@@ -56,9 +56,14 @@ def parse_stem(text: str) -> SegmentName | None:
     return SegmentName(int(match[1]), int(match[2] or 0)) if match is not None else None
 
 
+def name_in(path: str) -> SegmentName | None:
+    """Return the segment's name in the path of a store or an index; None if it has none."""
+    return parse_stem(path.rpartition("/")[2].partition(".")[0])
+
+
 def generation_of(path: str) -> int:
     """Return the generation in the path of a store or an index; 0 if it has none."""
-    parsed = parse_stem(path.rpartition("/")[2].partition(".")[0])
+    parsed = name_in(path)
     return parsed.generation if parsed is not None else 0
 
 

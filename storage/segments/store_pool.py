@@ -58,10 +58,21 @@ class StorePool(FileSystemWrapper):
     An open store must not be renamed or removed, and closing it may drop its unsynced appends.
     """
 
-    def __init__(self, files: FileSystem, open_max: int, sync_threads: int = 1) -> None:
-        """Create the pool; `sync_threads` above 1 requires that `files` is thread-safe."""
+    def __init__(
+        self,
+        files: FileSystem,
+        open_max: int,
+        sync_threads: int = 1,
+        replace_lost: Callable[[str, int], bool] = lambda path, size: False,
+    ) -> None:
+        """Create the pool; `sync_threads` above 1 requires that `files` is thread-safe.
+
+        `replace_lost` gets each store that was deleted while it had no descriptor, as
+        `ReplacesLostFiles` describes.
+        """
         assert open_max >= 2, "one descriptor to write, one to read"
         super().__init__(files)
+        self.replace_lost = replace_lost
         self.deferred_bytes = 0
         """The size of all appends that are only in memory."""
         self.deferred_stores = 0
@@ -96,11 +107,11 @@ class StorePool(FileSystemWrapper):
         if not path.endswith(STORE_SUFFIX):
             return self._files.open(path, create=create)
         store = _PooledFile(self, path)
-        store.disk_size = self.descriptor(store, create=create).size()
+        store.disk_size = self._open_descriptor(store, create=create).size()
         store.sent_size = store.disk_size
         return store
 
-    def descriptor(self, store: _PooledFile, *, create: bool = False) -> File:
+    def descriptor(self, store: _PooledFile) -> File:
         """Return the store's descriptor; it is valid until another store is used."""
         if (file := self._unsynced.get(store)) is not None:
             return file
@@ -110,6 +121,14 @@ class StorePool(FileSystemWrapper):
         if store in self._postponed:
             self._sync_postponed()
             return self._synced[store]
+        try:
+            return self._open_descriptor(store)
+        except FileNotFoundError:
+            if not self.replace_lost(store.path, store.disk_size):
+                raise
+            return self._open_descriptor(store)
+
+    def _open_descriptor(self, store: _PooledFile, *, create: bool = False) -> File:
         if len(self._synced) + len(self._unsynced) + len(self._postponed) >= self._open_max:
             self._synced.popitem(last=False)[1].close()
         file = self._synced[store] = self._files.open(store.path, create=create)

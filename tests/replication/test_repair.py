@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import random
+import shutil
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
@@ -13,11 +14,13 @@ import pytest
 from cute_logger.replication.config import Limits
 from cute_logger.replication.errors import Unreadable
 from cute_logger.replication.replica import Replica
+from cute_logger.replication.streams.disk import stream_files
 from cute_logger.replication.streams.repair import repairs as repair
 from cute_logger.replication.streams.repair import scrub
 from cute_logger.replication.transport.fetcher import RESPONSE_S
 from cute_logger.storage.batches.batch import parse_batch
 from cute_logger.storage.log.verify import VerifyCursor
+from cute_logger.storage.segments.names import SegmentName
 from support.replicas import Cluster, MakeCluster, append_of, kafka_append_of
 from support.waiting import until
 
@@ -307,3 +310,98 @@ async def test_the_scrub_keeps_its_pace(
     )
     # A piece of 4 KiB counts as 16: what a small piece costs is not its bytes.
     assert loop.time() - began > 0.5 * 20_000 * 4 / pace
+
+
+async def restarted_follower(cluster: Cluster) -> Replica:
+    """Return a follower that has none of its sealed segments open."""
+    name = follower(cluster, await cluster.leader())
+    await cluster.stop(name)
+    await cluster.start(name)
+    await until(lambda: cluster.running[name].status.ready, "the follower to be ready")
+    return cluster.running[name]
+
+
+async def test_every_reader_has_a_deleted_segment_repaired(
+    make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(repair, "PIECE_BYTES", 4000)
+    cluster = await filled(make_cluster, ON_READ)
+    node = await restarted_follower(cluster)
+    right, paths = contents(cluster, node.id), stores(cluster, node.id)
+    stream_id = int(paths[0].parent.name)
+    for _ in ("closed", "open"):
+        paths[0].unlink()
+        assert await node.backups.segment(stream_id, SegmentName(0), 0, 1 << 20) == right[0]
+    paths[1].unlink()
+    middle = int(paths[1].stem) + 20
+    assert (await node.reads.record_at("s", middle)).value == VALUES[middle]
+    for path in paths[4].parent.glob(f"{paths[4].stem}.*"):
+        path.unlink()
+    assert await node.reads.find_timestamp("s", 1 << 50) == len(VALUES)
+    await repaired(cluster, right)
+
+
+async def test_scrub_restores_a_deleted_stream_folder(
+    make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr(scrub.Scrub, "poll", lambda self, now: None)
+        cluster = await filled(make_cluster, SCRUBBED)
+        node = await restarted_follower(cluster)
+        right = contents(cluster, node.id)
+        shutil.rmtree(stores(cluster, node.id)[0].parent)
+    await until(lambda: contents(cluster, node.id)[: len(right) - 1] == right[:-1], "the repair")
+    assert not node.failed.done()
+
+
+async def test_append_to_a_deleted_segment_without_a_descriptor_has_it_repaired(
+    make_cluster: MakeCluster,
+) -> None:
+    cluster = await filled(make_cluster, ON_READ)
+    node = await restarted_follower(cluster)
+    pool = node._engine.recovered.stream_files._files
+    await node.reads.run(lambda: [pool.release(store) for store in pool.open_stores()])
+    stores(cluster, node.id)[-1].unlink()
+    await cluster.append(b"x")
+    await all_written(cluster)
+    await repaired(cluster, contents(cluster, follower(cluster, node)))
+
+
+async def test_unrepairable_damage_does_not_keep_other_damage_from_repair(
+    make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(repair, "PENDING_MAX", 2)
+    cluster = await filled(make_cluster, ON_READ)
+    node, paths = cluster.running["n1"], stores(cluster, "n1")
+    for number in (0, 1):
+        for name in cluster.running:
+            flip(stores(cluster, name)[number], 200)
+        with pytest.raises(Unreadable):
+            await node.reads.record_at("s", int(paths[number].stem))
+    flip(paths[2], 200)
+    offset = int(paths[2].stem)
+    assert (await node.reads.record_at("s", offset)).value == VALUES[offset]
+
+
+@pytest.mark.parametrize("limits", [SCRUBBED, ON_READ], ids=["scrub", "search"])
+async def test_missing_time_indexes_are_built(
+    make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch, limits: Limits
+) -> None:
+    monkeypatch.setattr(scrub, "PIECE_BYTES", 4000)
+    monkeypatch.setattr(stream_files, "SEARCH_STEP_COST", 10)
+    cluster = await filled(make_cluster, limits)
+    await cluster.stop("n1")
+    indexes = list(cluster.folder_of("n1").rglob("*.times"))
+    assert indexes
+    for path in indexes:
+        path.unlink()
+    await cluster.start("n1")
+    node = cluster.running["n1"]
+    await until(lambda: node.status.ready, "n1 to be ready")
+    if limits is ON_READ:
+        search = asyncio.create_task(node.reads.find_timestamp("s", 1 << 50))
+        for offset in (0, 100, 200):
+            assert (await node.reads.record_at("s", offset)).value == VALUES[offset]
+        assert not search.done(), "other reads run between its steps"
+        assert await search == len(VALUES)
+    await until(lambda: all(path.exists() for path in indexes), "the time indexes")

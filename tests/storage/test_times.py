@@ -15,9 +15,12 @@ from cute_logger.storage.batches.batch import Batch, build_batch
 from cute_logger.storage.batches.record import encode_records
 from cute_logger.storage.errors import DamagedBatch, OffsetOutOfRange
 from cute_logger.storage.filesystem import OS_FILES
-from cute_logger.storage.log.log import LogConfig
+from cute_logger.storage.log import log as node_log
+from cute_logger.storage.log.idle_segments import IdleSegments
+from cute_logger.storage.log.log import LogConfig, search_by_time
 from cute_logger.storage.segments.offset_index import START
 from cute_logger.storage.segments.time_index import TimeIndex
+from cute_logger.storage.segments.time_search import SearchBudget, SearchPaused
 
 SMALL = LogConfig(segment_bytes_max=700, index_interval_bytes=200)
 folders = itertools.count()
@@ -220,3 +223,40 @@ def test_time_index_of_another_segment_is_ignored(tmp_path: Path) -> None:
     assert found.find(7) == START
     assert found.find(8) == (1, 100)
     assert found.max_timestamp == 9
+
+
+@pytest.mark.parametrize("appended", [0, 999])
+@pytest.mark.parametrize("open_max", [1, 32])
+def test_searches_in_steps_finish_while_the_log_changes(
+    tmp_path: Path, appended: int, open_max: int
+) -> None:
+    """With one open segment, each step finds that its segment was closed."""
+    with node_log.Log.open(str(tmp_path), SMALL) as log:
+        fill(log, list(range(100, 140)), appended)
+    for path in times_files(tmp_path):
+        path.unlink()
+    budgets = {wanted: SearchBudget(1) for wanted in (120, 133, 139, 144)}
+    found = {}
+    with node_log.Log.open(str(tmp_path), SMALL, idle=IdleSegments(open_max)) as log:
+        for step in range(300):
+            if step < 5:
+                assert not found
+                fill(log, [140 + step], appended)
+                log.trim(2 * step)
+            for wanted in sorted(budgets.keys() - found.keys()):
+                try:
+                    found[wanted] = search_by_time(log, wanted, None, budgets[wanted])
+                except SearchPaused:
+                    log.read(log.log_start_offset, 1)
+        assert found == {wanted: wanted - 100 for wanted in budgets}
+        assert search_by_time(log, 133, None, SearchBudget(1)) == 33, "now it takes one step"
+
+
+def test_missing_time_index_is_built_without_decoding(tmp_path: Path, monkeypatch) -> None:
+    with Log.open(str(tmp_path), SMALL) as log:
+        fill(log, [7] * 40, appended=7)
+    for path in times_files(tmp_path):
+        path.unlink()
+    with Log.open(str(tmp_path), SMALL) as log:
+        monkeypatch.delattr(Batch, "rows")
+        assert log.find_timestamp(8) == 40

@@ -6,23 +6,31 @@ Only `read` resolves references: its callers get the staged batches, and never a
 from __future__ import annotations
 
 import logging
+import posixpath
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 
 from cute_logger.storage.batches.batch import Batch
 from cute_logger.storage.batches.segment_reference import is_reference, rebase_batch, source_of
-from cute_logger.storage.deleted_files import restore_folder
+from cute_logger.storage.deleted_files import create_zeroed, restore_folder
 from cute_logger.storage.errors import DamagedBatch
 from cute_logger.storage.filesystem import FileSystem, OsFileSystem
 from cute_logger.storage.folder.ballast import BallastFiles
 from cute_logger.storage.folder.data_folder import DataFolder
 from cute_logger.storage.log.idle_segments import IdleSegments
-from cute_logger.storage.log.log import Log, LogConfig, LogState
+from cute_logger.storage.log.log import (
+    Log,
+    LogConfig,
+    LogState,
+    build_missing_time_index,
+    search_by_time,
+)
 from cute_logger.storage.log.verify import VerifyCursor, verify
-from cute_logger.storage.segments.names import SegmentName, remove_files, remove_new
+from cute_logger.storage.segments.names import SegmentName, name_in, remove_files, remove_new
 from cute_logger.storage.segments.offset_index import POSITION_MAX
 from cute_logger.storage.segments.store_pool import StorePool
+from cute_logger.storage.segments.time_search import SearchBudget, SearchPaused
 
 from ...runtime.descriptors import descriptor_shares
 from ...state.disk_backlog import UnwrittenChanges
@@ -43,6 +51,15 @@ STEP_SYNC_COST = 64
 """The fsyncs in one step of a checkpoint, as `StorePool.sync_cost` counts them."""
 STEP_LOGS = 1_000
 """The most logs that one step of a checkpoint visits."""
+SEARCH_STEP_COST = 20_000
+"""The work of a search by time in one job, as `SearchBudget` counts it."""
+INDEX_STEP_COST = 4_000
+"""The work on a missing time index after each step of the scrub; enough to keep up with it."""
+
+
+def search_budget() -> SearchBudget:
+    """Return the budget for a new search by time."""
+    return SearchBudget(SEARCH_STEP_COST)
 
 
 def sync_threads(files: FileSystem) -> int:
@@ -74,7 +91,10 @@ class StreamFiles:
 
     def __init__(self, folder: DataFolder, files: FileSystem) -> None:
         self._folder = folder
-        self._files = StorePool(files, descriptor_shares().stores, sync_threads(files))
+        self._unpooled_files = files
+        self._files = StorePool(
+            files, descriptor_shares().stores, sync_threads(files), self._replace_lost
+        )
         self._logs: dict[int, Log] = {}
         self._empty: set[int] = set()
         """Ids of the logs whose next append may need a new file."""
@@ -82,6 +102,8 @@ class StreamFiles:
         self._idle = IdleSegments(OPEN_SEGMENTS_MAX)
         self.detected_damage: list[tuple[int, DamagedBatch]] = []
         """Damage found while opening the logs, each with its stream's id."""
+        self.lost_segments: deque[tuple[int, DamagedBatch]] = deque()
+        """Like `detected_damage`, for the files found deleted since. The event loop takes them."""
         self._queued: deque[Callable[[], None]] = deque()
         self._is_capture_queued = False
         self._uncaptured: set[int] = set()
@@ -216,26 +238,54 @@ class StreamFiles:
             found = self._logs[staging_id].read(at, bytes_max, end=end)
         return [rebase_batch(reference, batch, reference.chain) for batch in found]
 
-    def read_at_time(self, stream_id: int, timestamp: int, start: int) -> tuple[int, list[Batch]]:
+    def read_at_time(
+        self, stream_id: int, timestamp: int, start: int, budget: SearchBudget
+    ) -> tuple[int, list[Batch]]:
         """Return an offset below which all records are older than `timestamp` (ms), and its batch.
 
         The offset is at least `start`; the batch is returned only if a file has it. Raises
-        DamagedBatch; OffsetOutOfRange after a trim.
+        DamagedBatch, SearchPaused; OffsetOutOfRange after a trim.
         """
         log = self._logs.get(stream_id)
         if log is None or start >= log.log_end_offset:
             return start, []
-        offset = log.find_timestamp(timestamp, start)
+        offset = search_by_time(log, timestamp, start, budget)
         return offset, self.read(stream_id, offset, 1)
 
-    def lower_bound_for_time(self, stream_id: int, timestamp: int, start: int) -> int:
+    def lower_bound_for_time(
+        self, stream_id: int, timestamp: int, start: int, budget: SearchBudget
+    ) -> int:
         """Like `read_at_time`, but return only an offset, and by the time indexes alone."""
         log = self._logs.get(stream_id)
         if log is None or start >= log.log_end_offset:
             return start
-        return log.find_timestamp(timestamp, start, is_exact=False)
+        return search_by_time(log, timestamp, start, budget, is_exact=False)
+
+    def extend_time_index(self, stream_id: int, offset: int) -> None:
+        """Build a part of the time index of the segment that holds `offset`, if it lacks one."""
+        with suppress(SearchPaused, DamagedBatch):  # the scrub is about to find that damage
+            build_missing_time_index(self._logs[stream_id], offset, SearchBudget(INDEX_STEP_COST))
 
     # ---- damage
+
+    def _replace_lost(self, path: str, size: int) -> bool:
+        """Fill a deleted segment with zeros, as a start does, so that it is repaired as damage."""
+        self._folder.check_not_moved()
+        logger.error("a segment was deleted: fetching it from another node", extra={"path": path})
+        restore_folder(self._unpooled_files, self._folder.streams_folder)
+        create_zeroed(self._unpooled_files, path, size)
+        if size and (name := name_in(path)) is not None:
+            stream_id = int(posixpath.basename(posixpath.dirname(path)))
+            base = name.base_offset
+            damage = DamagedBatch(path, 0, "the file was deleted", base_offset=base, offset=base)
+            self.lost_segments.append((stream_id, damage))
+        return True
+
+    def restore_deleted(self, path: str) -> None:
+        """Write a deleted segment again now, if it is open; a checkpoint retries after an error."""
+        self._folder.check_not_moved()
+        for _ in self._restore_deleted_steps(only_path=path):
+            pass
 
     def holds(self, stream_id: int, offset: int) -> bool:
         """Return whether a segment file covers `offset`, even if it is damaged."""
@@ -319,7 +369,7 @@ class StreamFiles:
         states.update(self._captured)
         self._captured = {}
 
-    def _restore_deleted_steps(self) -> Iterator[None]:
+    def _restore_deleted_steps(self, only_path: str | None = None) -> Iterator[None]:
         """Write the open segments again that another program has deleted, yielding between steps.
 
         Writes and fsyncs of such a file succeed, but do not make its records durable.
@@ -327,7 +377,7 @@ class StreamFiles:
         restore_folder(self._files, self._folder.streams_folder)
         for count, store in enumerate(self._files.open_stores(), 1):
             try:
-                if self._files.restore_if_deleted(store):
+                if only_path in (None, store.path) and self._files.restore_if_deleted(store):
                     logger.error(
                         "a segment was deleted: wrote it again", extra={"path": store.path}
                     )

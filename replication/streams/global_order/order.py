@@ -12,6 +12,8 @@ from typing import Final, Literal, NamedTuple, Protocol, TypeVar
 from cute_logger.common.units import KiB, MiB
 from cute_logger.storage.batches.batch import Batch
 from cute_logger.storage.errors import DamagedBatch, OffsetOutOfRange
+from cute_logger.storage.log.log import search_by_time
+from cute_logger.storage.segments.time_search import SearchBudget, SearchPaused
 
 from ... import levels
 from ...errors import OffsetTrimmed
@@ -20,7 +22,7 @@ from ...state.global_order.removals import Removal
 from ...state.level_checks import check_level
 from ...state.machine import StateMachine
 from ...state.stream import Stream, identity_of
-from ..disk.stream_files import StreamFiles
+from ..disk.stream_files import StreamFiles, search_budget
 from .merge import HELD_BYTES_MAX, PIECE_BYTES_MAX, Merge
 from .positions import GlobalPosition, OffsetBounds, StreamOffset, narrow_bounds, offset_bounds
 from .selections import Selection, Selections
@@ -139,19 +141,30 @@ class GlobalOrder:
     async def streams_since(self, streams: Sequence[Stream], timestamp: int) -> list[Stream]:
         """Return the streams that may have a record stamped `timestamp` (ms) or later."""
         found = []
-        for first in range(0, len(streams), _SEEKS_AT_A_TIME):
-            some = streams[first : first + _SEEKS_AT_A_TIME]
-            ends = await self._reader.run(partial(self._lower_bounds_for_time, some, timestamp))
-            found += [each for each, end in zip(some, ends, strict=True) if end < each.next_offset]
+        budget = search_budget()
+        first = 0
+        while group := streams[first : first + _SEEKS_AT_A_TIME]:
+            step = partial(self._lower_bounds_for_time, group, timestamp, budget)
+            ends = await self._reader.run(step)
+            searched = zip(group, ends, strict=False)
+            found += [stream for stream, end in searched if end < stream.next_offset]
+            first += len(ends)
         return found
 
-    def _lower_bounds_for_time(self, streams: Sequence[Stream], timestamp: int) -> list[int]:
-        """Return, for each stream, an offset below which all records are older; streams thread."""
+    def _lower_bounds_for_time(
+        self, streams: Sequence[Stream], timestamp: int, budget: SearchBudget
+    ) -> list[int]:
+        """Return, for each stream, an offset below which all records are older; streams thread.
+
+        The list ends early if the budget for one step is used.
+        """
         ends = []
         for stream in streams:
             log = self._files.log(stream.id)
             try:
-                ends.append(0 if log is None else log.find_timestamp(timestamp))
+                ends.append(0 if log is None else search_by_time(log, timestamp, None, budget))
+            except SearchPaused:
+                break
             except DamagedBatch:
                 ends.append(0)  # the caller's read has it repaired
         return ends

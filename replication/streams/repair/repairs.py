@@ -34,7 +34,10 @@ from .scrub import Scrub
 logger = logging.getLogger("cute_logger.replication.repair.repairs")  # the released name
 
 PENDING_MAX = 1_000
-"""Maximum number of pending repairs; further damage is ignored until it is found again."""
+"""Maximum number of pending repairs; further damage replaces one that has failed, if any.
+
+The damage that is left out is repaired when it is found again.
+"""
 COPY_BYTES_MAX = 1 << 20
 """Maximum size of a copy for another node; a single larger batch is sent whole."""
 AGAIN_S = 1.0
@@ -111,6 +114,8 @@ class Repairs:
         self._post = context.core.gate.post
         self._wake = context.wake
         self._pending: dict[tuple[int, int], PendingRepair] = {}
+        self._started: PendingRepair | None = None
+        """The repair that was started last, and may be running."""
         self._fetcher = Fetcher(self._jobs, self._post)
         self._scrub = Scrub(context, self, renew_checkpoint)
         for stream_id, damage in self._stream_files.detected_damage:
@@ -129,7 +134,7 @@ class Repairs:
 
     def _register_damage(self, stream_id: int, damage: DamagedBatch) -> PendingRepair | None:
         pending = self._pending.get((stream_id, damage.offset))
-        if pending is None and len(self._pending) < PENDING_MAX:
+        if pending is None and (len(self._pending) < PENDING_MAX or self._drop_failed_repair()):
             names = (s.name for s in self._machine.with_staging_streams() if s.id == stream_id)
             pending = PendingRepair(stream_id, next(names, f"#{stream_id}"), damage)
             self._pending[pending.key] = pending
@@ -140,6 +145,15 @@ class Repairs:
                 extra=pending.log_fields(),
             )
         return pending
+
+    def _drop_failed_repair(self) -> bool:
+        """Make room for damage that may be repairable; return False if no repair has failed."""
+        for pending in self._pending.values():
+            if pending.failures and pending is not self._started:
+                del self._pending[pending.key]
+                self._notify(pending, False)
+                return True
+        return False
 
     def is_damaged(self, stream_id: int, offset: int) -> bool:
         return (stream_id, offset) in self._pending
@@ -177,14 +191,16 @@ class Repairs:
         ]
 
     def poll(self) -> None:
-        """Step the scrub, and start the next repair that is due."""
+        """Step the scrub, and start the repair that has been due the longest."""
         now = clock.now()
+        while self._stream_files.lost_segments:
+            self._register_damage(*self._stream_files.lost_segments.popleft())
         self._scrub.poll(now)
         if self._fetcher.is_busy:
             self._fetcher.stop_waiting(now)
             return
         due = (pending for pending in self._pending.values() if pending.again_at <= now)
-        pending = next(due, None)
+        pending = min(due, key=lambda repair: repair.again_at, default=None)
         if pending is not None:
             self._start_repair(pending)
 
@@ -199,6 +215,7 @@ class Repairs:
             # No peer is connected, as at startup or in a partition: readers keep waiting.
             pending.again_at = clock.now() + AGAIN_S
             return
+        self._started = pending
         self._fetcher.begin(self._repair(pending, peers))
 
     def _repair(self, pending: PendingRepair, peers: list[str]) -> Steps:

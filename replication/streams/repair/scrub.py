@@ -6,7 +6,10 @@ repair does not arrive, it skips to the next segment: a peer that cannot supply 
 unlikely to supply the next.
 
 A round covers the records that the streams had shortly before it began. Newer ones would be read
-from the page cache, which says nothing about the disk, and a busy stream would never end.
+from the page cache, which says nothing about the disk, and a busy stream would never end. The
+smallest streams come first, so a node that restarts during a large one has verified the others.
+
+The scrub also builds missing time indexes, which backups and snapshots do not carry.
 """
 
 from __future__ import annotations
@@ -15,6 +18,7 @@ import logging
 from collections.abc import Callable
 from concurrent.futures import Future
 from functools import partial
+from operator import attrgetter
 from typing import NamedTuple, Protocol, TypeAlias
 
 from cute_logger.storage.errors import Damaged, DamagedBatch
@@ -39,6 +43,8 @@ LATE_S_MAX = 1.0
 """Maximum time by which the scrub may fall behind its rate limit and still make up for it."""
 REPAIR_S = 10.0
 
+_size_of = attrgetter("segments.size_bytes")
+
 _Found: TypeAlias = tuple[VerifyCursor, int] | DamagedBatch | None
 """The result of a step: the next cursor and the bytes verified, damage, or the stream's end."""
 
@@ -60,7 +66,7 @@ class DamageReceiver(Protocol):
 class Scrub:
     """Verifies the checkpoint and every stream in rounds, at `scrub_bytes_per_s`.
 
-    It owns only its progress in the current round, and has at most one job in flight. It writes
+    It owns only its progress in the current round, and has at most one job in flight. It repairs
     nothing itself: it reports damage to `DamageReceiver`, or requests a new checkpoint.
     """
 
@@ -95,7 +101,7 @@ class Scrub:
         if not (self._streams or self._is_at_checkpoint):  # the pause may have become shorter
             self._next_at = min(self._next_at, now + self._limits.scrub_pause_s)
             if self._planned is None and now + FIRST_S >= self._next_at:
-                streams = self._machine.with_staging_streams()
+                streams = sorted(self._machine.with_staging_streams(), key=_size_of, reverse=True)
                 self._planned = [_Extent(each.id, each.next_offset) for each in streams]
         if now < self._next_at or self._is_waiting(now):
             return
@@ -166,9 +172,12 @@ class Scrub:
         if at.offset >= stream.end_offset:
             return None
         try:
-            return self._stream_files.verify(stream.stream_id, at, PIECE_BYTES)
+            verified = self._stream_files.verify(stream.stream_id, at, PIECE_BYTES)
         except DamagedBatch as damage:
             return damage
+        if verified is not None:
+            self._stream_files.extend_time_index(stream.stream_id, at.offset)
+        return verified
 
     def _on_step(self, done: Future[list[_Found]]) -> None:
         self._is_reading = False

@@ -69,8 +69,6 @@ class SegmentSource:
     def read(self, stream_id: int, name: SegmentName, position: int, length: int) -> SegmentBytes:
         """Return verified bytes of a segment; None if it is gone, or ends there."""
         path = store_path(self._folder.stream_folder(stream_id), *name)
-        if not self._files.exists(path):
-            return None
         try:
             self._stream_files.check(stream_id, name, position, length)
         except DamagedBatch as damage:
@@ -78,6 +76,10 @@ class SegmentSource:
         is_current = (
             self._stream_files.generation_at(stream_id, name.base_offset) == name.generation
         )
+        if is_current and not self._files.exists(path):
+            self._stream_files.restore_deleted(path)
+        if not self._files.exists(path):
+            return None
         if not is_current and (position == 0 or self._sound_until.get(path, 0.0) <= clock.now()):
             self._sound_until.pop(path, None)
             if not self._is_intact(path):
