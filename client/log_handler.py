@@ -258,7 +258,7 @@ class LogHandler(logging.Handler):
         if self._reporters and thread_id() in self._reporters:
             write_line(sys.__stderr__, record.getMessage())  # stderr is redirected to a logger
             return False
-        if self._client._thread.is_current:
+        if self._client._thread.has_logged(record):
             return self._defer(record)
         # A new event loop logs. Filling that logger's cache takes the lock of `logging`, which
         # `dictConfig` holds while it waits for this handler's: so fill it first.
@@ -295,7 +295,7 @@ class LogHandler(logging.Handler):
         entry = self._build_entry(record)
         if entry is None:
             return
-        if self._client._thread.is_current or _is_from_new_loop(record):
+        if self._client._thread.has_logged(record) or _is_from_new_loop(record):
             self._entries.append(entry)
             return
         self._send_entries()

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Container
 
-_log = logging.getLogger(__name__)
+from .loggers import get_logger
+
+_log = get_logger(__name__)
 _WARNED_MAX = 100
 EXPECTED_MAX = 10_000
 """Maximum number of streams for which one client remembers that it chose a partition."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Mapping, Sequence
 from datetime import datetime
 from functools import cache
@@ -14,6 +13,7 @@ from msgspec import UNSET, UnsetType
 from ..common.headers import HeaderList, HeadersView, merge_headers, to_mapping, to_pairs
 from ..common.moments import due_header, due_ms, is_ambiguous_number, moment_ms
 from .json_values import json_decoder, to_json
+from .loggers import get_logger
 
 T = TypeVar("T")
 Data: TypeAlias = bytes | bytearray | memoryview | str
@@ -23,7 +23,7 @@ MaybeNone: TypeAlias = Any
 require a None check. Typeshed uses the same technique.
 """
 
-_log = logging.getLogger(__name__)
+_log = get_logger(__name__)
 
 
 class _NoHeaders(dict[str, str]):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Any, TypeVar
@@ -11,10 +10,11 @@ import msgspec
 
 from ..common.type_mismatch import TypeMismatch
 from ..common.where import first_name
+from .loggers import get_logger
 
 T = TypeVar("T")
 
-_log = logging.getLogger(__name__)
+_log = get_logger(__name__)
 _WARNED_MAX = 1000
 
 

@@ -7,7 +7,6 @@ the model's own validator then gets. The type's core schema says where such fiel
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
@@ -17,10 +16,12 @@ from typing import Any, TypeAlias
 import msgspec
 from msgspec import Raw
 
+from .loggers import get_logger
+
 Schema: TypeAlias = Mapping[str, Any]
 Validate: TypeAlias = Callable[[bytes | str], Any]
 
-_log = logging.getLogger(__name__)
+_log = get_logger(__name__)
 
 _WITH_FIELDS = ("model-fields", "dataclass-args", "typed-dict")
 _ALTERNATIVES = ("schema", "json_schema", "lax_schema", "choices", "steps")

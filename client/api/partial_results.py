@@ -6,7 +6,6 @@ stream's settings and its oldest record, which are fetched once for each trim.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -17,6 +16,7 @@ from typing import Any, TypeAlias, TypeVar
 
 from ...common.moments import moment_text
 from ..errors import CuteError, Gap, OffsetTrimmed, UnknownStream
+from ..loggers import get_logger
 from ..models.log import log_page_from
 from ..models.streams import Page, StreamInfo, parse_page, stream_info_from
 from ..partitions import EXPECTED_MAX
@@ -30,7 +30,7 @@ T = TypeVar("T")
 Times: TypeAlias = tuple[int | None, int | None]
 """The start and the exclusive end of a range of time, in ms."""
 
-_log = logging.getLogger(__name__)
+_log = get_logger(__name__)
 
 RETENTION = ("retention.ms", "retention.bytes", "retention.records")
 _CHECK_S = 1.0

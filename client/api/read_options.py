@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
@@ -12,6 +11,7 @@ from time import time
 from ...common.moments import is_recent, is_time_not_offset, moment_ms, parse_position
 from ..arguments import checked_choice, checked_count, checked_key, checked_offset
 from ..errors import Refused
+from ..loggers import get_logger
 from ..models.streams import Page
 from ..protocol import wire
 from ..record import utf8
@@ -21,7 +21,7 @@ CONSISTENCIES = ("local", "bounded", "linearizable")
 ORDERS = ("asc", "desc")
 PAGE_RECORDS = 5000
 
-_log = logging.getLogger("cute_logger.client.calls.read_options")  # the released name
+_log = get_logger("cute_logger.client.calls.read_options")  # the released name
 _told: set[str] = set()
 """Warnings already logged about a time that was passed as an offset."""
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import replace
@@ -17,6 +16,7 @@ from ..arguments import (
     checked_stream,
 )
 from ..errors import Refused, StreamExists, UnknownStream
+from ..loggers import get_logger
 from ..models.streams import StreamInfo, log_start_from, stream_info_from, streams_from
 from ..partitions import EXPECTED_MAX, partition_of
 from ..protocol import wire
@@ -29,7 +29,7 @@ from .base import Calls
 
 T = TypeVar("T")
 
-_log = logging.getLogger(__name__)
+_log = get_logger(__name__)
 
 _NO_STREAM = "none"
 """An id that no stream has."""

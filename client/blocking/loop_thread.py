@@ -17,6 +17,7 @@ from typing import Any, Final, Generic, NamedTuple, TypeAlias, TypeVar, cast
 from ..errors import ClientUnusable, OutcomeUnknown
 from ..forks import after_fork, notice_fork
 from ..lazy import LazyAttribute
+from ..loggers import get_logger
 from ..native import (
     Deliver,
     deliver_directly,
@@ -30,16 +31,19 @@ from ..native import (
 from ..platforms import acquire_interruptibly
 from ..transport.lifetime import Lifetime
 from .client_loop import ClientLoop
+from .log_relay import LogRelay
 from .uwsgi import prepare_for_uwsgi
 from .waiting import Latch, run_shielded
 
-_log = logging.getLogger("cute_logger.client.loop_thread")  # the released name
+_log = get_logger("cute_logger.client.loop_thread")  # the released name
 
 T = TypeVar("T")
 Cleanup: TypeAlias = Callable[[], Coroutine[Any, Any, None]]
 
 ENDING_S = 3.0
 """Time that calls get to notice that their client was closed, before they are cancelled."""
+LOG_FLUSH_S = 1.0
+"""Longest wait of `stop` for the handlers of the thread's log records; its caller may be one."""
 _CLOSED_DESCRIPTORS = (
     "the program has closed the client's file descriptors, as python-daemon does; "
     "create a new client after that"
@@ -82,6 +86,10 @@ class LoopThread:
         """True if the caller runs on the loop's thread."""
         runner = self._runner
         return runner.thread_id == thread_id() and runner.is_current()  # mostly without a call
+
+    def has_logged(self, record: logging.LogRecord) -> bool:
+        """Return whether the record that the caller handles was logged on the loop's thread."""
+        return record is self._runner.log_relay.current or self.is_current
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
         """Run `work` on the loop and return its result. An interrupt in this thread cancels it.
@@ -221,6 +229,7 @@ class _Runner:
         """The reason why no more work is accepted, or None."""
         self.is_inherited = False
         self.thread_id: int | None = None
+        self.log_relay = LogRelay()
         self._cleanup = cleanup
         self._started: dict[None, _LoopAndThread] = {}
         """Several callers may start a loop at once; the first one that is put here is used."""
@@ -372,6 +381,7 @@ class _Runner:
         if self.loop_and_thread.loop.is_unreachable:
             return
         self._ended.wait()
+        self.log_relay.flush(LOG_FLUSH_S)
         if self._thread is not None and not threads_are_greenlets():
             run_shielded(partial(_wait_for_end, self._thread))
 
@@ -381,6 +391,7 @@ class _Runner:
             loop.close()
             return
         self.thread_id = thread_id()
+        self.log_relay.attach()
         if self.refusal is not None:  # `stop` may have found no loop
             loop.call_soon(self._begin_shutdown, loop)
         try:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import concurrent.futures
-import logging
 import threading
 from collections.abc import Callable
 from concurrent.futures._base import FINISHED, LOGGER, PENDING
@@ -11,10 +10,11 @@ from functools import partial
 from typing import Any, Final, NamedTuple, Self, TypeVar
 
 from ..errors import CuteError
+from ..loggers import get_logger
 from ..native import Deliver, deliver_to_this_thread, thread_id
 from ..platforms import acquire_interruptibly
 
-_log = logging.getLogger("cute_logger.client.producer.sent_future")  # the released name
+_log = get_logger("cute_logger.client.producer.sent_future")  # the released name
 
 T = TypeVar("T")
 

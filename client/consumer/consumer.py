@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections import deque
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import suppress
@@ -18,6 +17,7 @@ from ..cancellation import shielded_cleanup
 from ..errors import ClientUnusable, ConditionFailed, CuteError
 from ..generated_keys import GeneratedKey
 from ..iterators import mark_retrieved
+from ..loggers import get_logger
 from ..models.groups import Lease, TxAppend, TxCommit, TxReceipt
 from ..models.log import LogPage
 from ..models.streams import Page
@@ -25,7 +25,7 @@ from ..record import Record
 from ..uptime import uptime_s
 from .held_lease import NOTICE_S, HeldLease
 
-_log = logging.getLogger(__name__)
+_log = get_logger(__name__)
 
 COMMIT_EVERY_S = 0.1
 """Interval between offset commits. After a crash, at most this much work is repeated, in addition

@@ -10,7 +10,6 @@ Both ends apply one rule to a renewal whose connection closes: the leader ends t
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
 import secrets
 from contextlib import suppress
@@ -19,10 +18,11 @@ from typing import Any, NoReturn
 from ...common.leases import AWAY_S
 from ..api.groups import GroupCalls
 from ..errors import CuteError, InvalidRequest, LeaseLost, OutcomeUnknown, Throttled, UnknownStream
+from ..loggers import get_logger
 from ..models.groups import Lease
 from ..uptime import uptime_s
 
-_log = logging.getLogger(__name__)
+_log = get_logger(__name__)
 
 TTL_MS = 15_000
 """Lifetime of the lease if the process dies unnoticed by any node, as when its machine fails."""

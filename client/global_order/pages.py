@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
 from dataclasses import replace
@@ -12,12 +11,13 @@ from typing import TypeAlias, get_args
 
 from ..arguments import checked_choice, checked_patterns
 from ..errors import Gap, Refused
+from ..loggers import get_logger
 from ..models.log import LogGap, LogPage
 from ..tail.tail import LAG_MS_MAX, OnGap
 from ..transport.retry import Backoff, is_retryable
 from .options import LogOptions
 
-_log = logging.getLogger("cute_logger.client.order.pages")  # the released name
+_log = get_logger("cute_logger.client.order.pages")  # the released name
 
 ReadPages: TypeAlias = Callable[[LogOptions], AsyncGenerator[LogPage, None]]
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
@@ -20,6 +19,7 @@ from ..blocking.sent_future import SentFuture
 from ..cancellation import shielded_cleanup
 from ..delays import due_after, with_due_time
 from ..errors import ClientUnusable, CuteError, Refused
+from ..loggers import get_logger
 from ..protocol.batches import BARE_ROW_BYTES, RecordRow, row_size, to_row
 from ..record import Data, Record, build_record
 from . import open_producers
@@ -29,7 +29,7 @@ from .producer_pool import RegisteredProducer
 from .send_window import SendBatch, SendWindow
 from .unchecked_failures import UncheckedFailures
 
-_log = logging.getLogger(__name__)
+_log = get_logger(__name__)
 
 BATCH_RECORDS_MAX = 10_000
 

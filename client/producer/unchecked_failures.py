@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Iterable
 from time import monotonic
 from typing import Any, NamedTuple, TypeAlias
 
 from ..blocking.sent_future import SentFuture
 from ..errors import CuteError
+from ..loggers import get_logger
 
-_log = logging.getLogger(__name__)
+_log = get_logger(__name__)
 
 WARN_AFTER_S = 5.0
 """Age of an unchecked failure at which a send warns, and the shortest interval of warnings."""

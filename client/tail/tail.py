@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from time import monotonic
 from typing import Literal, get_args
@@ -15,11 +14,12 @@ from ..errors import (
     OffsetTrimmed,
     Refused,
 )
+from ..loggers import get_logger
 from ..models.streams import Page
 from ..transport.retry import Backoff, is_retryable
 from .pushed_pages import PushedPages
 
-_log = logging.getLogger(__name__)
+_log = get_logger(__name__)
 
 OnGap = Literal["raise", "skip"]
 

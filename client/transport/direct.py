@@ -8,7 +8,6 @@ cancellation and `close` apply as to any other request, and it is not sent again
 from __future__ import annotations
 
 import asyncio
-import logging
 import select
 import socket
 import ssl
@@ -22,6 +21,7 @@ from weakref import WeakSet, finalize
 
 import msgspec
 
+from ..loggers import get_logger
 from ..platforms import has_poll
 from ..protocol import frames
 from ..protocol.frames import Frame, MalformedFrame, ProblemResponse, ReceiptResponse
@@ -32,7 +32,7 @@ from .framed import IDLE_S, SILENT_S
 from .response_parser import ResponseParser
 from .trust import current_tls_context
 
-_log = logging.getLogger(__name__)
+_log = get_logger(__name__)
 
 BATCH_BYTES_MAX: Final = 64 * 1024
 """Largest batch that is sent directly. For larger ones the thread switch is a small cost."""

@@ -7,7 +7,6 @@ one behind a proxy), HTTP is used for a while.
 from __future__ import annotations
 
 import asyncio
-import logging
 import ssl
 from functools import partial
 from time import monotonic
@@ -17,6 +16,7 @@ from urllib.parse import urlsplit
 import msgspec
 
 from ..errors import ClientUnusable, CuteError
+from ..loggers import get_logger
 from ..protocol import frames
 from ..protocol.frames import AppendHead, ProblemResponse, ReceiptResponse
 from .connecting import CONNECT_TIMEOUT_S, connect_protocol
@@ -24,7 +24,7 @@ from .failures import NotSent
 from .framed import SILENT_S, FramedConnection, FramesUnsupported, error_from_frame
 from .trust import current_tls_context, failure_reason
 
-_log = logging.getLogger(__name__)
+_log = get_logger(__name__)
 
 
 class FramedAppend(msgspec.Struct, frozen=True, gc=False):

@@ -25,7 +25,6 @@ nodes respond, and its own view shows no sign of a change of leader.
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass
@@ -33,6 +32,7 @@ from itertools import islice
 from time import monotonic
 
 from ..errors import CuteError, NotCaughtUp, ShuttingDown
+from ..loggers import get_logger
 from ..models.cluster import ClusterInfo
 from . import selection
 from .endpoints import Endpoints, Probe
@@ -40,7 +40,7 @@ from .lifetime import BackgroundLoop, Lifetime
 from .session import Session
 from .urls import base_url
 
-_log = logging.getLogger(__name__)
+_log = get_logger(__name__)
 
 WAITED_S = 0.25
 """Time that an attempt waits before the nodes are probed."""

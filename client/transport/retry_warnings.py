@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-import logging
 import os
 from collections.abc import Collection
 from time import monotonic
 
 from ..errors import CuteError, NotReady
+from ..loggers import get_logger
 from .retry import Attempts, Retries
 from .trust import UNVERIFIED, join_reasons
 
-_log = logging.getLogger("cute_logger.client.transport.caller")  # the released name
+_log = get_logger("cute_logger.client.transport.caller")  # the released name
 
 LEVEL_ROUNDS = 4
 """Rounds after which a refusal for a low feature level is logged: a new cluster raises its level

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
@@ -17,6 +16,7 @@ from typing import Any, Self, TypeVar, overload
 from ...common.dead_letters import ERROR_CHARS_MAX
 from ..blocking.guarded_exit import guarded_exit
 from ..errors import ClientUnusable, LeaseLost
+from ..loggers import get_logger
 from ..record import Record
 from ..uptime import uptime_s
 from .backoff import checked_pause
@@ -25,7 +25,7 @@ from .shutdown import is_cancellation, is_from_stop_signal
 
 T = TypeVar("T")
 
-_log = logging.getLogger(__name__)
+_log = get_logger(__name__)
 
 LONGEST_PAUSE_S = 300
 """Longest pause between attempts, without a `backoff`."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import os
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -18,6 +17,7 @@ from ..api.jobs import JobCalls
 from ..cancellation import shielded_cleanup
 from ..errors import ClientUnusable, CuteError, Gap
 from ..generated_keys import GeneratedKey
+from ..loggers import get_logger
 from ..models.groups import TxAppend, TxJob, TxReceipt
 from ..transport.retry import Backoff
 from ..uptime import uptime_s
@@ -27,7 +27,7 @@ from .shutdown import is_cancellation, is_from_stop_signal
 from .suspects import SuspectQueue
 from .turns import Turns
 
-_log = logging.getLogger(__name__)
+_log = get_logger(__name__)
 
 POLL_S = 5.0
 """Longest long poll for jobs; it must be short compared with a job's lease."""

@@ -1,0 +1,39 @@
+"""The client's loggers, which never make a `Client`'s thread wait for a lock of `logging`.
+
+The holder of such a lock may be a handler that waits for that client.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+_this_thread: Final = threading.local()
+
+
+def get_logger(name: str) -> logging.Logger:
+    """Return the logger for a module of the client."""
+    logger = logging.getLogger(name)
+    logger.addFilter(thread_filter)
+    logger.isEnabledFor = partial(_is_enabled, logger)  # type: ignore[method-assign]
+    return logger
+
+
+def set_thread_filter(passes: Callable[[logging.LogRecord], bool]) -> None:
+    """Have `passes` decide whether the current thread calls the handlers for a record."""
+    _this_thread.passes = passes
+
+
+def thread_filter(record: logging.LogRecord) -> bool:
+    passes = getattr(_this_thread, "passes", None)
+    return passes is None or bool(passes(record))
+
+
+def _is_enabled(logger: logging.Logger, level: int) -> bool:
+    """Like `isEnabledFor`, without the lock that `dictConfig` holds while it flushes handlers."""
+    if logger.disabled or level <= logger.manager.disable:
+        return False
+    return level >= logger.getEffectiveLevel()
