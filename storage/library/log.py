@@ -81,7 +81,7 @@ class Log(UnguardedLog):
     Offsets have no gaps, appends are durable only after `sync`, and after a failed write further
     reads and writes raise `Poisoned`. Threads may share an object. Several objects and processes
     may open one folder, but once one has changed the log, changes by the others raise
-    `LogOutdated`.
+    `LogOutdated`. The removal of the oldest segments does not count as such a change.
     """
 
     def __init__(
@@ -245,6 +245,7 @@ class Log(UnguardedLog):
     def mend(self, offset: int, data: bytes) -> tuple[Batch, int]:
         # Damage would look like another writer's change. The copy must fit its neighbours instead.
         def mend_in_place() -> tuple[Batch, int]:
+            self._follow_removal()
             if not self._guard.view.has_same_stores(self._segments):
                 raise self._guard.outdated()
             return UnguardedLog.mend(self, offset, data)
@@ -293,7 +294,7 @@ class Log(UnguardedLog):
 
     def _sync(self) -> LogState:
         guard = self._guard
-        if guard.is_current():
+        if self._is_current():
             return self._with_all_seams(guard.saving_indexes(super().sync))
         if self._vouched is not None:
             raise guard.outdated()
@@ -324,7 +325,7 @@ class Log(UnguardedLog):
 
     def _change_if_current(self, action: Callable[[], T]) -> T:
         guard = self._guard
-        if not guard.is_current():
+        if not self._is_current():
             raise guard.outdated()
         if not guard.is_writer:
             end = (self.log_end_offset, self.last_digest)
@@ -335,6 +336,26 @@ class Log(UnguardedLog):
                 guard.is_abandoned = True
                 raise guard.outdated()
         return guard.change(action)
+
+    def _is_current(self) -> bool:
+        """Return whether nobody else has changed the log, except by removing old segments."""
+        guard = self._guard
+        return guard.is_current() or (self._follow_removal() and guard.is_current())
+
+    def _follow_removal(self) -> bool:
+        """Trim the oldest segments if another program has removed them; return whether it has."""
+        if self._vouched is not None:
+            return False  # the program's checkpoint lists them
+        try:
+            start = self._guard.view.start_after_removal(self._segments)
+        except FileNotFoundError:
+            return False
+        if start is None:
+            return False
+        with self._poison_on_failure():
+            self.log_start_offset = max(self.log_start_offset, start)
+            self._segments.drop_below(start, keeps_newest=False)
+        return True
 
     def _with_write_lock(self, action: Callable[[], T]) -> T:
         guard = self._guard
@@ -391,6 +412,8 @@ class Log(UnguardedLog):
             if active is not None and not active.has_last_batch():
                 error.add_note("If another object has restored a checkpoint, reopen the log.")
             raise error
+        if not guard.files.is_read_only and self._follow_removal():
+            return
         if guard.view.has_same_stores(self._segments):
             raise error
         if not guard.files.is_read_only or self._vouched is not None:

@@ -120,9 +120,31 @@ class FolderView:
 
     def _lacks_only_obsolete(self, stores: list[str], segments: SegmentList) -> bool:
         """Return whether the only change is the removal of trimmed or replaced segments."""
-        if stores[-1:] != self.stores[-1:] or not set(stores).issubset(self.stores):
+        if not self._has_no_new_store(stores):
             return False
         return set(segments.names()).issubset(segment_names(stores))
+
+    def start_after_removal(self, segments: SegmentList) -> int | None:
+        """Return the first offset in the files if the oldest of `segments` were removed, and all
+        later stores are still the same; else None.
+        """
+        if self._lock.is_folder_replaced():
+            return None
+        stores = self.list_stores()
+        if not stores or not self._has_no_new_store(stores):
+            return None
+        if self._lock.file_id(stores[-1]) != self._newest_id:
+            return None
+        present = segment_names(stores)
+        start = present[0].base_offset
+        listed = segments.names()
+        kept = [name for name in listed if name.base_offset >= start]
+        if not kept or kept == listed or kept[0].base_offset != start:
+            return None
+        return start if set(kept).issubset(present) else None
+
+    def _has_no_new_store(self, stores: list[str]) -> bool:
+        return stores[-1:] == self.stores[-1:] and set(stores).issubset(self.stores)
 
     def _set_unique_stamp(self) -> _Stamp | None:
         """Date the folder one tick back, to a nanosecond that no later change can give it.

@@ -175,7 +175,7 @@ def test_reader_continues_after_an_undecodable_batch(tmp_path: Path) -> None:
 
 
 @pytest.mark.usefixtures("each_lock")
-@pytest.mark.parametrize("change", CHANGES)
+@pytest.mark.parametrize("change", ["append", "roll", "compact"])
 def test_outdated_object_changes_nothing(tmp_path: Path, change: str) -> None:
     with filled(tmp_path) as old, Log.open(tmp_path, SMALL) as new:
         time.sleep(1.2 * view._TICK_S)
@@ -357,8 +357,47 @@ def test_program_may_archive_the_segments_that_it_has_trimmed(tmp_path: Path) ->
         log.remove_trimmed()
         assert stored(folder) == values(log)
         min(folder.glob("*.log")).unlink()
+        log.append_records([b"late"])
+        assert stored(folder) == values(log) == [b"8", b"9", b"last", b"late"]
+
+
+@pytest.mark.usefixtures("each_lock")
+@pytest.mark.parametrize("call", [*CHANGES.values(), Log.sync])
+def test_writer_continues_after_a_trim_by_another_object(tmp_path: Path, call) -> None:
+    with filled(tmp_path) as writer:
+        with Log.open(tmp_path) as job:
+            CHANGES["trim"](job)
+        call(writer)
+        assert writer.first_offset == 8 <= writer.log_start_offset
+        writer.append_records([b"last"])
+        state = writer.sync()
+    assert min(contents(tmp_path)).startswith(f"{8:020d}")
+    with Log.open(tmp_path, vouched=state) as log:
+        assert values(log)[-1] == b"last"
+
+
+def test_read_of_a_removed_segment_is_out_of_range(tmp_path: Path) -> None:
+    filled(tmp_path).close()
+    with Log.open(tmp_path) as writer:
+        (tmp_path / FIRST).unlink()
+        with pytest.raises(OffsetOutOfRange):
+            values(writer, 0)
+        assert values(writer) == stored(tmp_path)
+
+
+@pytest.mark.parametrize("case", ["vouched", "gap", "gap after a trim", "append"])
+def test_other_removals_outdate_the_writer(tmp_path: Path, case: str) -> None:
+    with filled(tmp_path) as log:
+        state = log.sync() if case == "vouched" else None
+    with Log.open(tmp_path, vouched=state) as writer:
+        if case == "gap after a trim":
+            writer.trim(4)
+        if case == "append":
+            with Log.open(tmp_path) as other:
+                other.append_records([b"other"])
+        sorted(tmp_path.glob("*.log"))[1 if "gap" in case else 0].unlink()
         with pytest.raises(LogOutdated):
-            log.append_records([b"late"])
+            writer.append_records([b"late"])
 
 
 @pytest.mark.skipif(not locks.HAS_BYTE_LOCKS, reason="each write locks the folder by its name")
