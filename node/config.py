@@ -20,6 +20,7 @@ from .setting_values import (
     duration,
     parse_cluster,
     parse_flag,
+    parse_memory_limit,
     parse_node_id,
     parse_path,
     parse_rack,
@@ -334,6 +335,15 @@ class NodeConfig:
         size(MiB, 1024 * 1024 * MiB),
         "Disk space kept free. Below it, appends are refused with 507; reads and deletes continue.",
         replica="disk_reserve_bytes",
+    )
+    memory_limit: int | None = _setting(
+        None,
+        parse_memory_limit,
+        "Memory that this node may use: a size, `off`, or by default `auto`, the limit of its"
+        " container, service or machine. New streams, groups and idempotency keys are refused"
+        " before the state outgrows any member's limit.",
+        metavar="SIZE",
+        replica="memory_limit_bytes",
     )
     checkpoint_bytes: int = _setting(
         64 * MiB,

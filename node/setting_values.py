@@ -158,3 +158,16 @@ def size(low: int, high: int) -> Number:
 
 def duration(low: int, high: int) -> Number:
     return Number(low, high, parse_duration_ms, duration_text, "TIME")
+
+
+def parse_memory_limit(value: object) -> int | None:
+    """Return a size in bytes; None for `auto`, and 0 for `off`."""
+    word = str(value).strip().lower()
+    if word == "auto":
+        return None
+    if word in ("off", "false", "0"):  # YAML reads `off` as false
+        return 0
+    try:
+        return size(1 << 20, 1 << 50)(value)
+    except ValueError as error:
+        raise ValueError(f"expected auto, off or a size: {error}") from None

@@ -69,6 +69,8 @@ class Limits:
     """Maximum rate at which a lagging follower catches up, unless commits are waiting for it."""
     disk_reserve_bytes: int = 256 * MiB
     """Space kept free on the disk: appends are refused before it is used up."""
+    memory_limit_bytes: int | None = None
+    """Memory that the node may use; None for what the system allows, 0 for no limit."""
     checkpoint_bytes: int = 64 * MiB
     """Bytes applied after which a checkpoint is taken; bounds the replay after a crash."""
     checkpoint_s: float = 60.0

@@ -57,6 +57,7 @@ from .errors import ReplicationError
 from .model.metrics import Counters
 from .runtime import clock, descriptors
 from .runtime.runtime import AsyncioRuntime
+from .runtime.system_memory import system_memory_limit
 from .transport.peers import Peers
 
 LINGER_S = 1.0
@@ -97,6 +98,7 @@ class Replica:
         )
         self.resolver = self._peers.resolver
         self.measures = Counters(file_limit=descriptors.file_limit())
+        self._detect_memory()
         self._opening = asyncio.Lock()
         self._is_stopping = False
         self._alarms = Alarms()
@@ -217,7 +219,12 @@ class Replica:
         """Apply new timing and limits to the running replica."""
         copy_settings(self._config.timing, timing)
         copy_settings(self._config.limits, limits)
+        self._detect_memory()
         self._engine.reconfigure()
+
+    def _detect_memory(self) -> None:
+        if self._is_real:
+            self.measures.system_memory_bytes = system_memory_limit()
 
     async def stop(self) -> None:
         """Transfer leadership, take a checkpoint and close.

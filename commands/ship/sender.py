@@ -19,6 +19,7 @@ from cute_logger.client.errors import (
 )
 from cute_logger.client.models.streams import StreamInfo
 from cute_logger.client.sync_client import Client
+from cute_logger.common.health.status import MEMORY_LIMIT
 from cute_logger.common.log_lines import LOG_STREAM_CONFIG
 from cute_logger.common.units import KiB
 
@@ -65,7 +66,7 @@ class Sender:
 
     def _wait_out(self, error: CuteError) -> None:
         """Pause after a failure that may pass; raise any other."""
-        if not error.retryable:
+        if not error.retryable and error.facts.get("limit") != MEMORY_LIMIT:
             raise error
         if self._outage != error.code:
             self._warn(f"retrying until the cluster takes lines: {error}")

@@ -8,7 +8,7 @@ from typing import Final
 from ..removed_jobs import TRIMMED
 from ..units import approx_duration, approx_size
 from .model import Finding
-from .status import ClusterInfo, certificates_of, node_finding, own_finding
+from .status import MEMORY_LIMIT, ClusterInfo, LimitInfo, certificates_of, node_finding, own_finding
 
 UNSAVED_MS: Final = 86_400_000
 """Age that the oldest record must reach before a cluster without any backup is reported."""
@@ -52,11 +52,20 @@ def findings(status: ClusterInfo, views: Sequence[ClusterInfo], now_ms: int) -> 
     yield from _backup_findings(status, now_ms)
     yield from _verification_findings(status, now_ms)
     yield from _archive_findings(status, now_ms)
-    for limit in status.limits:
-        yield Finding(f"limit_{limit.name}", limit.detail or limit.name, "limits")
+    yield from map(_limit_finding, status.limits)
     for removed in status.removed_jobs:
         if removed.reason == TRIMMED:
             yield Finding("jobs_removed", str(removed), "group-lag")
+
+
+def _limit_finding(limit: LimitInfo) -> Finding:
+    code = f"limit_{limit.name}"
+    reason = limit.detail or limit.name
+    if limit.name != MEMORY_LIMIT:
+        return Finding(code, reason, "limits")
+    if "stream" in limit.owner:
+        reason += f"; stream {limit.owner['stream']} has the most"
+    return Finding(code, reason, "memory")
 
 
 def notes(status: ClusterInfo, views: Sequence[ClusterInfo], now_ms: int) -> Iterator[Finding]:

@@ -20,6 +20,9 @@ from .model import (
     StreamUsage,
 )
 
+MEMORY_LIMIT = "memory"
+"""Name of the limit on memory, in `LimitInfo` and in the fact `limit` of a refusal."""
+
 
 @dataclass(frozen=True, slots=True)
 class NodeInfo:
@@ -130,6 +133,8 @@ class NodeInfo:
     """`ok`, `low` or `full`: the disk space that the responding leader counts an unreachable node
     with. None for a node that it hears, from a follower, and before 0.8.0.
     """
+    memory_limit_bytes: int | None = None
+    """The `memory_limit` that the node last reported; None if that is off, and before 0.11.0."""
 
 
 @dataclass(frozen=True, slots=True)

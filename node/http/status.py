@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Iterator
 from dataclasses import replace
 from typing import TypeVar
 
-from cute_logger.common.health.status import ClusterInfo
+from cute_logger.common.health.status import MEMORY_LIMIT, ClusterInfo, LimitInfo
 
 from ..requests.admission.access import EXPIRES_SOON_MS, Caller
 from ..requests.admission.load_tally import slot_usage
@@ -98,11 +99,7 @@ def _visible_to(caller: Caller, status: ClusterInfo) -> ClusterInfo:
     overload, polls, connections = status.overload, status.polls, status.connections
     return replace(
         status,
-        limits=[
-            each
-            for each in status.limits
-            if caller.may("read", stream=each.owner.get("stream"), group=each.owner.get("group"))
-        ],
+        limits=[*_visible_limits(status, caller)],
         removed_jobs=[
             each
             for each in status.removed_jobs
@@ -119,3 +116,11 @@ def _visible_to(caller: Caller, status: ClusterInfo) -> ClusterInfo:
         replaced_tokens=own(status.replaced_tokens),
         short_lived_tokens=[name for name in status.short_lived_tokens if name == caller.name],
     )
+
+
+def _visible_limits(status: ClusterInfo, caller: Caller) -> Iterator[LimitInfo]:
+    for limit in status.limits:
+        if caller.may("read", stream=limit.owner.get("stream"), group=limit.owner.get("group")):
+            yield limit
+        elif limit.name == MEMORY_LIMIT:  # it refuses this caller's writes too
+            yield replace(limit, owner={})

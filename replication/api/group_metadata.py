@@ -73,6 +73,10 @@ class GroupMetadataStore:
         """Return the applied group metadata, by group."""
         return self._machine.group_metadata.by_group
 
+    def check_room_for(self, group: str) -> None:
+        """Raise LimitReached if the group is new, and memory is too short for it."""
+        self._writes.check_growth(PutGroup(group, GroupMetadata(), None, self._writes.wall_ms()))
+
     async def put(
         self,
         group: str,

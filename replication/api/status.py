@@ -313,7 +313,12 @@ class Status:
             self._limits, self._limits_version = list(limit_usage(self._engine.machine)), version
             ended = clock.now()
             self._check_at = ended + max(LIMITS_S, 100 * (ended - began))
-        return self._limits
+        memory = self._engine.background.memory.usage()
+        return self._limits if memory is None else [*self._limits, memory]
+
+    def state_bytes(self) -> dict[str, int]:
+        """Return the counted size of each part of the replicated state."""
+        return self._engine.background.memory.size.parts()
 
     def _last_record_ms(self, name: str) -> int | None:
         """Return the time of a system stream's newest record, ms since the epoch; None if none."""
@@ -445,6 +450,7 @@ class Status:
         if match == 0 and behind is not None and not is_heard:
             match = behind.has_index  # it responded only to an earlier leader
         announced = self.announced_address(node) or member.address
+        memory = reports.memory_limits().get(node)
         return NodeStatus(
             id=node,
             http=self._http_of(node),
@@ -466,5 +472,6 @@ class Status:
             rack=self._rack_of(node),
             connection_fault=None if is_heard else self._peers.connection_fault(node),
             last_disk=None if is_heard else self._last_disk_of(node),
+            memory_limit_bytes=None if memory is None else memory.limit_bytes,
             **reports.health_of(node).status_fields(),
         )

@@ -60,6 +60,7 @@ from .conditions import (
     stale_offset_refusal,
     unreached_refusal,
 )
+from .growth import Growth
 from .permits import Permits
 from .reads import Reads
 from .sizes import oversize_error
@@ -87,6 +88,7 @@ class Writes:
         self._waiting_bytes_max = limits.uncommitted_bytes
         self._reads = reads
         self._engine: Engine
+        self._growth: Growth
         self.wall_ms: Callable[[], int]
         """Returns the majority's wall time, ms since the epoch, which commands carry."""
         self.permits = Permits(lambda: self._engine.core.term())
@@ -99,6 +101,7 @@ class Writes:
     def attach(self, engine: Engine) -> None:
         """Submit commands to this engine from now on."""
         self._engine = engine
+        self._growth = Growth(engine)
         self.wall_ms = engine.clocks.wall_ms
 
     def close(self) -> None:
@@ -113,7 +116,8 @@ class Writes:
     async def append(self, append: Append, *, timeout_s: float) -> Receipt:
         """Append one batch, and return once it is durable on a majority and applied here.
 
-        Also raises BatchTooLarge, DiskFull and apply's refusals (certainly not written).
+        Also raises BatchTooLarge, DiskFull, LimitReached and apply's refusals (certainly not
+        written).
         """
         future = asyncio.get_running_loop().create_future()
         self.submit_appends([append], lambda _, got: resolve(future, got[0]), timeout_s=timeout_s)
@@ -161,6 +165,8 @@ class Writes:
         if len(appends) > 1 and any(map(attrgetter("conditions"), appends)):
             return None
         commands, guard = self.build_commands(appends), None
+        if len(appends) > 1 and self._growth.may_refuse_any(commands):
+            return None
         if appends[0].conditions:
             state = self._engine.machine, self._reads.searches
             conditions = _conditions_of(appends[0])
@@ -200,6 +206,11 @@ class Writes:
         (command,), stream = self.build_commands([append]), self._reads.find(append.stream)
         refusal = self._excess_error([command]) or stream.refusal_of(command, stream.next_offset)
         if refusal is not None:
+            raise refusal
+
+    def check_growth(self, command: Command) -> None:
+        """Raise LimitReached if memory is too short for a command that will be proposed later."""
+        if (refusal := self._growth.admit(command)) is not None:
             raise refusal
 
     def _track_deadline(self, deadline: float, pending: PendingCommand) -> None:
@@ -242,8 +253,7 @@ class Writes:
         if partitions is not None:
             check_kafka_level(self._engine.machine)
         command = CreateStream(name, self._storable_settings(config), self.wall_ms(), partitions)
-        with self._engine.background.inodes.reserve_for_partitions(name, partitions):
-            return cast("tuple[StreamInfo, bool]", await self.call(command, timeout_s))
+        return cast("tuple[StreamInfo, bool]", await self._create(command, timeout_s))
 
     async def add_partitions(self, name: str, partitions: int, *, timeout_s: float) -> None:
         """Increase a stream's total number of partitions to `partitions`.
@@ -251,8 +261,16 @@ class Writes:
         Raises UnknownStream, or InvalidRequest if the stream already has more.
         """
         check_kafka_level(self._engine.machine)
-        with self._engine.background.inodes.reserve_for_partitions(name, partitions):
-            await self.call(AddPartitions(name, partitions, self.wall_ms()), timeout_s)
+        await self._create(AddPartitions(name, partitions, self.wall_ms()), timeout_s)
+
+    async def _create(self, command: CreateStream | AddPartitions, timeout_s: float) -> Any:
+        """Propose new partitions, holding inodes and memory. Raises DiskFull, LimitReached."""
+        inodes = self._engine.background.inodes
+        with (
+            inodes.reserve_for_partitions(command.name, command.partitions),
+            self._growth.creating(command.name),
+        ):
+            return await self.call(command, timeout_s)
 
     async def delete_stream(
         self, name: str, stream_id: str | None = None, *, timeout_s: float
@@ -315,9 +333,10 @@ class Writes:
         key: str | None = None,
         timeout_s: float,
     ) -> Receipt:
-        """Append a record to a system stream, creating it if missing, even when the disks are too
-        full for clients' appends. `key` is an idempotency key.
+        """Append a record to a system stream, creating it if missing, even when disks or memory are
+        too full for clients' appends. `key` is an idempotency key.
         """
+        self._growth.system_streams.add(stream)
         if stream not in self._engine.machine.streams:
             await self.create_stream(stream, config or {}, timeout_s=timeout_s)
         append = Append(stream, encode_records([Record(text)]), 1, len(text))
@@ -488,6 +507,9 @@ class Writes:
             elif isinstance(command, Transact) and self._is_generated_retry(command):
                 # In the log, it would make older commands refuse the archive (`replay_markers.py`).
                 pending.guard = self._guard_unless_duplicate(command, lambda: otherwise)
+            elif is_single and self._growth.admit(command) is not None:
+                recheck = partial(self._growth.admit, command)
+                pending.guard = self._guard_refusal(command, recheck, otherwise)
         engine.submit(pending)
         return pending
 

@@ -10,6 +10,7 @@
     expiry        the leader removes old records, idle streams and expired idempotency keys
     leftovers     old copies of records in the data folder are removed
     capacity      the disk's free space
+    memory        the state's counted size, against the members' limits
     reports       health and clocks, exchanged between nodes
     handover      leadership leaves a node that hangs, is slow, is drained or is low on space
     lag           how far each member is behind
@@ -49,6 +50,7 @@ from .follower_lag import FollowerLag
 from .handover import Handover
 from .idle_deletions import IdleDeletions
 from .leftovers import Leftovers
+from .memory_budget import MemoryBudget
 from .reports import Reports
 from .service_watch import ServiceWatch
 from .stream_scan import stream_steps
@@ -125,6 +127,7 @@ class Background:
             shared_settings(context.core.timing, limits),
             self.service,
         )
+        self.memory = MemoryBudget(context, self.reports)
         self.handover = Handover(context.core, self.reports, context.measures)
         self.compactor = Compactor(context, self.repairs, self.capacity, clocks.log_ms)
         self.indexer = Indexer(
@@ -149,6 +152,7 @@ class Background:
         """Pass changed settings to the components that keep a copy."""
         limits = self._limits
         self.capacity.reserve_bytes = limits.disk_reserve_bytes
+        self.memory.reconfigure()
         self._core.set_catchup_rate(limits.log_catchup_bytes_per_s)
         self.snapshots.pace(limits.catchup_bytes_per_s)
         self.reports.settings = shared_settings(self._core.timing, limits)
@@ -174,6 +178,7 @@ class Background:
         if not self._machine.ready():
             self.reports.latencies.streams_needed_at = now
         self.handover.poll(now)
+        self.memory.poll()
         self._watch_disk()
         self.handover.leave_if_low_on_space(now)
         # Only with an entry of its own term applied does a leader's state hold all earlier commits.

@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from .. import levels
 from ..model.cluster_status import Health
+from ..model.memory import MemoryLimit
 from ..model.metrics import Counters
 from ..raft.core import RaftCore
 from ..raft.messages import Hello, Report
@@ -103,6 +104,8 @@ class Reports:
         self._report_at = float("-inf")
         self._reported_inodes: object = None
         self._reported_short = False
+        self._memory_limits: dict[str, MemoryLimit | None] = {}
+        """The limit that each node last reported, which outlasts its connection."""
         self._led_at = clock.now()
         """Time at which this node last heard a leader, or started."""
 
@@ -130,6 +133,18 @@ class Reports:
         """Return the health of this node and of each other member."""
         nodes = (self._core.node_id, *(each.id for each in self._core.members.newest.members))
         return {node: self.health_of(node) for node in dict.fromkeys(nodes)}
+
+    def memory_limits(self) -> dict[str, MemoryLimit]:
+        """Return the last known memory limit of this node and of each member that has one."""
+        members = self._core.members.newest
+        return {
+            node: limit
+            for node, limit in self._memory_limits.items()
+            if limit is not None and (node == self._core.node_id or members.get(node) is not None)
+        }
+
+    def set_memory_limit(self, limit: MemoryLimit | None) -> None:
+        self._memory_limits[self._core.node_id] = limit
 
     def round_trip_ms(self, peer: str) -> float | None:
         """Return the smoothed round-trip time to `peer`, both nodes' own work included."""
@@ -232,6 +247,7 @@ class Reports:
             load.probe_bytes() if self.wants_probes else 0,
             padding,
             self._clocks.leader_time(),
+            memory=self._memory_limits.get(self._core.node_id),
         )
         self._core.gate.post(peer, report)
 
@@ -240,6 +256,7 @@ class Reports:
         heard = self._heard[peer]
         is_first = heard.report is None
         heard.at, heard.report = now, report
+        self._memory_limits[peer] = report.memory
         if report.echo is not None:
             self._measure_link(peer, *report.echo)
         if report.probe_bytes and self._core.node_id in (

@@ -63,6 +63,8 @@ class Counters:
     open_files: int | None = None
     file_limit: int | None = None
     """Number of files that the process may open; None if it was not looked up."""
+    system_memory_bytes: int | None = None
+    """Memory that the system allows the process; None if that is unknown."""
     flushes: Durations = field(default_factory=lambda: Durations(FLUSH_BOUNDS_S))
     """Durations of writes of the write-ahead log, with their fdatasync."""
     flushed_bytes: int = 0

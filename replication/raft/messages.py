@@ -25,6 +25,7 @@ from ...storage.wal.wal import Entry
 from ..config import Port
 from ..levels import FIRST_LEVEL
 from ..model.cluster_status import Health
+from ..model.memory import MemoryLimit
 
 FRAME_BYTES_MAX = 64 << 20
 FRAME_HEAD = struct.Struct("<IQ")
@@ -177,6 +178,8 @@ class Report(msgspec.Struct, frozen=True, array_like=True, tag=18):
     """The payload of a probe, which the receiver echoes at once; see `engine/link_load.py`."""
     log_time: tuple[Number, Number] | None = None
     """From a leader, its term and its log time in ms; builds before 0.8.0 ignore it."""
+    memory: MemoryLimit | None = None
+    """The sender's memory limit; None if it has none, and before 0.11.0."""
 
 
 class VoteRequest(msgspec.Struct, frozen=True, array_like=True, tag=3):

@@ -136,7 +136,7 @@ KINDS: Final = {
         "archive",
         f"The archive has a gap from the last {approx_duration(maintenance.ARCHIVE_GAP_MS)}.",
     ),
-    "limit": Kind("attention", "limits", "The limit NAME is nearly or fully used."),
+    "limit": Kind("attention", "limits memory", "The limit NAME is nearly or fully used."),
     "jobs_removed": Kind("attention", "group-lag", "A trim or retention removed unfinished jobs."),
     "old_copy": Kind(
         "attention", "damaged-files", "A node keeps old files that may hold removed records."

@@ -140,6 +140,16 @@ def limits() -> str:
         )
         for name, limit in LIMITS.items()
     ]
+    rows.append(
+        (
+            "`memory`",
+            "`memory_limit`",
+            "[bytes that a node needs](../sizing.md#memory) for the whole state",
+            "New streams, new groups and keys that enlarge a table are refused. The member with"
+            " the least room decides. Its alert is `CuteMemoryLow`.",
+            "add memory, or [shrink the state](../runbooks/memory.md)",
+        )
+    )
     return _page(
         "Limits",
         "These limits bound the state that every node keeps in memory. Records are limited only"

@@ -38,6 +38,7 @@ _LOGS: Final = (
     "no_leader",
     "outcome_unknown",
     "disk_full",
+    "limit_reached",
 )
 CODES: Final = {
     "put_stream": ("stream_exists", "not_implemented", "limit_reached"),

@@ -7,6 +7,7 @@ from typing import Final
 import msgspec
 from aiohttp import web
 
+from cute_logger.common.health.status import MEMORY_LIMIT
 from cute_logger.common.units import MiB, quote_short
 
 from ...log_lines.times import Clock
@@ -95,7 +96,7 @@ def to_otlp_status(request: Request, failure: web.Response) -> web.Response:
     text = f"{problem['code']}: {problem['detail']}"
     status = _response(request, protobuf_field(2, text.encode()), {"message": text})
     failure.body, failure.content_type = status.body, status.content_type
-    if problem["code"] == "disk_full":
+    if problem["code"] == "disk_full" or problem.get("limit") == MEMORY_LIMIT:
         failure.set_status(503)
     elif problem.get("field") == "Content-Type":
         failure.set_status(415)
