@@ -291,6 +291,7 @@ INTERPRETER: Final = (
     "client/test_hosts.py",
     "client/test_http.py",
     "client/test_log_handler_lifecycle.py",
+    "client/test_log_relay.py",
     "client/test_processes.py",
     "client/test_sync_client.py",
     "node/frames/",
