@@ -156,6 +156,8 @@ class Exchange:
         return await self._send(body, wait_s, timeout_s)
 
     async def _send(self, body: dict[str, object], wait_s: float, timeout_s: float) -> WorkResponse:
+        # Without an id, a repeated poll would leave the jobs of its first attempt taken.
+        may_repeat_early = "poll" in body or "take" not in body
         call = Call(
             "POST",
             self._path,
@@ -164,6 +166,7 @@ class Exchange:
             wait_s=wait_s,
             writes=True,
             tells_timeout=True,
+            hedge="write" if may_repeat_early else None,
         )
         deadline = monotonic() + (timeout_s or self._timeout_s) + wait_s
         return await self._caller.call(call, Attempts(deadline), self._parse_response)
