@@ -30,6 +30,7 @@ from ..raft.fence import why_fenced
 from ..runtime.shared_poll import SharedPoll
 from ..state.batch_cache import from_offset
 from ..state.duplicates import receipt
+from ..state.release import is_released
 from ..state.stream import Stream, describe
 from ..streams.global_order.order import GlobalOrder
 from ..streams.search.searches import Searches
@@ -118,6 +119,8 @@ class Reads(BatchReads):
 
     def partition_count(self, name: str) -> int:
         """Return a stream's number of partitions as far as known here; 1 for `orders@2`."""
+        if self._engine.stopped and is_released(self._machine):
+            return 1
         streams = self._machine.streams
         return len(partitions_of(streams, name)) if partition_name(name, 1) in streams else 1
 

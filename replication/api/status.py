@@ -59,8 +59,19 @@ class Status:
         """The error of the last request to the leader's HTTP address, its term and its time."""
         self.space_shortage: SpaceShortage | None = None
         """Work that waits for disk space; the replica updates it every second."""
+        self._frozen: tuple[ClusterStatus, Vitals] | None = None
+
+    def freeze(self) -> None:
+        """Report the stopped engine's last status until `attach`, without reading its state."""
+        self._frozen = self.cluster(), self.vitals()
+        self.newest_record_at()  # it is cached until the state changes
+
+    @property
+    def is_frozen(self) -> bool:
+        return self._frozen is not None
 
     def attach(self, engine: Engine) -> None:
+        self._frozen = None
         self._engine = engine
         self._core = engine.core
         self._limits_version = self._totals_version = (-1, 0)
@@ -261,6 +272,8 @@ class Status:
         return self._engine.recovered.folder.is_repairing
 
     def cluster(self) -> ClusterStatus:
+        if self._frozen is not None:
+            return self._frozen[0]
         members, offsets_ms = self._core.members.newest.members, self._engine.clocks.offsets_ms()
         fault, term, at = self._forward_fault
         is_current = term == self.term and clock.now() < at + FORWARD_FAULT_S
@@ -394,6 +407,8 @@ class Status:
 
     def vitals(self) -> Vitals:
         """Return this node's metrics; works even before it has caught up."""
+        if self._frozen is not None:
+            return self._frozen[1]
         engine, machine = self._engine, self._engine.machine
         background, capacity = engine.background, engine.background.capacity
         now = machine.groups.now(engine.clocks.log_ms())
