@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import fnmatch
 import re
+from collections.abc import Callable
 
 
 class Patterns:
@@ -38,3 +39,12 @@ class Patterns:
             if head.startswith(prefix) or (star and prefix.startswith(head)):
                 return True
         return False
+
+
+def group_matcher(text: str) -> Callable[[str], bool]:
+    """Return the test for comma-separated patterns of groups; a leading `_` is not special."""
+    given = text.split(",")
+    names = {pattern for pattern in given if "*" not in pattern}
+    wild = "|".join(fnmatch.translate(pattern) for pattern in given if "*" in pattern)
+    match = re.compile(wild or "(?!)").match
+    return lambda name: name in names or bool(match(name))

@@ -36,6 +36,7 @@ from .admission.traffic import RequestStats
 from .admission.turns import Admission
 from .admission.waiting_readers import PollKind, WaitingReaders
 from .connections import Connections
+from .listings.scheduler import ListingScheduler
 from .problems import Problem
 
 _REQUEST_ID = re.compile(r"[A-Za-z0-9._-]{1,64}", re.ASCII)
@@ -123,6 +124,7 @@ class Context:
         self.responses = Budget("responses", config.answers_bytes_max)
         self.scans = Budget("scans", config.answers_bytes_max // 2)
         """The part of `responses` that filtered reads, searches and counts may hold."""
+        self.listings = ListingScheduler(self.responses)
         self.retrying = asyncio.Lock()
         """A lock that makes streaming reads retry one at a time while the response budget is full.
         """

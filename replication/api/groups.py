@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-import asyncio
 import dataclasses
-from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
-from itertools import islice
+import heapq
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
+from itertools import groupby
+from operator import itemgetter
 from typing import cast
 
 import msgspec
@@ -32,6 +33,7 @@ from ..model.types import (
     Transaction,
     TransactionReceipt,
 )
+from ..runtime.steps import in_steps, next_step
 from ..state.commands import (
     AcquireLease,
     AppendBatch,
@@ -45,7 +47,7 @@ from ..state.global_order.positions import with_lag
 from ..state.groups import describe, unknown_group
 from ..state.level_checks import check_level
 from ..state.machine import StateMachine
-from ..state.positions import Position, to_rows
+from ..state.positions import Position
 from ..state.stream import Stream, stream_number
 from ..streams.global_order.order import check_order_level
 from .pattern_groups import PatternGroups
@@ -56,6 +58,23 @@ AT_A_TIME = 2_000
 """Number of group positions processed between two yields to the event loop."""
 DESCRIBED_AT_A_TIME = 200
 """The same for positions that are described, which takes ten times as long."""
+_NO_STREAM = ""
+"""The stream name under which a listing finds the groups that may have no position."""
+
+
+async def _sort_by_group(
+    readers: dict[str, list[str]], has_group: Callable[[str], object] | None
+) -> Iterator[tuple[str, str]]:
+    """Return the pairs of group and stream in order, given the groups by stream."""
+    pairs = ((group, stream) for stream, groups in readers.items() for group in groups)
+    runs = []
+    async for step in in_steps(pairs, AT_A_TIME):
+        run = sorted(pair for pair in step if has_group is None or has_group(pair[0]))
+        # Two lists take a quarter of the memory of a list of pairs.
+        groups = [group for group, _ in run]
+        streams = [stream for _, stream in run]
+        runs.append(zip(groups, streams, strict=True))
+    return heapq.merge(*runs)
 
 
 class Groups:
@@ -78,54 +97,78 @@ class Groups:
     # ---- reads, on any node
 
     def names(self) -> list[str]:
-        """Return the names of all groups, sorted. Raises NotReady."""
+        """Return the names of the groups that have a position, in any order. Raises NotReady."""
         self._reads.check_synced()
-        return self._machine.groups.names()
+        return list(self._machine.groups.position_table.groups())
 
-    async def all(self, partition: str | None = None) -> AsyncIterator[list[GroupInfo]]:
-        """Yield all groups, or a partition's, by name, in chunks so as not to block the loop.
+    def position_count(self, name: str) -> int:
+        return self._machine.groups.position_table.groups().get(name, 0)
 
-        Raises NotReady.
+    async def all(
+        self,
+        partition: str | None = None,
+        *,
+        has_group: Callable[[str], object] | None = None,
+        has_stream: Callable[[str], object] | None = None,
+    ) -> AsyncIterator[list[GroupInfo]]:
+        """Yield all groups, or a partition's, by name, a step at a time. Raises NotReady.
+
+        The predicates select groups and positions by name. A partition's groups are those of one
+        moment, on which a trim relies.
         """
         self._reads.check_synced()
-        found: dict[str, list[tuple[str, Position | None]]] = {}
-        rows: Iterator[tuple[str, str, Position | None]]
         if partition is None:
             await self.on_patterns.refresh()
-            # Kafka groups are listed also without a commit.
-            found = {name: [] for name in self._machine.group_metadata.by_group}
-            rows = to_rows(self._machine.groups.position_table.dump())
+            readers = await self._all_readers(has_stream)
         else:
-            rows = await self._readers_of(partition)
-        while some := list(islice(rows, AT_A_TIME)):
-            for group, stream, position in some:
-                found.setdefault(group, []).append((stream, position))
-            await asyncio.sleep(0)
-        part, count = list[GroupInfo](), 0
-        for name in sorted(found):
-            part.append(await self._info_in_steps(name, sorted(found.pop(name))))
-            count += len(part[-1].streams) or 1
+            readers = await self._readers_of(partition)
+            readers = {name: readers[name] for name in filter(has_stream, readers)}
+        pairs = await _sort_by_group(readers, has_group)
+        del readers
+        step: list[GroupInfo] = []
+        count = 0
+        for name, own_pairs in groupby(pairs, itemgetter(0)):
+            streams = (stream for _, stream in own_pairs)
+            step.append(await self._info_in_steps(name, streams, partition))
+            count += len(step[-1].streams) + len(step[-1].members) or 1
             if count >= DESCRIBED_AT_A_TIME:
-                yield part
-                await asyncio.sleep(0)
-                part, count = [], 0
-        if part:
-            yield part
+                yield step
+                await next_step()
+                step, count = [], 0
+        if step:
+            yield step
 
-    async def _readers_of(self, partition: str) -> Iterator[tuple[str, str, Position | None]]:
-        machine, topic = self._machine, base_stream_name(partition)
-        table = machine.groups.position_table
-        patterns = filter(is_global_order, table.streams())
-        matching = [name for name in patterns if compile_patterns(name[1:]).match(partition)]
+    async def _all_readers(
+        self, has_stream: Callable[[str], object] | None
+    ) -> dict[str, list[str]]:
+        """Return the names of the groups by stream."""
+        # Kafka groups are listed also without a commit.
+        readers = {_NO_STREAM: list(self._machine.group_metadata.by_group)}
+        streams = list(self._machine.groups.position_table.streams())
+        self._reads.check_synced()
+        async for step in in_steps(streams, AT_A_TIME):
+            self._reads.check_synced()
+            table = self._machine.groups.position_table
+            readers |= {stream: table.groups_in(stream) for stream in filter(has_stream, step)}
+        return readers
+
+    async def _readers_of(self, partition: str) -> dict[str, list[str]]:
+        """Return the names of the groups in a partition, and on each pattern that matches it."""
+        matching: list[str] = []
+        patterns = list(filter(is_global_order, self._machine.groups.position_table.streams()))
+        async for step in in_steps(patterns, DESCRIBED_AT_A_TIME):
+            matching += [name for name in step if compile_patterns(name[1:]).match(partition)]
         if matching:
             await self.on_patterns.refresh(matching)
+        self._reads.check_synced()
+        machine, topic = self._machine, base_stream_name(partition)
+        table = machine.groups.position_table
         groups = {
             group
             for group, kafka in machine.group_metadata.by_group.items()
             if any(member.subscribes_to(topic) for member in kafka.members.values())
         }.union(*map(table.groups_in, partitions_of(machine.streams, topic)))
-        readers = {name: table.groups_in(name) for name in matching} | {partition: [*groups]}
-        return ((g, name, table.find(g, name)) for name, some in readers.items() for g in some)
+        return {name: table.groups_in(name) for name in matching} | {partition: [*groups]}
 
     def check_exists(self, name: str) -> None:
         """Raise UnknownGroup unless the group has a position or Kafka members."""
@@ -133,55 +176,58 @@ class Groups:
         if name not in self._machine.groups and not self._machine.group_metadata.has_members(name):
             raise unknown_group(name)
 
-    def info(self, name: str, streams: Iterable[str] | None = None) -> GroupInfo:
-        """Return a group with its positions in `streams`, or else in all, in one step.
-
-        Raises UnknownGroup.
-        """
+    def info(self, name: str) -> GroupInfo:
+        """Return a group with all its positions, in one step. Raises UnknownGroup."""
         self.check_exists(name)
-        table = self._machine.groups
-        if streams is None:
-            return self._group_info(name, table.positions(name))
-        found = [(stream, table.find(name, stream)) for stream in streams]
-        return self._group_info(name, [each for each in found if each[1] is not None])
+        streams = self._machine.groups.position_table.streams_of(name)
+        return self._group_info(name, [self.position(name, stream) for stream in streams])
 
     async def describe(self, name: str) -> GroupInfo:
         """Like `info`, but with current `gaps`, and in steps so as not to block the loop."""
         self.check_exists(name)
-        positions = self._machine.groups.positions(name)
-        if patterns := [stream for stream, _ in positions if is_global_order(stream)]:
+        streams = await self.streams_of(name)
+        if patterns := list(filter(is_global_order, streams)):
             await self.on_patterns.refresh(patterns)
-        return await self._info_in_steps(name, positions)
+        return await self._info_in_steps(name, streams)
+
+    async def streams_of(self, name: str) -> list[str]:
+        """Return the names of a group's positions, sorted. Raises NotReady."""
+        await next_step()  # the search visits every stream that has a position
+        self._reads.check_synced()
+        return self._machine.groups.position_table.streams_of(name)
+
+    async def positions_in(
+        self, name: str, streams: Iterable[str], required: str | None = None
+    ) -> list[GroupPosition]:
+        """Describe a group's positions as they are at each step. Raises NotReady.
+
+        A stream without a position is left out, unless it is the `required` one.
+        """
+        described = []
+        for number, stream in enumerate(streams, 1):
+            if is_global_order(stream) and len(self._machine.streams) > DESCRIBED_AT_A_TIME:
+                await next_step()  # a pattern's lag may visit every stream
+            self._reads.check_synced()
+            position = self._machine.groups.find(name, stream)
+            found = self._machine.position_stream(stream)
+            if found is not None and (position is not None or stream == required):
+                described.append(self._describe(name, found, position))
+            if number % DESCRIBED_AT_A_TIME == 0:
+                await next_step()
+        return described
 
     async def _info_in_steps(
-        self, name: str, positions: Sequence[tuple[str, Position | None]]
+        self, name: str, streams: Iterable[str], required: str | None = None
     ) -> GroupInfo:
-        """Describe the positions as they are at each step: a stream may be replaced meanwhile."""
-        info = self._group_info(name, ())
-        for start in range(0, len(positions), DESCRIBED_AT_A_TIME):
-            if start:
-                await asyncio.sleep(0)
-            current = [
-                (stream, position)
-                for stream, listed in positions[start : start + DESCRIBED_AT_A_TIME]
-                if (position := self._machine.groups.find(name, stream)) or listed is None
-            ]
-            part = self._group_info(name, current)
-            info.streams.extend(part.streams)
-            info.gaps.extend(part.gaps)
-        return info
+        return self._group_info(name, await self.positions_in(name, streams, required))
 
-    def _group_info(self, name: str, positions: Sequence[tuple[str, Position | None]]) -> GroupInfo:
+    def _group_info(self, name: str, positions: list[GroupPosition]) -> GroupInfo:
         kafka = self._machine.group_metadata.by_group.get(name)
         members = () if kafka is None else kafka.members.values()
         return GroupInfo(
             name,
-            [
-                self._describe(name, found, position)
-                for stream, position in positions
-                if (found := self._machine.position_stream(stream)) is not None
-            ],
-            [stream for stream, _ in positions if self.on_patterns.has_gap(name, stream)],
+            positions,
+            [each.stream for each in positions if self.on_patterns.has_gap(name, each.stream)],
             [KafkaMember(each.id, each.instance, each.client, each.host) for each in members],
         )
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import AsyncIterator, Iterable
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -11,6 +11,8 @@ from ...storage.batches.record import StoredRecord
 from .. import levels
 from ..engine.engine import Engine
 from ..errors import BadSearch, NotReady, unknown_index
+from ..model.patterns import Patterns
+from ..runtime.steps import in_steps
 from ..state.commands import CreateIndex, DropIndex
 from ..state.index_definitions import IndexInfo, refusal_to_replace
 from ..state.stream import Stream
@@ -25,6 +27,8 @@ from ..streams.search.terms import SearchRequest, Terms
 from .conditions import check_query_level
 from .reads import Reads, lag_ms
 from .writes import Writes
+
+_STREAMS_PER_STEP = 250
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,13 +123,20 @@ class Indexes:
             for name in sorted(found.indexes)
         ]
 
-    def all(self) -> list[tuple[str, IndexInfo]]:
-        """Return the secondary indexes of all streams, even before this node has caught up."""
-        return [
-            (stream.name, self._indexer.describe(stream.name, name, definition))
-            for stream in self._engine.machine.streams.values()
-            for name, definition in stream.indexes.items()
-        ]
+    async def all(
+        self, patterns: Patterns | None = None
+    ) -> AsyncIterator[dict[str, list[IndexInfo]]]:
+        """Yield the secondary indexes by stream, in steps; even before this node has caught up."""
+        streams = [stream for stream in self._engine.machine.streams.values() if stream.indexes]
+        async for step in in_steps(streams, _STREAMS_PER_STEP):
+            yield {
+                stream.name: [
+                    self._indexer.describe(stream.name, name, definition)
+                    for name, definition in stream.indexes.items()
+                ]
+                for stream in step
+                if stream.indexes and (patterns is None or patterns.match(stream.name))
+            }
 
     # ---- searches
 

@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 
 from ..errors import NotReady
 from ..model.patterns import compile_patterns, is_global_order
+from ..runtime.steps import next_step
 from ..state.positions import Position, PositionTable
 from ..streams.global_order.order import GlobalOrder, LogGap, RecordsRemoved
 
@@ -68,7 +69,7 @@ class PatternGroups:
                         self._measured[name] = measured
                     if thread_time() > ends_at:
                         break
-                    await asyncio.sleep(0)
+                    await next_step()
 
     async def _measure(self, name: str) -> _Measurement:
         table, order, patterns = self._positions, self._order, compile_patterns(name[1:])

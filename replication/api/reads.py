@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from dataclasses import replace
 from functools import partial
 
 from ...storage.batches.batch import Batch
@@ -23,11 +24,13 @@ from ..errors import (
     stream_replaced,
     unknown_stream,
 )
-from ..model.partitions import partition_name, partitions_of
+from ..model.partitions import base_stream_name, partition_name, partitions_of
+from ..model.patterns import Patterns
 from ..model.types import ReadResult, Receipt, StreamConfig, StreamInfo
 from ..raft.core import RaftCore
 from ..raft.fence import why_fenced
 from ..runtime.shared_poll import SharedPoll
+from ..runtime.steps import in_steps, sorted_in_steps
 from ..state.batch_cache import from_offset
 from ..state.duplicates import receipt
 from ..state.release import is_released
@@ -41,6 +44,8 @@ from .scan_slots import ScanSlots
 
 _RETRY_S = 0.02
 _GIVE_WAY_S = 0.001
+_MATCHED_PER_STEP = 2_000
+_DESCRIBED_PER_STEP = 250
 _GIVE_WAY_TIMES = 4
 _SMALL_BYTES = 8 << 10
 EXACT_BYTES_MAX = 64 << 20
@@ -107,8 +112,46 @@ class Reads(BatchReads):
                 resolve(waiter)
 
     def streams(self) -> list[StreamInfo]:
+        """Describe all streams in one step. A response uses `list_streams` instead."""
         self.check_synced()
         return [describe(self._machine.streams[name]) for name in sorted(self._machine.streams)]
+
+    async def stream_names(self, patterns: Patterns | None = None) -> Iterable[str]:
+        """Return the names that match at the time of the call, sorted."""
+        streams = self._machine.streams
+        if patterns is None:
+            return await sorted_in_steps(list(streams))
+        if len(patterns.names) == 1 and "*" not in patterns.text:
+            (name,) = patterns.names
+            candidates = partitions_of(streams, base_stream_name(name))
+        else:
+            candidates = list(streams)
+        matching: list[str] = []
+        async for names in in_steps(candidates, _MATCHED_PER_STEP):
+            matching += filter(patterns.match, names)
+        return await sorted_in_steps(matching)
+
+    async def list_streams(self, patterns: Patterns | None) -> AsyncIterator[list[StreamInfo]]:
+        """Yield the matching streams by name, a step at a time. Raises NotReady.
+
+        Names, ids and partitions are those of one moment, on which deletions and copies to history
+        rely. Offsets, sizes and settings are those of each step.
+        """
+        self.check_synced()
+        machine = self._machine
+        streams = dict(machine.streams)
+
+        def describe_with_partitions(name: str) -> StreamInfo:
+            info = describe(streams[name])
+            if partition_name(name, 1) in streams:
+                return replace(info, partitions=partitions_of(streams, name))
+            return info
+
+        async for names in in_steps(await self.stream_names(patterns), _DESCRIBED_PER_STEP):
+            self.check_synced()
+            if self._machine is not machine:
+                raise NotReady("this node installed a snapshot during the listing")
+            yield [describe_with_partitions(name) for name in names]
 
     def stream(self, name: str, stream_id: str | None = None) -> StreamInfo:
         return describe(self.find(name, stream_id))

@@ -11,12 +11,15 @@ when its step comes: that visits everything that exists throughout the work.
 from __future__ import annotations
 
 import asyncio
+import heapq
 from collections import deque
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Iterable, Iterator
 from itertools import islice
-from typing import TypeVar
+from typing import Final, TypeVar
 
 T = TypeVar("T")
+
+_SORTED_PER_STEP: Final = 5_000
 
 _paused: dict[asyncio.AbstractEventLoop, deque[asyncio.Future[None]]] = {}
 """One future for each paused task, by event loop. A loop without such tasks has no entry."""
@@ -56,3 +59,8 @@ async def in_steps(items: Iterable[T], size: int) -> AsyncIterator[list[T]]:
         yield step
         if is_full:
             await next_step()
+
+
+async def sorted_in_steps(names: Iterable[str]) -> Iterator[str]:
+    """Sort runs of `names` in steps; return an iterator that merges them as it is read."""
+    return heapq.merge(*[sorted(run) async for run in in_steps(names, _SORTED_PER_STEP)])

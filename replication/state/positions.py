@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from heapq import nsmallest
+from itertools import islice
 from typing import TypeAlias
 
 import msgspec
@@ -116,13 +117,12 @@ class PositionTable:
 
     def of(self, group: str) -> list[tuple[str, Position]]:
         """Return the group's position in each stream, by the stream's name."""
-        if group not in self._counts:
-            return []
-        return sorted(
-            (stream, each.by_group[group])
-            for stream, each in self._streams.items()
-            if group in each.by_group
-        )
+        return [(name, self._streams[name].by_group[group]) for name in self.streams_of(group)]
+
+    def streams_of(self, group: str) -> list[str]:
+        """Return the streams in which the group has a position, sorted."""
+        found = (stream for stream, each in self._streams.items() if group in each.by_group)
+        return sorted(islice(found, self._counts.get(group, 0)))
 
     def uncommitted_positions(self) -> list[Row]:
         """Return the positions without a committed offset: they hold a lease, or held one."""

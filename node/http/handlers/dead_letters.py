@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import AsyncIterator
 from typing import Annotated, Final, Generic
 
 import msgspec
@@ -18,17 +19,21 @@ from cute_logger.common.dead_letters import (
 from cute_logger.replication.api.dead_letters import Letter
 from cute_logger.replication.api.decoder import headers_weight
 from cute_logger.replication.model.types import Receipt
+from cute_logger.replication.runtime.steps import in_steps, next_step
 from cute_logger.replication.streams.search.parts import size_of
 from cute_logger.storage.batches.batch import BATCH_BYTES_MAX
 
+from ...requests.listings.body import ListingBody
 from ...requests.queries import Count, LevelQuery, StreamQuery, WriteQuery
 from ...requests.reads.freshness import stream_or_catch_up
 from ...requests.reads.pages import R
 from ...requests.writes.jobs import dismiss_dead_letters, resend_dead_letter
+from ..listings import ListingEncoder, respond_with_listing
 from ..request import Request, wait_for_consistency
 from ..responses import deliver_records, respond
 from .reads import records_for_response
 
+_STREAMS_PER_STEP: Final = 250
 COUNT_WAIT_S: Final = 1.0
 
 
@@ -125,19 +130,29 @@ class Dismissed(msgspec.Struct):
     index: int
 
 
-async def count_letters(request: Request, query: LevelQuery) -> web.Response:
+async def count_letters(request: Request, query: LevelQuery) -> web.StreamResponse:
     """Count the open dead letters of all streams."""
     await wait_for_consistency(request, query)
     replica = request.context.live_replica()
     replica.reads.check_synced()
-    counts, streams = replica.letter_counts, []
+    counts = replica.letter_counts
+    await next_step()  # catching up visits every queue of jobs
     is_complete = await counts.catch_up(COUNT_WAIT_S)
-    for name, total in sorted(counts.by_stream().items()):
-        if request.caller.may("read", stream=name):
-            by_source = await counts.by_source(name)
-            sources = [SourceCount(*source, count) for source, count in by_source.items()]
-            streams.append(LetterCount(name, total, sources))
-    return respond(request, OpenLetters(streams, is_complete))
+
+    async def visible_counts() -> AsyncIterator[list[LetterCount]]:
+        totals = counts.by_stream()
+        async for names in in_steps(sorted(totals), _STREAMS_PER_STEP):
+            for name in names:
+                if request.caller.may("read", stream=name):
+                    by_source = await counts.by_source(name)
+                    sources = [SourceCount(*source, count) for source, count in by_source.items()]
+                    yield [LetterCount(name, totals[name], sources)]
+
+    async def build(encoder: ListingEncoder) -> ListingBody:
+        streams = await encoder.array(visible_counts())
+        return encoder.fields(streams=streams, is_complete=is_complete)
+
+    return await respond_with_listing(request, build, is_complete)
 
 
 async def list_letters(request: Request, query: LetterQuery) -> web.Response:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import AsyncIterator
 from contextlib import suppress
 from functools import partial
 from typing import Annotated, Literal
@@ -14,9 +15,11 @@ from cute_logger.replication.errors import UnknownIndex, UnknownStream
 from cute_logger.replication.state.index_definitions import IndexInfo
 from cute_logger.storage.indexes.values import parse_source
 
+from ...requests.listings.body import ListingBody
 from ...requests.problems import invalid
 from ...requests.queries import LevelQuery, WriteQuery
 from ...requests.reads.freshness import find_or_catch_up, stream_or_catch_up
+from ..listings import ListingEncoder, StreamsQuery, respond_with_listing
 from ..request import Request, wait_for_consistency
 from ..responses import respond
 
@@ -104,14 +107,19 @@ async def list_indexes(request: Request, query: LevelQuery) -> web.Response:
     return respond(request, Indexes(infos))
 
 
-async def list_all_indexes(request: Request, query: LevelQuery) -> web.Response:
+async def list_all_indexes(request: Request, query: StreamsQuery) -> web.StreamResponse:
     """List the secondary indexes of all streams on this node."""
+    patterns = query.stream_patterns()
     await wait_for_consistency(request, query)
-    streams: dict[str, list[IndexInfo]] = {}
-    for stream, info in request.context.live_replica().indexes.all():
-        if request.caller.may("read", stream=stream):
-            streams.setdefault(stream, []).append(info)
-    return respond(request, AllIndexes(streams))
+
+    async def visible_indexes() -> AsyncIterator[dict[str, list[IndexInfo]]]:
+        async for step in request.context.live_replica().indexes.all(patterns):
+            yield {name: step[name] for name in step if request.caller.may("read", stream=name)}
+
+    async def build(encoder: ListingEncoder) -> ListingBody:
+        return encoder.fields(streams=await encoder.map(visible_indexes()))
+
+    return await respond_with_listing(request, build, query.streams, is_narrow=bool(patterns))
 
 
 def _stream_and_index(request: Request) -> tuple[str, str]:

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import heapq
 from collections.abc import Iterator
-from typing import Final
+from typing import Final, NamedTuple
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
 from cute_logger.replication.replica import Replica
+from cute_logger.replication.state.index_definitions import IndexInfo
 
 from ...requests.admission.access import Caller
 
@@ -30,9 +32,28 @@ def limit_metrics(replica: Replica) -> Iterator[Metric]:
     yield most
 
 
-def index_metrics(replica: Replica, caller: Caller) -> Iterator[Metric]:
-    found = [each for each in replica.indexes.all() if caller.may("read", stream=each[0])]
-    yield GaugeMetricFamily("cute_indexes", "Secondary indexes of all streams.", value=len(found))
+class IndexSummary(NamedTuple):
+    total: int
+    most_lagging: list[tuple[str, IndexInfo]]
+    """The indexes that have their own metrics, each with its stream's name."""
+
+
+async def summarize_indexes(replica: Replica, caller: Caller) -> IndexSummary:
+    total = 0
+    lagging: list[tuple[str, IndexInfo]] = []
+    async for step in replica.indexes.all():
+        for stream, indexes in step.items():
+            if caller.may("read", stream=stream):
+                total += len(indexes)
+                lagging += [(stream, info) for info in indexes]
+        lagging = heapq.nlargest(INDEXES_REPORTED, lagging, key=lambda pair: pair[1].lag)
+    return IndexSummary(total, lagging)
+
+
+def index_metrics(replica: Replica, summary: IndexSummary) -> Iterator[Metric]:
+    yield GaugeMetricFamily(
+        "cute_indexes", "Secondary indexes of all streams.", value=summary.total
+    )
     lag = GaugeMetricFamily(
         "cute_index_lag",
         "Records that the index does not cover yet, for the 20 indexes with the largest lag.",
@@ -49,7 +70,7 @@ def index_metrics(replica: Replica, caller: Caller) -> Iterator[Metric]:
         "Records indexed. If it stalls while the lag grows, the disk is low on space.",
         labels=("stream", "index"),
     )
-    for stream, info in sorted(found, key=lambda each: -each[1].lag)[:INDEXES_REPORTED]:
+    for stream, info in summary.most_lagging:
         lag.add_metric((stream, info.name), info.lag)
         ready.add_metric((stream, info.name), info.state == "ready")
         records.add_metric((stream, info.name), info.records)

@@ -10,14 +10,19 @@ import msgspec
 from aiohttp import web
 from msgspec import UNSET, Meta, UnsetType
 
+from cute_logger.replication.runtime.steps import in_steps
 from cute_logger.replication.state.tokens import Role, Token
 
 from ...requests.admission.access import OWN_NAMES, token_digest
 from ...requests.admission.audit import AUDIT
+from ...requests.listings.body import ListingBody
 from ...requests.problems import invalid
 from ...requests.queries import Count, LevelQuery, WriteQuery
+from ..listings import ListingEncoder, respond_with_listing
 from ..request import Request, wait_for_consistency
 from ..responses import respond
+
+_TOKENS_PER_STEP: Final = 500
 
 PREFIX: Final = "cute_"
 """The prefix of every token, by which people and secret scanners recognise one."""
@@ -119,21 +124,20 @@ async def create_token(request: Request, query: WriteQuery, body: TokenBody) -> 
     return respond(request, Created(body.name, secret))
 
 
-async def list_tokens(request: Request, query: LevelQuery) -> web.Response:
+async def list_tokens(request: Request, query: LevelQuery) -> web.StreamResponse:
     """List all tokens, without their secrets."""
     await wait_for_consistency(request, query)
-    found = [
-        TokenInfo(
-            token.name,
-            token.role,
-            token.streams,
-            token.groups,
-            token.ends_at,
-            QuotaBody(token.bytes_per_s, token.requests_per_s),
-        )
-        for token in request.context.live_replica().tokens.all()
-    ]
-    return respond(request, Tokens(found))
+
+    async def build(encoder: ListingEncoder) -> ListingBody:
+        tokens = map(_describe, request.context.live_replica().tokens.all())
+        return encoder.fields(tokens=await encoder.array(in_steps(tokens, _TOKENS_PER_STEP)))
+
+    return await respond_with_listing(request, build)
+
+
+def _describe(token: Token) -> TokenInfo:
+    quota = QuotaBody(token.bytes_per_s, token.requests_per_s)
+    return TokenInfo(token.name, token.role, token.streams, token.groups, token.ends_at, quota)
 
 
 async def revoke_token(request: Request, query: WriteQuery) -> web.Response:

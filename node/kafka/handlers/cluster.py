@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-import asyncio
+from collections.abc import AsyncIterator, Iterable
 from contextlib import suppress
+from itertools import accumulate
 from typing import Final
 
 from cute_logger.replication.errors import NoLeader, NotLeader, OutcomeUnknown
 from cute_logger.replication.model.partitions import partition_name
+from cute_logger.replication.runtime.steps import in_steps, next_step, sorted_in_steps
 
 from ...stream_settings import complete_stream_config
 from ..audit_events import audit_creation
@@ -15,6 +17,7 @@ from ..broker import Cluster
 from ..calls import Call, deduplicate
 from ..clients import software_of
 from ..fenced import reset, reset_if_fenced
+from ..listings import Listing
 from ..partitions import NO_ID, SYSTEMS
 from ..protocol.errors import (
     INVALID_TOPIC,
@@ -31,8 +34,10 @@ from .relay import forward_to_leader
 
 _INTERNAL: Final = (*SYSTEMS, "__consumer_offsets", "__share_group_state", "__transaction_state")
 """Topics reported as internal, which clients omit from listings and pattern subscriptions."""
-_TOPICS_PER_STEP: Final = 1000
+_TOPICS_PER_STEP: Final = 250
 """Topics described per iteration of the event loop, so that Raft runs in between."""
+_SHORT_PARTITIONS: Final = 250
+"""Most partitions of a response that waits for no other."""
 
 
 async def api_versions(call: Call) -> Values:
@@ -59,7 +64,7 @@ async def describe_cluster(call: Call) -> Values:
     }
 
 
-async def metadata(call: Call) -> Values | None:
+async def metadata(call: Call) -> Values | Listing | None:
     """Describe brokers, leader and topics; create missing topics if the client asks for that."""
     broker, wanted = call.broker, call.fields["topics"]
     if broker.context.fitness.unfit == "not_a_member":
@@ -79,36 +84,92 @@ async def metadata(call: Call) -> Values | None:
     is_listing = wanted is None or (not wanted and call.version == 0)
     pending = set[str]()
     if is_listing:
-        names = broker.topics.names()
-        wanted = [{"name": name} for name in names if call.caller.may("read", stream=name)]
+        wanted = None
     else:
         wanted = deduplicate(wanted, "name", "id")
-        missing = _missing_topics(call, [topic["name"] for topic in wanted])
+        missing: list[str] = []
+        async for step in in_steps(wanted, _TOPICS_PER_STEP):
+            missing += _missing_topics(call, [topic["name"] for topic in step])
         is_for_leader = missing and not broker.is_leading
         if is_for_leader and (response := await forward_to_leader(call, MESSAGES[METADATA])):
             return response
         pending = await _create_topics(call, missing)
-    cluster, topics = broker.cluster, list[Values]()
-    for topic in wanted:
-        if topics and not len(topics) % _TOPICS_PER_STEP:
-            await asyncio.sleep(0)
-            cluster = broker.cluster  # a partition's leader must match its epoch
-        topics.append(_describe_topic(call, cluster, topic, pending))
-    if is_listing:  # omit the topics that were deleted between two steps
-        topics = [each for each in topics if each.get("error") != UNKNOWN_TOPIC_OR_PARTITION]
-    response = {
+    return await _metadata_listing(call, wanted, pending)
+
+
+async def _metadata_listing(call: Call, wanted: list[Values] | None, pending: set[str]) -> Listing:
+    """Return the response for the `wanted` topics, or for all."""
+    broker = call.broker
+    status = broker.context.live_replica().status
+    if status.leader_id is None:
+        await next_step()  # a referral may visit every topic
+    cluster = broker.cluster
+    leadership = status.term, status.leader_id
+    response: Values = {
         "brokers": [node._asdict() for node in cluster.nodes],
-        "cluster": broker.context.live_replica().status.cluster_id,
+        "cluster": status.cluster_id,
         "controller": cluster.leader,
-        "topics": topics,
     }
+    referral: Values = {}
     if cluster.leader < 0 and broker.may_have_better_node:
-        call.needs_other_node = not call.referrals.amend_metadata(
-            call.fields, response, call.quirks, is_listing=is_listing
-        )
+        referral = _refer_to_other_node(call, response, wanted)
     elif pending and cluster.leader >= 0:  # this node cannot reach the leader's client port
         call.needs_other_node = True
-    return response
+
+    async def topics() -> AsyncIterator[Values]:
+        known_leadership = leadership
+        partition = _partition_fields(call, cluster) | referral
+        async for topic in _requested_topics(call, wanted):
+            if known_leadership != (status.term, status.leader_id):  # a leader must match its epoch
+                known_leadership = status.term, status.leader_id
+                partition = _partition_fields(call, broker.cluster)
+            described = _describe_topic(call, partition, topic, pending)
+            # A listing omits the topics that were deleted meanwhile, and the forbidden ones.
+            if wanted is not None or "error" not in described:
+                yield described
+
+    values = response | {"topics": topics()}
+    if wanted is None:
+        return Listing(values, repr((response, _partition_fields(call, cluster), referral)))
+    return Listing(values, is_narrow=True, is_short=_is_short(call, wanted))
+
+
+async def _requested_topics(call: Call, wanted: Iterable[Values] | None) -> AsyncIterator[Values]:
+    if wanted is None:
+        wanted = ({"name": name} for name in await sorted_in_steps(call.broker.topics.names()))
+    async for step in in_steps(wanted, _TOPICS_PER_STEP):
+        for topic in step:
+            yield topic
+
+
+def _refer_to_other_node(call: Call, response: Values, wanted: list[Values] | None) -> Values:
+    """Amend a response without a leader; return the fields to change in all its partitions."""
+    topics = ({"name": name} for name in call.broker.topics.names()) if wanted is None else wanted
+    changes: Values = {}
+    # One topic stands in for all, which are described later.
+    if any(_visible_partitions(call, topic) for topic in topics):
+        response["topics"] = [{"partitions": [changes]}]
+    else:
+        response["topics"] = [{}] if wanted else []
+    call.needs_other_node = not call.referrals.amend_metadata(
+        call.fields, response, call.quirks, is_listing=wanted is None
+    )
+    return changes
+
+
+def _is_short(call: Call, wanted: list[Values]) -> bool:
+    counts = (_visible_partitions(call, topic) or 1 for topic in wanted)
+    return all(total <= _SHORT_PARTITIONS for total in accumulate(counts))
+
+
+def _visible_partitions(call: Call, topic: Values) -> int:
+    """Return the number of partitions that the response has for a requested topic."""
+    try:
+        name = call.name_of(topic)
+    except Refusal:
+        return 0
+    is_visible = call.broker.topics.is_name(name) and call.caller.may("read", stream=name)
+    return call.broker.topics.count(name) if is_visible else 0
 
 
 async def _create_topics(call: Call, names: list[str]) -> set[str]:
@@ -138,7 +199,7 @@ def _missing_topics(call: Call, names: list[str | None]) -> list[str]:
     ]
 
 
-def _describe_topic(call: Call, cluster: Cluster, wanted: Values, pending: set[str]) -> Values:
+def _describe_topic(call: Call, partition: Values, wanted: Values, pending: set[str]) -> Values:
     broker = call.broker
     try:
         name = call.name_of(wanted)
@@ -154,20 +215,25 @@ def _describe_topic(call: Call, cluster: Cluster, wanted: Values, pending: set[s
         return topic | {
             "error": LEADER_NOT_AVAILABLE if name in pending else UNKNOWN_TOPIC_OR_PARTITION
         }
-    topic["id"], alive = broker.topics.id_of(name), [node.id for node in cluster.nodes]
+    topic["id"] = broker.topics.id_of(name)
+    epochs = (broker.topics.leader_epoch(partition_name(name, index)) for index in range(count))
+    topic["partitions"] = [
+        partition | {"index": index, "leader_epoch": epoch} for index, epoch in enumerate(epochs)
+    ]
+    return topic
+
+
+def _partition_fields(call: Call, cluster: Cluster) -> Values:
+    """Return the fields that are equal in all partitions."""
+    alive = [node.id for node in cluster.nodes]
     offline = [voter for voter in cluster.voters if voter not in alive]
     learners = cluster.learners if call.quirks.reads_only_from_replicas else []
     # A learner does not replace a voter in a tool's check against min.insync.replicas.
     in_sync = [voter for voter in cluster.voters if voter in alive] + ([] if offline else learners)
-    partition = {
+    return {
         "error": LEADER_NOT_AVAILABLE if cluster.leader < 0 else NONE,
         "leader": cluster.leader,
         "replicas": cluster.voters + learners,
         "in_sync": in_sync,
         "offline": offline,
     }
-    epochs = (broker.topics.leader_epoch(partition_name(name, index)) for index in range(count))
-    topic["partitions"] = [
-        partition | {"index": index, "leader_epoch": epoch} for index, epoch in enumerate(epochs)
-    ]
-    return topic

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import uuid
 from collections.abc import Mapping
+from functools import partial
 from typing import Final
 
 from msgspec.structs import replace
@@ -19,6 +20,7 @@ from ..calls import Call, address_of
 from ..groups.assignors import ASSIGNORS
 from ..groups.consumer_group import ASSIGNING, AWAY, JOIN, LEAVE, Consumer, ConsumerGroup
 from ..groups.reconciliation import Owned
+from ..listings import Listing, describe_each
 from ..partitions import topic_number
 from ..protocol.errors import (
     COORDINATOR_LOAD_IN_PROGRESS,
@@ -242,10 +244,9 @@ def _assignment(call: Call, partitions: Mapping[str, int]) -> Values:
     }
 
 
-async def consumer_group_describe(call: Call) -> Values:
-    return {
-        "groups": [_describe_group(call, name) for name in dict.fromkeys(call.fields["groups"])]
-    }
+async def consumer_group_describe(call: Call) -> Listing:
+    names = tuple(dict.fromkeys(call.fields["groups"]))
+    return Listing({"groups": describe_each(names, partial(_describe_group, call))}, names)
 
 
 def _describe_group(call: Call, name: str) -> Values:

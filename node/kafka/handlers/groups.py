@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import AsyncIterator
 from contextlib import suppress
+from functools import partial
+from itertools import groupby
 
 from cute_logger.replication.errors import ReplicationError, UnknownGroup
+from cute_logger.replication.runtime.steps import in_steps, sorted_in_steps
 
 from ...requests.problems import Problem
 from ..calls import Call
@@ -12,12 +16,14 @@ from ..groups.consumer_group import Consumer, ConsumerGroup
 from ..groups.coordinator import AnyGroup
 from ..groups.group import EMPTY, STABLE, SYNCING
 from ..groups.member import classic_metadata
+from ..listings import Listing, describe_each
 from ..protocol.errors import COORDINATOR_NOT_AVAILABLE, NONE, Refusal, group_refusal_of
 from ..protocol.fields import Values
 from .consumer_groups import describe_member
 
 _SEVERAL_SINCE = 4
 """First version of FindCoordinator that asks for several groups."""
+_GROUPS_PER_STEP = 1_000
 _DEAD = "Dead"
 
 
@@ -40,32 +46,35 @@ async def find_coordinator(call: Call) -> Values:
     return {"coordinators": [response | {"name": name} for name in call.fields["names"]]}
 
 
-async def list_groups(call: Call) -> Values:
+async def list_groups(call: Call) -> Values | Listing:
     """List the groups that have members or committed offsets; only the leader lists any."""
     if not call.broker.is_leading:
         return {}
     try:
-        known = call.broker.coordinator.groups()
+        call.broker.coordinator.check_leading()
     except Refusal:
         return {"error": COORDINATOR_NOT_AVAILABLE}
-    groups = dict.fromkeys(
-        call.broker.context.live_replica().groups.names(), ("", EMPTY, "classic")
-    )
-    for name, group in known.items():
-        if _is_unused(group):
-            continue
-        kind = "consumer" if isinstance(group, ConsumerGroup) else "classic"
-        groups[name] = group.protocol_type, group.state, kind
-    states, types = ({each.lower() for each in call.fields[name]} for name in ("states", "types"))
-    return {
-        "groups": [
-            {"group": name, "protocol_type": protocol_type, "state": state, "type": kind}
-            for name, (protocol_type, state, kind) in sorted(groups.items())
-            if call.caller.may("read", group=name)
-            and (not states or state.lower() in states)
-            and (not types or kind in types)
-        ]
-    }
+    states = frozenset(map(str.lower, call.fields["states"]))
+    types = frozenset(map(str.lower, call.fields["types"]))
+    return Listing({"groups": _listed_groups(call, states, types)}, (states, types))
+
+
+async def _listed_groups(
+    call: Call, states: frozenset[str], types: frozenset[str]
+) -> AsyncIterator[Values]:
+    loaded = call.broker.coordinator.groups()
+    used = {name: group for name, group in loaded.items() if not _is_unused(group)}
+    names = await sorted_in_steps([*call.broker.context.live_replica().groups.names(), *used])
+    distinct = (name for name, _ in groupby(names))
+    async for step in in_steps(distinct, _GROUPS_PER_STEP):
+        for name in step:
+            group = used.get(name)
+            state = EMPTY if group is None else group.state
+            kind = "consumer" if isinstance(group, ConsumerGroup) else "classic"
+            is_selected = (not states or state.lower() in states) and (not types or kind in types)
+            if is_selected and call.caller.may("read", group=name):
+                protocol_type = "" if group is None else group.protocol_type
+                yield {"group": name, "protocol_type": protocol_type, "state": state, "type": kind}
 
 
 def _is_unused(group: AnyGroup) -> bool:
@@ -73,10 +82,9 @@ def _is_unused(group: AnyGroup) -> bool:
     return not (group.generation or group.members)
 
 
-async def describe_groups(call: Call) -> Values:
-    return {
-        "groups": [_describe_group(call, name) for name in dict.fromkeys(call.fields["groups"])]
-    }
+async def describe_groups(call: Call) -> Listing:
+    names = tuple(dict.fromkeys(call.fields["groups"]))
+    return Listing({"groups": describe_each(names, partial(_describe_group, call))}, names)
 
 
 def _describe_group(call: Call, name: str) -> Values:

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Awaitable, Callable
 from typing import Final
 
 from cute_logger.replication.api.reads import Reads
 from cute_logger.replication.errors import ReplicationError
 from cute_logger.replication.model.types import StreamInfo
+from cute_logger.replication.runtime.steps import next_step
 from cute_logger.replication.state.tokens import Role
 
 from ..calls import Call
@@ -22,6 +24,7 @@ _EPOCHS_SINCE: Final = 4
 
 Followers serve the older versions, because some of their clients never look for the leader.
 """
+_PARTITIONS_PER_STEP: Final = 250
 _TIMEOUT_S: Final = 5.0
 _FOLLOWER_S: Final = 0.5
 """Time for a follower to catch up, after which the client is better off at the leader."""
@@ -61,8 +64,11 @@ async def for_each_partition(
 
     With `refused`, all partitions get that error.
     """
+    numbers = itertools.count(1)
 
     async def response(topic: str, partition: Values) -> Values:
+        if next(numbers) % _PARTITIONS_PER_STEP == 0:
+            await next_step()
         entry = {"index": partition["index"]}
         try:
             if refused is not None:

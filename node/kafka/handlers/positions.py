@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import AsyncIterator, Iterable
 from contextlib import suppress
 from typing import Final
 
-from cute_logger.replication.errors import ReplicationError, StreamReplaced, UnknownGroup
+from cute_logger.replication.errors import ReplicationError, StreamReplaced
 from cute_logger.replication.model.group_metadata import Committer
 from cute_logger.replication.model.partitions import partition_name, split_partition
 from cute_logger.replication.model.patterns import is_global_order
 from cute_logger.replication.model.types import OffsetCommit
+from cute_logger.replication.runtime.steps import in_steps, next_step
 
 from ..calls import Call, deduplicate
 from ..groups.consumer_group import ConsumerGroup
+from ..listings import Listing, describe_each
 from ..protocol.errors import (
     FENCED_LEADER_EPOCH,
     GROUP_SUBSCRIBED_TO_TOPIC,
@@ -31,6 +34,7 @@ from .offsets import for_each_partition
 
 _SEVERAL_SINCE: Final = 8
 """First version of OffsetFetch that asks for several groups."""
+_OFFSETS_PER_STEP: Final = 250
 _METADATA_CHARS_MAX: Final = 4096
 """Maximum length of an offset commit's metadata, as in Kafka."""
 
@@ -120,7 +124,7 @@ def build_commit(group: str, stream: str, partition: Values) -> OffsetCommit:
     )
 
 
-async def offset_fetch(call: Call) -> Values:
+async def offset_fetch(call: Call) -> Listing:
     fields, replica = call.fields, call.broker.context.live_replica()
     refused, held = NONE, set[tuple[str, str]]()
     try:
@@ -134,20 +138,34 @@ async def offset_fetch(call: Call) -> Values:
             held = in_memory | replica.open_transactions.offsets()
     except Exception as error:
         refused = group_refusal_of(error).number
-    if call.version >= _SEVERAL_SINCE:
-        groups = deduplicate(fields["groups"], "group")
-        return {"groups": [_fetch_group_offsets(call, each, refused, held) for each in groups]}
-    return _fetch_group_offsets(call, fields, refused, held)
+    is_several = call.version >= _SEVERAL_SINCE
+    groups = deduplicate(fields["groups"], "group") if is_several else [fields]
+    unstable: dict[str, set[str]] = {}
+    for group, stream in held:
+        unstable.setdefault(group, set()).add(stream)
+
+    def fetch(wanted: Values) -> Values:
+        return _fetch_group_offsets(call, wanted, refused, unstable.get(wanted["group"], set()))
+
+    return Listing(
+        {"groups": describe_each(groups, fetch)} if is_several else fetch(fields),
+        is_narrow=all(wanted["topics"] is not None for wanted in groups),
+        is_short=len(groups) == 1 and _offset_count(call, groups[0]) <= _OFFSETS_PER_STEP,
+    )
 
 
-def _fetch_group_offsets(
-    call: Call, wanted: Values, refused: int, held: set[tuple[str, str]]
-) -> Values:
+def _offset_count(call: Call, wanted: Values) -> int:
+    if wanted["topics"] is None:
+        return call.broker.context.live_replica().groups.position_count(wanted["group"])
+    return sum(len(topic["partitions"]) or 1 for topic in wanted["topics"])
+
+
+def _fetch_group_offsets(call: Call, wanted: Values, refused: int, held: set[str]) -> Values:
     """Return a group's OffsetFetch response, for the requested partitions or all committed ones.
 
-    `held` are the offsets that an open transaction will commit. A consumer that began at the older
-    offset would repeat that work, so a client that wants stable offsets is told to ask again
-    (KIP-447).
+    `held` are the streams in which an open transaction will commit the group's offset. A consumer
+    that began at the older offset would repeat that work, so a client that wants stable offsets is
+    told to ask again (KIP-447).
     """
     group = wanted["group"]
     try:
@@ -156,34 +174,47 @@ def _fetch_group_offsets(
             _check_epoch(call, group, wanted["member"], wanted["epoch"])
     except Exception as error:
         refused = group_refusal_of(error).number
-    known: dict[tuple[str, int], Values] = {}
-    if not refused:
-        known = _readable_offsets(call, group, wanted["topics"]) | {
-            split_partition(stream): {"error": UNSTABLE_OFFSET_COMMIT}
-            for name, stream in held
-            if name == group and call.caller.may("read", stream=stream)
-        }
-    if wanted["topics"] is None:
-        named: dict[str, list[int]] = {}
-        for topic, index in known:
-            named.setdefault(topic, []).append(index)
+    return {"group": group, "error": refused, "topics": _topic_offsets(call, wanted, refused, held)}
+
+
+async def _topic_offsets(
+    call: Call, wanted: Values, refused: int, held: set[str]
+) -> AsyncIterator[Values]:
+    group = wanted["group"]
+    is_listing = wanted["topics"] is None
+    if is_listing:
+        named = {} if refused else await _partitions_of_group(call, group, held)
     else:
         named = {topic["name"]: topic["partitions"] for topic in wanted["topics"]}
-    return {
-        "group": group,
-        "error": refused,
-        "topics": [
-            {
-                "name": topic,
-                "partitions": [
-                    # aiokafka reads only this error: without it, nothing seems committed.
-                    {"index": index, "error": refused} | known.get((topic, index), {})
-                    for index in dict.fromkeys(indexes)
-                ],
-            }
-            for topic, indexes in named.items()
-        ],
-    }
+    count = 0
+    for topic, indexes in named.items():
+        streams = {partition_name(topic, index): index for index in indexes}
+        is_readable = not refused and call.broker.topics.is_name(topic)
+        known = await _readable_offsets(call, group, streams, held) if is_readable else {}
+        partitions = [
+            # aiokafka reads only this error: without it, nothing seems committed.
+            {"index": index, "error": refused} | known.get(stream, {})
+            for stream, index in streams.items()
+            if stream in known or not is_listing
+        ]
+        if partitions or not is_listing:
+            yield {"name": topic, "partitions": partitions}
+        count += len(streams)
+        if count >= _OFFSETS_PER_STEP:
+            count = 0
+            await next_step()
+
+
+async def _partitions_of_group(call: Call, group: str, held: set[str]) -> dict[str, list[int]]:
+    """Return by topic the partitions in which the group has a position, or is about to."""
+    streams = await call.broker.context.live_replica().groups.streams_of(group)
+    named: dict[str, list[int]] = {}
+    async for step in in_steps([*streams, *held], _OFFSETS_PER_STEP):
+        for stream in step:
+            if not is_global_order(stream):
+                topic, index = split_partition(stream)
+                named.setdefault(topic, []).append(index)
+    return named
 
 
 def _check_epoch(call: Call, name: str, member: str, epoch: int) -> None:
@@ -193,31 +224,24 @@ def _check_epoch(call: Call, name: str, member: str, epoch: int) -> None:
         raise Refusal(STALE_MEMBER_EPOCH, f"member epoch {epoch} is out of date")
 
 
-def _readable_offsets(
-    call: Call, group: str, topics: list[Values] | None
-) -> dict[tuple[str, int], Values]:
-    """Return the group's committed offsets that the caller may read, by topic and partition.
-
-    `topics` has the requested partitions; None stands for all.
-    """
-    streams = None
-    if topics is not None:
-        streams = {partition_name(each["name"], at) for each in topics for at in each["partitions"]}
-    try:
-        positions = call.broker.context.live_replica().groups.info(group, streams).streams
-    except UnknownGroup:
-        return {}
-    return {
-        split_partition(each.stream): {
+async def _readable_offsets(
+    call: Call, group: str, streams: Iterable[str], held: set[str]
+) -> dict[str, Values]:
+    """Return the group's committed and unstable offsets that the caller may read, by stream."""
+    readable = [stream for stream in streams if call.caller.may("read", stream=stream)]
+    positions = await call.broker.context.live_replica().groups.positions_in(group, readable)
+    offsets: dict[str, Values] = {
+        each.stream: {
             "offset": each.negative_offset or each.offset,
             "leader_epoch": -1 if each.leader_epoch is None else each.leader_epoch,
             "metadata": each.metadata,
         }
         for each in positions
-        if (each.offset is not None or each.negative_offset)
-        and not is_global_order(each.stream)
-        and call.caller.may("read", stream=each.stream)
+        if each.offset is not None or each.negative_offset
     }
+    for stream in held.intersection(readable):
+        offsets[stream] = {"error": UNSTABLE_OFFSET_COMMIT}
+    return offsets
 
 
 async def offset_delete(call: Call) -> Values:

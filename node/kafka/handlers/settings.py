@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Final
 
 from cute_logger.replication.model.types import StreamConfig
@@ -24,6 +25,7 @@ from ...stream_settings import (
     with_defaults,
 )
 from ..calls import Call, deduplicate
+from ..listings import Listing, describe_each
 from ..protocol.errors import (
     INVALID_CONFIG,
     INVALID_REQUEST,
@@ -195,23 +197,23 @@ def _format_value(name: str, value: int | str | bool) -> str:
     return _AS_SENT if (name, value) == (_COMPRESSION, "none") else str(value)
 
 
-async def describe_configs(call: Call) -> Values:
-    responses = []
-    for resource in deduplicate(call.fields["resources"], "type", "name"):
-        response = {"type": resource["type"], "name": resource["name"]}
-        try:
-            settings = {each["name"]: each for each in _settings_of(call, resource)}
-            if not call.fields["wants_help"]:
-                settings = {name: each | {"help": None} for name, each in settings.items()}
-            names = resource["settings"] or settings
-            response["settings"] = [
-                settings[name] for name in dict.fromkeys(names) if name in settings
-            ]
-        except Exception as error:
-            refusal = to_refusal(error)
-            response |= {"error": refusal.number, "message": refusal.detail}
-        responses.append(response)
-    return {"resources": responses}
+async def describe_configs(call: Call) -> Listing:
+    resources = deduplicate(call.fields["resources"], "type", "name")
+    described = describe_each(resources, partial(_describe_resource, call))
+    return Listing({"resources": described}, is_short=len(resources) == 1)
+
+
+def _describe_resource(call: Call, resource: Values) -> Values:
+    response = {"type": resource["type"], "name": resource["name"]}
+    try:
+        settings = {each["name"]: each for each in _settings_of(call, resource)}
+    except Exception as error:
+        refusal = to_refusal(error)
+        return response | {"error": refusal.number, "message": refusal.detail}
+    if not call.fields["wants_help"]:
+        settings = {name: each | {"help": None} for name, each in settings.items()}
+    names = dict.fromkeys(resource["settings"] or settings)
+    return response | {"settings": [settings[name] for name in names if name in settings]}
 
 
 def _settings_of(call: Call, resource: Values) -> list[Values]:

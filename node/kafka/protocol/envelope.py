@@ -94,9 +94,13 @@ def encode_response(request: Request, values: Values) -> list[Buffer]:
     if message.key != API_VERSIONS:  # it has the old header: no version is agreed yet
         writer.tags()
     message.response.write(writer, values)
-    size = sum(map(len, writer.parts)) + _RESPONSE_HEAD.size - SIZE.size
-    writer.parts[0] = _RESPONSE_HEAD.pack(size, request.correlation)
+    writer.parts[0] = response_head(request, sum(map(len, writer.parts)))
     return writer.parts
+
+
+def response_head(request: Request, body_bytes: int) -> bytes:
+    """Encode a response's size and correlation id, given the number of bytes that follow."""
+    return _RESPONSE_HEAD.pack(body_bytes + _RESPONSE_HEAD.size - SIZE.size, request.correlation)
 
 
 def encode_request(message: Message, version: int, client: str, fields: Values) -> list[Buffer]:

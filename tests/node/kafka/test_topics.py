@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -15,6 +14,7 @@ from cute_logger.node.kafka.handlers.settings import to_stream_config
 from cute_logger.node.kafka.partitions import NO_ID
 from cute_logger.node.kafka.protocol.errors import Refusal, controller_refusal_of
 from cute_logger.replication.errors import NoLeader
+from cute_logger.replication.runtime.steps import next_step
 from support.kafka import KafkaEnd, kafka, one
 
 INVALID_CONFIG, NOT_CONTROLLER, UNKNOWN_TOPIC_ID = 40, 41, 100
@@ -147,12 +147,12 @@ async def test_listing_omits_a_topic_that_is_deleted_between_its_steps(
     await asyncio.gather(*map(node.create, "abcd"))
     topics, writes = node.server.broker.topics, node.replica.writes
 
-    async def between_steps(_: float) -> None:
-        monkeypatch.setattr(cluster, "_TOPICS_PER_STEP", 1000)
+    async def between_steps() -> None:
+        monkeypatch.setattr("cute_logger.replication.runtime.steps.next_step", next_step)
         await asyncio.gather(*(writes.delete_stream(name, timeout_s=60) for name in "cd"))
         await node.create("d")
 
-    monkeypatch.setattr(cluster, "asyncio", SimpleNamespace(sleep=between_steps))
+    monkeypatch.setattr("cute_logger.replication.runtime.steps.next_step", between_steps)
     monkeypatch.setattr(cluster, "_TOPICS_PER_STEP", 2)
     async with kafka(node.config.http) as end:
         found = await end.ask("Metadata", topics=None, may_create=False, wants_operations=False)

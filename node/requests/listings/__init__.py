@@ -1,0 +1,1 @@
+"""Responses whose size follows the state: made in steps, kept compressed, and sent in pieces."""
