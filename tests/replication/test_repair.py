@@ -332,8 +332,8 @@ async def test_every_reader_has_a_deleted_segment_repaired(
     for _ in ("closed", "open"):
         paths[0].unlink()
         assert await node.backups.segment(stream_id, SegmentName(0), 0, 1 << 20) == right[0]
-    paths[1].unlink()
-    middle = int(paths[1].stem) + 20
+    paths[2].unlink()
+    middle = int(paths[2].stem) + 20
     assert (await node.reads.record_at("s", middle)).value == VALUES[middle]
     for path in paths[4].parent.glob(f"{paths[4].stem}.*"):
         path.unlink()
