@@ -25,7 +25,11 @@ from cute_logger.replication.api.reads import Reads
 from cute_logger.replication.errors import OffsetTrimmed, UnknownStream
 from cute_logger.replication.state.stream import Stream
 from cute_logger.replication.streams.global_order.merge import Merge, Part
-from cute_logger.replication.streams.global_order.order import LogGap, RecordsRemoved
+from cute_logger.replication.streams.global_order.order import (
+    LogGap,
+    RecordsRemoved,
+    appended_after,
+)
 from cute_logger.replication.streams.global_order.positions import GlobalPosition
 from cute_logger.replication.streams.global_order.selections import Selection
 from cute_logger.replication.streams.search.filter import NO_FILTER
@@ -111,15 +115,17 @@ class LogPage:
         return (record for piece in self.pieces for record in piece.records)
 
 
-def readable_streams(context: Context, caller: Caller, query: LogQuery) -> Selection:
+async def readable_streams(context: Context, caller: Caller, query: LogQuery) -> Selection:
     """Return the matching streams that the caller may read. Raises NotReady."""
     reads, patterns = context.live_replica().reads, query.patterns
     reads.check_synced()
     if caller.may("admin"):
-        return reads.order.select(patterns)
+        return await reads.order.prepare(patterns)
     token = caller.token
     rights = None if token is None else (token.role, *token.streams)
-    return reads.order.select(patterns, (rights, lambda name: caller.may("read", stream=name)))
+    return await reads.order.prepare(
+        patterns, (rights, lambda name: caller.may("read", stream=name))
+    )
 
 
 async def resolve_range(context: Context, caller: Caller, query: LogQuery) -> Range:
@@ -145,9 +151,8 @@ async def _index_before_time(
     ms = parse_time_ms(name, moment)
     reads, share = context.live_replica().reads, CpuShare()
     last = reads.order.applied_index
-    streams = await reads.order.streams_since(
-        readable_streams(context, caller, query).appended_after(0), ms
-    )
+    selection = await readable_streams(context, caller, query)
+    streams = await reads.order.streams_since(await appended_after(selection, 0), ms)
     for stream in sorted(streams, key=attrgetter("first_index")):
         if stream.first_index > last:
             break
@@ -177,15 +182,13 @@ async def read_log_page(
     The caller releases the page's `budget`. Raises Problem, NotReady, Unreadable.
     """
     while True:
-        streams = readable_streams(context, caller, query)
+        streams = await readable_streams(context, caller, query)
         budget = PageBudget(context)
         if query.filter != NO_FILTER:
             budget = ScanBudget(context, caller, query.filter)
         page = LogPage(context.live_replica().reads.order.applied_index, len(streams), budget)
         try:
-            await _PageBuilder(context, query, page, as_bodies).run(
-                streams.appended_after(wanted.after), wanted
-            )
+            await _PageBuilder(context, query, page, as_bodies).run(streams, wanted)
             return page
         except BaseException as error:
             budget.release()
@@ -239,7 +242,7 @@ class _PageBuilder:
         self._began, self._is_late = 0.0, False
         self._worked_us = 0
 
-    async def run(self, streams: Sequence[Stream], wanted: Range) -> None:
+    async def run(self, streams: Selection, wanted: Range) -> None:
         page, order, is_down = self._page, self._context.live_replica().reads.order, self._is_down
         after, until = wanted.after, min(wanted.until, page.applied_index)
         page.next = after
@@ -255,7 +258,7 @@ class _PageBuilder:
                 max(GlobalPosition(after + 1), wanted.within or GlobalPosition(0)),
                 until,
             )
-        size = self._expected_bytes(streams)
+        size = self._expected_bytes(streams.appended_after(after, _SAMPLED_STREAMS))
         merge = await order.merge(streams, position, last, bytes_max=size, is_down=is_down)
         if (times := self._query.filter.times) is not None:
             skip = self._context.live_replica().reads.searches.time_skip(times, self._scan)
@@ -273,7 +276,6 @@ class _PageBuilder:
         """Estimate the bytes to read for a full page, from the streams' average record size."""
         if self._scan is not None:
             return self._query.max_bytes
-        streams = streams[:_SAMPLED_STREAMS]
         size = sum([each.size_bytes for each in streams])
         count = sum([each.next_offset - each.log_start_offset for each in streams])
         return min(self._query.max_bytes, self._query.limit * size // max(1, count))

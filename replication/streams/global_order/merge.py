@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
-from heapq import heapify, heappop, heapreplace
-from typing import Final, TypeAlias
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from heapq import heappop, heappush, heapreplace
+from typing import Final, NamedTuple, TypeAlias
 
 import msgspec
 
 from cute_logger.common.units import KiB, MiB
 from cute_logger.storage.batches.batch import Batch
 
+from ...runtime.steps import next_step
 from ...state.batch_cache import from_offset
 from ...state.stream import Stream
 from .positions import StreamOffset
@@ -18,6 +19,8 @@ from .positions import StreamOffset
 HELD_BYTES_MAX: Final = 12 * MiB
 """Maximum bytes of buffered batches; beyond that they are dropped, and read again later."""
 PIECE_BYTES_MAX: Final = 256 * KiB
+STEP_STREAMS: Final = 500
+"""Number of streams that a read visits between two pauses."""
 
 Read: TypeAlias = Callable[[Stream, int, int], Awaitable[list[Batch]]]
 """Reads about the given number of bytes of a stream from an offset; at least one batch."""
@@ -66,23 +69,35 @@ class _Source:
         self.held_bytes = 0
 
 
+class Remainder(NamedTuple):
+    """The streams of a merge at the end of a page. Readers share it, so it is never changed."""
+
+    unreached: list[tuple[_Key, Stream]]
+    """Heap of the streams that the merge has not read."""
+    spots: dict[int, StreamOffset]
+    """Offsets of those streams, by stream id."""
+    reached: list[Stream]
+    """The streams that were read, which the next merge must add again."""
+
+
 class Merge:
     """A lazy merge of streams in global order: a stream is read only when it may be next.
 
-    Entries applied after the merge began are excluded.
+    Entries applied after the merge began are excluded. Records that are removed before the merge
+    reaches their stream are skipped, like those that were removed before it began.
     """
 
     def __init__(
         self,
-        spots: Sequence[tuple[Stream, StreamOffset]],
         last_index: int,
         read: Read,
+        is_deleted: Callable[[Stream], bool],
         cached: Mapping[int, list[Batch]],
         *,
         piece_bytes: int,
         is_down: bool,
     ) -> None:
-        """Merge from each stream's offset in `spots` up to Raft index `last_index`.
+        """Create an empty merge up to Raft index `last_index`; `add` streams, then `begin`.
 
         `piece_bytes` is the size of the first read of each stream.
 
@@ -95,37 +110,82 @@ class Merge:
         self.skip: Skip | None = None
         """Consulted before each read, if the caller sets it."""
         self.has_skipped = False
-        """True once records were skipped; `spots` is then true for no other reader."""
+        """True once records were skipped; the offsets are then true for no other reader."""
+        self.last_index = last_index
+        self.selection_id = 0
+        """`Selection.id` of the streams; `GlobalOrder` sets it."""
         self._read = read
+        self._is_deleted = is_deleted
+        self._cached = cached
         self._sign = -1 if is_down else 1
         self._last = self._sign * last_index
         self._piece_bytes = piece_bytes
-        self._spots = {stream.id: spot for stream, spot in spots}
         self._sources: dict[int, _Source] = {}
         """The streams that the merge has reached, by id; a page reaches few of many."""
-        self._heap: list[tuple[_Key, Stream]] = [
-            ((-below if is_down else above, _FIRST, stream.id), stream)
-            for stream, (offset, below, above) in spots
-            if (offset > stream.log_start_offset if is_down else offset < stream.next_offset)
-        ]
-        if cached:
-            self._restore_cached(cached)
-        heapify(self._heap)
+        self._heap: list[tuple[_Key, Stream]] = []
+        """The reached streams that have more records, and the first of `_unreached`."""
+        self._unreached: list[tuple[_Key, Stream]] = []
+        self._unreached_spots: dict[int, StreamOffset] = {}
+        self._ended_spots: dict[int, StreamOffset] = {}
+        """Offsets of the streams that had no further record when they were added."""
 
-    def _open(self, stream: Stream) -> _Source:
-        source = _Source(stream, self._spots[stream.id].offset, self._piece_bytes)
-        self._sources[stream.id] = source
+    def resume(self, remainder: Remainder) -> None:
+        """Take over the streams that the previous page did not reach; call it before `add`."""
+        self._unreached = remainder.unreached.copy()
+        self._unreached_spots = remainder.spots.copy()
+
+    def add(self, spots: Iterable[tuple[Stream, StreamOffset]]) -> None:
+        """Add streams, each to be read from its offset."""
+        is_down = self._sign < 0
+        for stream, spot in spots:
+            offset, below, above = spot
+            offset = max(offset, stream.log_start_offset)
+            has_more = offset > stream.log_start_offset if is_down else offset < stream.next_offset
+            if not has_more:
+                self._ended_spots[stream.id] = spot
+            elif stream.id not in self._cached or not self._restore_cached(stream, offset):
+                self._unreached_spots[stream.id] = spot
+                key = -below if is_down else above, _FIRST, stream.id
+                heappush(self._unreached, (key, stream))
+
+    def begin(self) -> None:
+        """End the adding of streams."""
+        self._push_next_unreached()
+
+    def remainder(self) -> Remainder | None:
+        """Return the state for `resume` once the page has ended; None if there are few streams."""
+        if len(self._unreached) < STEP_STREAMS:
+            return None
+        reached = [source.stream for source in self._sources.values()]
+        return Remainder(self._unreached, self._unreached_spots, reached)
+
+    def _push_next_unreached(self) -> None:
+        if self._unreached:
+            heappush(self._heap, self._unreached[0])
+
+    def _reach_next(self) -> _Source:
+        """Open the first unreached stream, which is also the first in the heap."""
+        _, stream = heappop(self._unreached)
+        self._push_next_unreached()
+        offset = max(self._unreached_spots.pop(stream.id).offset, stream.log_start_offset)
+        if self._is_deleted(stream):
+            offset = stream.next_offset if self._sign > 0 else stream.log_start_offset
+        source = self._sources[stream.id] = _Source(stream, offset, self._piece_bytes)
         return source
 
-    def _restore_cached(self, cached: Mapping[int, list[Batch]]) -> None:
-        """Give the streams the batches that the previous page read ahead, and their true keys."""
-        for at, (_, stream) in enumerate(self._heap):
-            if batches := cached.get(stream.id):
-                source = self._open(stream)
-                if batches[0].base_offset <= source.offset < batches[-1].next_offset:
-                    self._buffer_batches(source, batches)
-                if (head := source.head) is not None:
-                    self._heap[at] = (head.index, head.number, stream.id), stream
+    def _restore_cached(self, stream: Stream, offset: int) -> bool:
+        """Open a stream with the batches that the previous page read ahead, if they fit."""
+        batches = self._cached[stream.id]
+        if not batches[0].base_offset <= offset < batches[-1].next_offset:
+            return False
+        source = _Source(stream, offset, self._piece_bytes)
+        self._buffer_batches(source, batches)
+        if (head := source.head) is None:
+            self._release(source)
+            return False
+        self._sources[stream.id] = source
+        heappush(self._heap, ((head.index, head.number, stream.id), stream))
+        return True
 
     @property
     def next_index(self) -> int | None:
@@ -138,7 +198,14 @@ class Merge:
         heap = self._heap
         while heap and heap[0][0][0] <= self._last:
             stream = heap[0][1]
-            source = self._sources.get(stream.id) or self._open(stream)
+            source = self._sources.get(stream.id)
+            if source is None:
+                if (len(self._sources) + 1) % STEP_STREAMS == 0:
+                    await next_step()
+                source = self._reach_next()
+                if not self._has_more(source):
+                    heappop(heap)
+                    continue
             part = source.head
             if part is None:
                 await self._fill_buffer(source)
@@ -159,7 +226,8 @@ class Merge:
 
         All parts of that entry must have been taken, and parts of at most one later entry.
         """
-        sign, found, sources = self._sign, self._spots.copy(), self._sources
+        sign, sources = self._sign, self._sources
+        found = self._unreached_spots | self._ended_spots
         coming = {stream.id: sign * key[0] for key, stream in self._heap if stream.id in sources}
         for source in sources.values():
             offset, ahead = source.offset, coming.get(source.stream.id, index + sign)

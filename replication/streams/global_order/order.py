@@ -7,7 +7,7 @@ import contextlib
 from collections import OrderedDict
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from functools import partial
-from typing import Final, Literal, NamedTuple, Protocol, TypeVar
+from typing import Final, Literal, NamedTuple, Protocol, TypeAlias, TypeVar
 
 from cute_logger.common.units import KiB, MiB
 from cute_logger.storage.batches.batch import Batch
@@ -18,17 +18,20 @@ from cute_logger.storage.segments.time_search import SearchBudget, SearchPaused
 from ... import levels
 from ...errors import OffsetTrimmed
 from ...model.patterns import Patterns
+from ...runtime.steps import next_step
 from ...state.global_order.removals import Removal
 from ...state.level_checks import check_level
 from ...state.machine import StateMachine
 from ...state.stream import Stream, identity_of
 from ..disk.stream_files import StreamFiles, search_budget
-from .merge import HELD_BYTES_MAX, PIECE_BYTES_MAX, Merge
+from .merge import HELD_BYTES_MAX, PIECE_BYTES_MAX, STEP_STREAMS, Merge, Remainder
 from .positions import GlobalPosition, OffsetBounds, StreamOffset, narrow_bounds, offset_bounds
 from .selections import Selection, Selections
 
 T = TypeVar("T")
 K = TypeVar("K")
+Rights: TypeAlias = tuple[Hashable, Callable[[str], bool]]
+"""A predicate on the names of streams, preceded by a key that identifies it."""
 
 REMEMBERED: Final = 64
 """Capacity of each LRU cache: offsets by global position, and read-ahead."""
@@ -38,6 +41,9 @@ _AHEAD_PAGES: Final = 5
 """Pages to read ahead for a sequential reader: each file read costs a thread switch."""
 _AHEAD_BYTES_MAX: Final = 24 * MiB
 """Maximum bytes of read-ahead, for all readers together."""
+_LARGE_STREAMS: Final = 5_000
+_LARGE_MERGES_MAX: Final = 4
+"""Maximum number of merges that add `_LARGE_STREAMS` or more at a time; each takes megabytes."""
 _SEEKS_AT_A_TIME: Final = 100
 """Streams searched per job on the streams thread, which can write nothing meanwhile."""
 
@@ -78,6 +84,28 @@ class _ReadAhead(NamedTuple):
     """`BatchCache.swaps` before the read: records compacted away since must not be served."""
 
 
+class _PageEnd(NamedTuple):
+    """The state of a merge at the end of a page, cached for the next one."""
+
+    spots: dict[int, StreamOffset]
+    """Each stream's offset, by stream id; valid for any reader."""
+    remainder: Remainder | None
+    selection_id: int
+    last_index: int
+    is_down: bool
+
+    def remainder_for(
+        self, selection: Selection, last_index: int, *, is_down: bool
+    ) -> Remainder | None:
+        """Return the remainder, if a merge of `selection` up to `last_index` can resume it."""
+        is_same_read = self.selection_id == selection.id and self.is_down == is_down
+        needs_older_streams = is_down and last_index < self.last_index
+        return self.remainder if is_same_read and not needs_older_streams else None
+
+
+_NO_PAGE: Final = _PageEnd({}, None, 0, 0, is_down=False)
+
+
 class GlobalOrder:
     """Serves reads of the global order from this node's state and files.
 
@@ -90,8 +118,8 @@ class GlobalOrder:
         self._reader = reader
         self._machine: StateMachine
         self._files: StreamFiles
-        self._spots: OrderedDict[GlobalPosition, dict[int, StreamOffset]] = OrderedDict()
-        """Each stream's offset, by stream id, for the global positions where pages ended."""
+        self._spots: OrderedDict[GlobalPosition, _PageEnd] = OrderedDict()
+        self._large_merges = asyncio.Semaphore(_LARGE_MERGES_MAX)
         self._ahead: OrderedDict[GlobalPosition, _ReadAhead] = OrderedDict()
         self._selections: Selections
         self._trimmed: dict[int, tuple[int, int]] = {}
@@ -105,6 +133,7 @@ class GlobalOrder:
         """Serve reads from `machine` and `files` from now on, and wake all waiting readers."""
         self._machine, self._files = machine, files
         self._selections = Selections(machine)
+        self._spots.clear()
         self._ahead.clear()
         self._wake(lambda _: True)
 
@@ -112,23 +141,24 @@ class GlobalOrder:
     def applied_index(self) -> int:
         return self._machine.applied_index
 
-    def select(
-        self, patterns: Patterns, rights: tuple[Hashable, Callable[[str], bool]] | None = None
-    ) -> Selection:
-        """Return the streams that match. Raises NotReady below feature level 6.
+    def select(self, patterns: Patterns, rights: Rights | None = None) -> Selection:
+        """Return the streams that match and that `rights` allow.
 
-        `rights` restricts them: a predicate on names, preceded by a key that identifies it.
+        It visits all streams at once unless `prepare` has. Raises NotReady below feature level 6.
         """
         check_order_level(self._machine)
         self.is_used = True
-        if rights is None:
-            return self._selections.get(patterns.text, patterns.match, len(patterns.text))
-        key, allows = rights
-        return self._selections.get(
-            (patterns.text, key),
-            lambda name: patterns.match(name) and allows(name),
-            len(patterns.text),
-        )
+        key, match = _predicate(patterns, rights)
+        return self._selections.get(key, match, patterns.text)
+
+    async def prepare(self, patterns: Patterns, rights: Rights | None = None) -> Selection:
+        """Like `select`, but pause between steps if there is much to do."""
+        check_order_level(self._machine)
+        self.is_used = True
+        key, match = _predicate(patterns, rights)
+        if not self._selections.is_nearly_current(key, patterns.text):
+            await self._selections.prepare(key, match, patterns.text)
+        return self._selections.get(key, match, patterns.text)
 
     def streams(self, patterns: Patterns, after: int = 0) -> list[Stream]:
         """Return the matching streams that have had an append after the Raft entry `after`."""
@@ -173,44 +203,81 @@ class GlobalOrder:
 
     async def merge(
         self,
-        streams: Sequence[Stream],
+        selection: Selection,
         position: GlobalPosition,
         last_index: int,
         *,
         bytes_max: int,
         is_down: bool = False,
     ) -> Merge:
-        """Return a merge of `streams` from `position` to the applied Raft index `last_index`.
+        """Return a merge of `selection` from `position` to the applied Raft index `last_index`.
 
         The caller will consume about `bytes_max`. Both this method and the returned merge raise
         RecordsRemoved and Unreadable.
         """
-        known = self._spots.get(position, {})
-        newest = position.entry if is_down else last_index
-        wanted = [each for each in streams if each.first_index <= newest]
-        spots = [(each, known[each.id]) for each in wanted if each.id in known]
-        spots += await self._seek([each for each in wanted if each.id not in known], position)
-        for at, (stream, spot) in enumerate(spots):
-            if spot.offset < stream.log_start_offset:
-                spots[at] = stream, spot._replace(offset=stream.log_start_offset)
-        count = max(1, len(spots))
-        size = bytes_max // count + KiB
-        if known:
-            size = max(size, min(_AHEAD_PAGES * size, HELD_BYTES_MAX // count, PIECE_BYTES_MAX))
+        previous = self._spots.get(position, _NO_PAGE)
+        remainder = previous.remainder_for(selection, last_index, is_down=is_down)
+        if remainder is None:
+            after = (last_index if is_down else position.entry) - 1
+            streams = await appended_after(selection, after)
+        elif is_down or last_index <= previous.last_index:
+            streams = remainder.reached
+        else:
+            newer = await appended_after(selection, previous.last_index)
+            missing = [stream for stream in newer if stream.id not in remainder.spots]
+            streams = list(dict.fromkeys(remainder.reached + missing))
+        count = len(streams) + (len(remainder.spots) if remainder else 0)
+        size = _piece_bytes(bytes_max, max(1, count), reads_ahead=bool(previous.spots))
         swaps = self._machine.cache.swaps
         ahead = None if is_down else self._ahead.pop(position, None)
         cached = ahead.batches if ahead is not None and ahead.swaps == swaps else {}
-        merge = Merge(spots, last_index, self._read, cached, piece_bytes=size, is_down=is_down)
+        merge = Merge(
+            last_index, self._read, self._is_deleted, cached, piece_bytes=size, is_down=is_down
+        )
         merge.swaps = swaps
+        merge.selection_id = selection.id
+        if remainder is not None:
+            await next_step()
+            merge.resume(remainder)
+        newest = position.entry if is_down else last_index
+        if len(streams) < _LARGE_STREAMS:
+            await self._add_streams(merge, streams, position, newest, previous.spots)
+        else:
+            async with self._large_merges:
+                await self._add_streams(merge, streams, position, newest, previous.spots)
+        merge.begin()
         return merge
+
+    async def _add_streams(
+        self,
+        merge: Merge,
+        streams: Sequence[Stream],
+        position: GlobalPosition,
+        newest: int,
+        known: dict[int, StreamOffset],
+    ) -> None:
+        """Add those `streams` that began by Raft index `newest`, each at `position`."""
+        for first in range(0, len(streams), STEP_STREAMS):
+            if first:
+                await next_step()
+            wanted = [
+                stream
+                for stream in streams[first : first + STEP_STREAMS]
+                if stream.first_index <= newest and not self._is_deleted(stream)
+            ]
+            merge.add([(stream, known[stream.id]) for stream in wanted if stream.id in known])
+            if unknown := [stream for stream in wanted if stream.id not in known]:
+                merge.add(await self._seek(unknown, position))
 
     def remember(self, merge: Merge, index: int, *, is_down: bool = False) -> None:
         """Cache where a page ended, at Raft index `index`, so that the next one need not seek."""
         if merge.has_skipped:
             return
         position = GlobalPosition(index if is_down else index + 1)
-        _remember(self._spots, position, merge.stream_offsets(index))
-        while len(self._spots) > 2 and sum(map(len, self._spots.values())) > _SPOTS_MAX:
+        spots = merge.stream_offsets(index)
+        end = _PageEnd(spots, merge.remainder(), merge.selection_id, merge.last_index, is_down)
+        _remember(self._spots, position, end)
+        while len(self._spots) > 2 and self._count_spots() > _SPOTS_MAX:
             self._spots.popitem(last=False)
         if merge.held_bytes and not is_down:
             _remember(
@@ -220,6 +287,9 @@ class GlobalOrder:
             )
             while sum([each.size_bytes for each in self._ahead.values()]) > _AHEAD_BYTES_MAX:
                 self._ahead.popitem(last=False)
+
+    def _count_spots(self) -> int:
+        return sum([len(end.spots) for end in self._spots.values()])
 
     async def _seek(
         self, streams: Sequence[Stream], position: GlobalPosition
@@ -288,6 +358,19 @@ class GlobalOrder:
         if self._machine.streams.get(stream.name) is not stream:
             raise RecordsRemoved
 
+    def _is_deleted(self, stream: Stream) -> bool:
+        """Return whether the stream was deleted. Raises RecordsRemoved if it cannot be known.
+
+        A snapshot replaces all `Stream` objects, and the table is empty while it is installed.
+        """
+        streams = self._machine.streams
+        current = streams.get(stream.name)
+        if current is stream:
+            return False
+        if not streams or (current is not None and current.id == stream.id):
+            raise RecordsRemoved
+        return True
+
     # ---- gaps
 
     async def gaps(self, patterns: Patterns, after: int, until: int) -> list[LogGap]:
@@ -295,8 +378,8 @@ class GlobalOrder:
 
         Raises RecordsRemoved, Unreadable.
         """
-        machine = self._machine
-        removals = machine.removals
+        trims = await self._trims_after(patterns, after) if self._machine.removals.trims else []
+        removals = self._machine.removals
         found = [
             self._to_gap(each)
             for each in removals.deletions_after(after)
@@ -304,17 +387,32 @@ class GlobalOrder:
         ]
         if (old := removals.summarize_evicted(patterns, after, until)) is not None:
             found.append(LogGap(None, None, old.through, old.at, "forgotten"))
-        trims = [
-            (stream, trim, stream.log_start_offset)
-            for stream in (self.streams(patterns, after) if removals.trims else ())
-            if (trim := removals.trims.get(stream.id)) is not None
-            if trim.through > after and trim.since <= until
-        ]
-        for stream, trim, start in trims:
-            through = await self._trimmed_through(stream, trim, start)
-            if through > after:
-                found.append(self._to_gap(trim)._replace(through=through))
+        for count, trim in enumerate(trims, 1):
+            if trim.since <= until and patterns.match(trim.name):
+                gap = await self._gap_of_trim(trim)
+                if gap.through > after:
+                    found.append(gap)
+            if count % STEP_STREAMS == 0:
+                await next_step()
         return sorted(found, key=lambda gap: gap.through)
+
+    async def _trims_after(self, patterns: Patterns, after: int) -> list[Removal]:
+        """Return the trims that reach beyond entry `after`: at least those of matching streams."""
+        streams = (await self.prepare(patterns)).appended_after(after, STEP_STREAMS)
+        trims = self._machine.removals.trims
+        if len(streams) == STEP_STREAMS:  # a scan of the trims is faster than so many look-ups
+            return [trim for trim in trims.values() if trim.through > after]
+        found = [trims[stream.id] for stream in streams if stream.id in trims]
+        return [trim for trim in found if trim.through > after]
+
+    async def _gap_of_trim(self, trim: Removal) -> LogGap:
+        """Return the gap of a stream's newest trim, which is `trim` or has followed it."""
+        stream = self._machine.streams.get(trim.name)
+        if stream is None or stream.id != trim.stream_id:
+            return self._to_gap(trim)  # deleted since, with the rest of that segment
+        newest = self._machine.removals.trims[stream.id]
+        through = await self._trimmed_through(stream, newest, stream.log_start_offset)
+        return self._to_gap(newest)._replace(through=through)
 
     def emptied(self, patterns: Patterns, until: int) -> Iterator[str]:
         """Yield the matching streams that had records up to entry `until`, and were deleted once
@@ -352,7 +450,7 @@ class GlobalOrder:
 
     async def wait(self, patterns: Patterns, after: int, timeout_s: float) -> None:
         """Wait up to `timeout_s` until a matching stream has had records after entry `after`."""
-        if self.select(patterns).appended_index > after:
+        if (await self.prepare(patterns)).appended_index > after:
             return
         if any(patterns.match(each.name) for each in self._machine.removals.deletions_after(after)):
             return
@@ -380,6 +478,30 @@ class GlobalOrder:
                 for waiter in waiters:
                     if not waiter.done():
                         waiter.set_result(None)
+
+
+async def appended_after(selection: Selection, after: int) -> list[Stream]:
+    """Like `Selection.appended_after`, but list many streams in a step of their own."""
+    streams = selection.appended_after(after, STEP_STREAMS)
+    if len(streams) < STEP_STREAMS:
+        return streams
+    await next_step()
+    return selection.appended_after(after)
+
+
+def _predicate(patterns: Patterns, rights: Rights | None) -> Rights:
+    if rights is None:
+        return patterns.text, patterns.match
+    key, allows = rights
+    return (patterns.text, key), lambda name: patterns.match(name) and allows(name)
+
+
+def _piece_bytes(bytes_max: int, count: int, *, reads_ahead: bool) -> int:
+    """Return the size of the first read of each of `count` streams, for a page of `bytes_max`."""
+    size = bytes_max // count + KiB
+    if not reads_ahead:
+        return size
+    return max(size, min(_AHEAD_PAGES * size, HELD_BYTES_MAX // count, PIECE_BYTES_MAX))
 
 
 def check_order_level(machine: StateMachine) -> None:

@@ -79,11 +79,9 @@ async def with_resumed_time(request: Request, query: LogQuery) -> LogQuery:
         return query
     order, start = request.context.live_replica().reads.order, GlobalPosition(query.after + 1)
     while True:
-        streams = readable_streams(request.context, request.caller, query)
+        streams = await readable_streams(request.context, request.caller, query)
         with suppress(RecordsRemoved):
-            merge = await order.merge(
-                streams.appended_after(query.after), start, order.applied_index, bytes_max=1
-            )
+            merge = await order.merge(streams, start, order.applied_index, bytes_max=1)
             missed = await merge.take()
             from_time = resumed_from_time(request, missed.batch.timestamp if missed else None)
             return msgspec.structs.replace(query, from_time=from_time)

@@ -30,6 +30,8 @@ from cute_logger.node.requests.reads.log_pages import (
 from cute_logger.node.requests.reads.log_query import LogQuery
 from cute_logger.replication.api.decoder import INLINE_WEIGHT, headers_weight
 from cute_logger.replication.errors import NotReady
+from cute_logger.replication.runtime.steps import in_steps
+from cute_logger.replication.streams.global_order.order import appended_after
 
 from ...bodies import JSON, MSGPACK
 from ...request import Request, long_poll, wait_for_consistency
@@ -40,6 +42,7 @@ from .events import follow_log, with_last_event_id, with_resumed_time
 from .forms import LOG, LogGap, LogPage, encode_log_page, packed_records, text_records
 
 _EMPTIED_MAX = 16
+_STEP_STREAMS = 5_000
 
 
 async def read_log(request: Request, query: LogQuery) -> web.StreamResponse:
@@ -72,7 +75,7 @@ async def read_log(request: Request, query: LogQuery) -> web.StreamResponse:
         described = _page_metadata(request, page, wanted)
         described.shared_index = UNSET if shared is None else shared
         if not query.after:
-            described.trimmed = _trimmed_streams(request, query, wanted) or UNSET
+            described.trimmed = await _trimmed_streams(request, query, wanted) or UNSET
             described.emptied = _emptied_streams(request, query, wanted) or UNSET
         check_lag(query, described.lag_ms)
         # Delivered here, so that its bytes count against the budget until they are sent.
@@ -90,11 +93,16 @@ async def read_log(request: Request, query: LogQuery) -> web.StreamResponse:
     return response
 
 
-def _trimmed_streams(request: Request, query: LogQuery, wanted: Range) -> dict[str, int]:
-    streams = readable_streams(request.context, request.caller, query).appended_after(0)
-    found = [each for each in streams if each.log_start_offset and each.first_index <= wanted.until]
-    found.sort(key=lambda each: each.has_retention)
-    return {each.name: each.log_start_offset for each in found}
+async def _trimmed_streams(request: Request, query: LogQuery, wanted: Range) -> dict[str, int]:
+    selection = await readable_streams(request.context, request.caller, query)
+    by_request: dict[str, int] = {}
+    by_retention: dict[str, int] = {}
+    async for streams in in_steps(await appended_after(selection, 0), _STEP_STREAMS):
+        for stream in streams:
+            if stream.log_start_offset and stream.first_index <= wanted.until:
+                found = by_retention if stream.has_retention else by_request
+                found[stream.name] = stream.log_start_offset
+    return by_request | by_retention
 
 
 def _emptied_streams(request: Request, query: LogQuery, wanted: Range) -> list[str]:
@@ -113,7 +121,7 @@ async def _catch_up(request: Request, query: LogQuery) -> None:
         with long_poll(request):
             await wait_for_index(context, seen)
     try:
-        readable_streams(context, request.caller, query)
+        await readable_streams(context, request.caller, query)
     except NotReady:
         await catch_up_before_refusing(context)  # the feature level may have just been raised
     if reads.order.applied_index < (query.until_index or 0):

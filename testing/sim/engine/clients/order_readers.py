@@ -73,7 +73,7 @@ class OrderReader:
             else (GlobalPosition(after + 1), until)
         )
         size = self._rng.choice((1, 2_000, 50_000))
-        streams = order.streams(self._patterns, after)
+        streams = order.select(self._patterns)
         merge = await order.merge(streams, position, last, bytes_max=size, is_down=is_down)
         found: list[OrderedRecord] = []
         while (part := await merge.take()) is not None:
