@@ -10,9 +10,10 @@ results of verifications are recorded in the same way.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Iterator
+from collections.abc import AsyncGenerator, Generator, Iterator
 from contextlib import suppress
 from functools import partial
+from typing import TypeVar
 
 from ...storage.errors import Damaged
 from ...storage.filesystem import File, FileSystem
@@ -23,7 +24,9 @@ from ..errors import NotReady, UnknownStream
 from ..levels import NEWEST_LEVEL
 from ..model.raft_entries import RaftEntries, entry_digest
 from ..model.types import Receipt, StreamConfig
+from ..runtime.runtime import WorkerThread, raise_if_failed, take_step
 from ..state.envelope import RELEASED_LEVEL, level_to_show, wrap
+from ..streams.disk.holds import read_segment_names
 from ..streams.snapshots.source import DamagedRead, OutdatedRead
 from .batch_reads import REPAIR_S, BatchReads
 from .writes import Writes
@@ -42,6 +45,8 @@ _VERIFICATIONS: StreamConfig = {"retention.records": 1000, "segment.bytes": 64 <
 _REPORTS_KEPT_MS = 7 * 86_400_000
 PIECE_BYTES = 1 << 20
 _RECHECK_S = 0.02
+
+T = TypeVar("T")
 
 
 class Backups(BatchReads):
@@ -62,8 +67,8 @@ class Backups(BatchReads):
         is_wrapped = self._misreads_cluster(command_level)
         try:
             if hold is None:
-                file = await self.run(partial(self._open_checkpoint, is_checked=is_wrapped))
-            elif (pinned := await self.run(partial(self._files.held.begin, hold))) is not None:
+                file = await self._run_steps(self._open_checkpoint(is_checked=is_wrapped))
+            elif (pinned := await self._run_steps(self._files.held.begin(hold))) is not None:
                 file = pinned.file
             else:
                 raise NotReady("this node has no checkpoint yet")
@@ -72,6 +77,17 @@ class Backups(BatchReads):
             raise NotReady(f"the checkpoint is damaged: {damage}", reason="damaged") from None
         pieces = _wrapped(file, level_to_show(self._machine)) if is_wrapped else _as_stored(file)
         return self._read_pieces(file, pieces, hold)
+
+    async def _run_steps(self, steps: Generator[None, None, T]) -> T:
+        """Like `run`, for a generator: other jobs run wherever it yields."""
+        outcome = None
+        try:
+            while outcome is None:
+                outcome = await self.run(partial(take_step, steps))
+        finally:
+            if outcome is None:  # cancelled: removals must not wait for an unfinished hold
+                self._engine.runtime.run(WorkerThread.STREAMS, steps.close, raise_if_failed)
+        return outcome.result()
 
     def _misreads_cluster(self, command_level: int) -> bool:
         """Return whether a backup command takes this cluster's newer data for damage."""
@@ -93,13 +109,17 @@ class Backups(BatchReads):
         except TimeoutError:
             raise NotReady("timed out writing a checkpoint") from None
 
-    def _open_checkpoint(self, *, is_checked: bool) -> File:
+    def _open_checkpoint(self, *, is_checked: bool) -> Generator[None, None, File]:
         """Open the checkpoint. With `is_checked`, first read it whole, which may raise Damaged."""
         path = checkpoint.path_in(self._engine.recovered.folder.path)
-        if is_checked:
-            for _ in checkpoint.read_lazily(self._disk, path):
-                pass
-        return self._disk.open(path)
+        file = self._disk.open(path)
+        try:
+            if is_checked:
+                yield from read_segment_names(file, path)
+        except BaseException:
+            file.close()
+            raise
+        return file
 
     async def _read_pieces(
         self, file: File, pieces: Iterator[bytes], hold: str | None

@@ -12,7 +12,7 @@ import enum
 import secrets
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Generator
 from concurrent.futures import Future
 from functools import partial
 from queue import SimpleQueue
@@ -211,6 +211,20 @@ def raise_if_failed(done: Future[Any]) -> None:
     done.result()
 
 
+def take_step(steps: Generator[None, None, T]) -> Future[T] | None:
+    """Run a generator until it yields; once it has ended, return its result or its exception."""
+    outcome = FinishedFuture()
+    try:
+        next(steps)
+    except StopIteration as end:
+        outcome.set_result(end.value)
+    except Exception as error:
+        outcome.set_exception(error)
+    else:
+        return None
+    return outcome
+
+
 class Jobs:
     """Jobs and timers of one engine: an exception in their callbacks ends the node."""
 
@@ -227,6 +241,22 @@ class Jobs:
     ) -> None:
         """Run `job` on the worker thread, then `done` on the loop."""
         self._runtime.run(thread, job, partial(self._guard, done))
+
+    def run_steps(
+        self,
+        thread: WorkerThread,
+        steps: Generator[None, None, T],
+        done: Callable[[Future[T]], None],
+    ) -> None:
+        """Like `run`, for a generator: other jobs of the thread run wherever it yields."""
+
+        def on_step_done(step: Future[Future[T] | None]) -> None:
+            if (outcome := step.result()) is None:
+                self.run_steps(thread, steps, done)
+            else:
+                done(outcome)
+
+        self.run(thread, partial(take_step, steps), on_step_done)
 
     def call_at(self, when: float, step: Callable[[], None]) -> None:
         """Call `step` on the event loop at the `clock.now` time `when`, or slightly later."""

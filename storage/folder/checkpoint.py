@@ -30,6 +30,8 @@ _LENGTH = struct.Struct("<Q")
 _COUNT = struct.Struct("<I")
 _TRAILER_LENGTH = 2**64 - 1
 _WRITE_BYTES = 256 * 1024
+STEP_BYTES = 8 * 1024 * 1024
+"""Number of bytes that one step of `save_in_steps` writes and syncs."""
 
 Pieces: TypeAlias = list[bytes]
 """A section whose bytes are joined only when it is written."""
@@ -90,8 +92,21 @@ def save(files: FileSystem, folder: str, sections: Iterable[bytes | Pieces]) -> 
     written one by one, a list's in larger pieces. Raises OSError; either checkpoint may be the
     valid one then.
     """
+    for _ in save_in_steps(files, folder, sections):
+        pass
+
+
+def save_in_steps(
+    files: FileSystem, folder: str, sections: Iterable[bytes | Pieces]
+) -> Iterator[None]:
+    """Like `save`, but yield after every `STEP_BYTES`; only the last step replaces the file."""
     with replace_atomically(files, path_in(folder)) as file:
-        _write(file, sections)
+        synced = 0
+        for written in _write(file, sections):
+            if written - synced >= STEP_BYTES:
+                file.sync()  # or the last step would wait for all of the file
+                synced = written
+                yield
 
 
 def load(files: FileSystem, folder: str) -> list[bytes] | None:
@@ -177,7 +192,8 @@ def check_next(files: FileSystem, path: str, at: SectionCursor) -> SectionCursor
     return found[1] if found is not None else None
 
 
-def _write(file: File, sections: Iterable[bytes | Pieces]) -> None:
+def _write(file: File, sections: Iterable[bytes | Pieces]) -> Iterator[int]:
+    """Write the file, yielding its size between writes."""
     file.write_at(0, [_MAGIC])
     waiting, position = bytearray(), len(_MAGIC)
     waiting_max = _WRITE_BYTES if isinstance(sections, list) else 0
@@ -188,6 +204,7 @@ def _write(file: File, sections: Iterable[bytes | Pieces]) -> None:
         else:
             file.write_at(position, [waiting, body])
             waiting, position = bytearray(), position + len(waiting) + len(body)
+            yield position
     if waiting:
         file.write_at(position, [waiting])
 

@@ -8,6 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from cute_logger.replication.engine.recovery import recover
+from cute_logger.replication.runtime.runtime import take_step
 from cute_logger.replication.state.commands import (
     Command,
     CreateStream,
@@ -15,7 +16,10 @@ from cute_logger.replication.state.commands import (
     TrimStream,
     encode_commands,
 )
-from cute_logger.replication.streams.disk import checkpoints, stream_files
+from cute_logger.replication.state.sections import decode_meta
+from cute_logger.replication.streams.disk import checkpoints, holds, stream_files
+from cute_logger.storage.folder import checkpoint
+from cute_logger.storage.segments.names import store_names
 from support.applied import Applied
 from support.in_turn import InTurn
 from support.installs import CONFIG, grown, persistence_of
@@ -41,6 +45,22 @@ class Node:
 
     def append(self) -> None:
         self.apply(replace(BATCH, stream=name) for name in self.names)
+
+    def checkpoint(self) -> None:
+        self.persistence.start_checkpoint()
+        while self.runtime.run_job():
+            pass
+
+    def add_long_stream(self) -> None:
+        """Create the stream `long` with 60 segments, and take a checkpoint."""
+        self.apply([CreateStream("long", {"segment.bytes": 1}, 1)])
+        for _ in range(60):
+            self.apply([replace(BATCH, stream="long")])
+        self.checkpoint()
+
+    def count_segments(self) -> int:
+        folders = (f"/data/streams/{name}" for name in self.disk.listdir("/data/streams"))
+        return sum(len(store_names(self.disk.listdir(folder))) for folder in folders)
 
     def after_power_loss(self) -> dict[str, list[int]]:
         """Return the offsets in each stream's files."""
@@ -131,3 +151,69 @@ def test_failed_fsync_ends_a_checkpoint_with_its_error() -> None:
         node.node.stream_files.sync()
     assert not node.disk.exists("/data/checkpoint.tmp")
     assert node.persistence.covered_index == 0
+
+
+@pytest.mark.parametrize("is_interrupted", [False, True])
+@pytest.mark.parametrize(
+    ("removal", "left"),
+    [(DeleteStream("long", 1), {}), (TrimStream("long", 59, 1), {"long": [59]})],
+)
+def test_many_segments_of_one_stream_are_removed_in_steps(
+    removal: Command, left: dict[str, list[int]], is_interrupted: bool
+) -> None:
+    node = Node(1)
+    node.add_long_stream()
+    node.apply([removal])
+    node.persistence.start_checkpoint()
+    before = 61
+    while node.runtime.run_job():
+        count = node.count_segments()
+        assert before - count <= (0 if node.persistence.is_fetching else 12)
+        node.persistence.is_fetching = is_interrupted and count < 40
+        before = count
+    if is_interrupted:
+        node.persistence.is_fetching = False
+        node.checkpoint()
+    assert node.count_segments() == 1 + len(left)
+    assert node.after_power_loss() == {"s0": [0]} | left
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True])
+def test_removals_wait_for_a_hold_that_is_reading_the_previous_checkpoint(
+    is_cancelled: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(holds, "STEP_ROWS", 2)
+    node = Node(5)
+    node.add_long_stream()
+    index = node.machine.applied_index
+    steps = node.node.stream_files.held.begin("backup")
+    assert take_step(steps) is None
+    node.apply([DeleteStream("long", 1)])
+    node.persistence.start_checkpoint()
+    for _ in range(50):
+        node.runtime.run_job()
+    assert node.persistence.covered_index > index
+    if is_cancelled:
+        steps.close()
+    else:
+        while (outcome := take_step(steps)) is None:
+            pass
+        pinned = outcome.result()
+        assert decode_meta(checkpoint.sections_of(pinned.file, "")).applied_index == index
+    while node.runtime.run_job():
+        pass
+    assert node.count_segments() == (5 if is_cancelled else 65)
+
+
+def test_power_loss_between_the_steps_of_a_save_leaves_the_previous_checkpoint(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(checkpoint, "STEP_BYTES", 100)
+    monkeypatch.setattr(checkpoint, "_WRITE_BYTES", 100)
+    node = Node(5)
+    node.checkpoint()
+    node.append()
+    node.persistence.start_checkpoint()
+    while not node.disk.exists("/data/checkpoint.tmp"):
+        assert node.runtime.run_job()
+    assert node.after_power_loss() == {name: [0] for name in node.names}

@@ -127,13 +127,13 @@ async def test_checkpoint_without_disk_space_is_retried(
 ) -> None:
     cluster = await make_cluster(1, limits=Limits(checkpoint_bytes=1 << 16))
     node = cluster.running["n1"]
-    save, attempts = checkpoint.save, []
+    save, attempts = checkpoint.save_in_steps, []
 
     def no_room(files: FileSystem, folder: str, sections: Iterable[bytes]) -> None:
         attempts.append(folder)
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    monkeypatch.setattr(checkpoint, "save", no_room)
+    monkeypatch.setattr(checkpoint, "save_in_steps", no_room)
     monkeypatch.setattr(persistence, "CHECKPOINT_AGAIN_S", 0.2)
     for number in range(100):
         await cluster.append(b"%d" % number * 1000)
@@ -141,7 +141,7 @@ async def test_checkpoint_without_disk_space_is_retried(
     await node.writes.delete_stream("s", timeout_s=60)
     assert not node.failed.done()
 
-    monkeypatch.setattr(checkpoint, "save", save)
+    monkeypatch.setattr(checkpoint, "save_in_steps", save)
     await until(lambda: node.status.vitals().measures.checkpoints, "a checkpoint")
     assert list((cluster.folder_of("n1") / "streams").iterdir()) == []
 

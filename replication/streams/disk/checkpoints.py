@@ -40,6 +40,8 @@ LONG_REPLAY = 2_000
 """Number of entries to replay at startup above which a checkpoint follows the replay."""
 STEP_STREAMS = 32
 """Number of streams that one step writes to, or removes files of."""
+SEGMENT_COST = 4
+"""Number of streams for which the removal of one of many segments counts: those are large."""
 STEP_SECTIONS = 500
 STEP_BYTES = 1 << 20
 """One step encodes up to `STEP_SECTIONS` sections of a checkpoint, or about this many bytes."""
@@ -301,7 +303,8 @@ class Persistence:
                 size = 0
                 yield _Step.SAVING
         try:
-            checkpoint.save(self._files, self._folder.path, sections)
+            for _ in checkpoint.save_in_steps(self._files, self._folder.path, sections):
+                yield _Step.SAVING
         except OSError as error:
             if error.errno != errno.ENOSPC:
                 raise
@@ -315,18 +318,29 @@ class Persistence:
         Held segments are left to `holds.py`. It stops when a fetch begins, because that relies on
         the files that it finds here.
         """
-        files, count = self._stream_files, 0
-        trimmed = files.logs_with_trimmed()
-        while (deleted or trimmed) and not self.is_fetching:
-            if deleted:
-                trimmed.pop(deleted[-1], None)
-                files.remove_stream(deleted.pop())
-            else:
-                stream_id, _ = trimmed.popitem()
-                files.remove_trimmed(stream_id, states.get(stream_id))
-            count += 1
-            if count % STEP_STREAMS == 0:
+        for _ in self._stream_files.held.wait_for_beginnings():
+            yield _Step.REMOVING
+        removals = self._removals(deleted, states)
+        step_cost = 0
+        while not self.is_fetching and (cost := next(removals, None)) is not None:
+            step_cost += cost
+            if step_cost >= STEP_STREAMS:
+                step_cost = 0
                 yield _Step.REMOVING
+
+    def _removals(self, deleted: list[int], states: Mapping[int, LogState]) -> Iterator[int]:
+        """Remove obsolete files a few at a time, yielding the cost of each removal."""
+        files = self._stream_files
+        trimmed = files.logs_with_trimmed()
+        while deleted:
+            for _ in files.remove_stream(deleted[-1]):
+                yield SEGMENT_COST
+            trimmed.pop(deleted.pop(), None)
+            yield 1
+        for stream_id in reversed(trimmed):
+            for _ in files.remove_trimmed(stream_id, states.get(stream_id)):
+                yield SEGMENT_COST
+            yield 1
 
     def _on_saved(self, index: int) -> None:
         self._measures.checkpoints += 1

@@ -27,7 +27,14 @@ from cute_logger.storage.log.log import (
     search_by_time,
 )
 from cute_logger.storage.log.verify import VerifyCursor, verify
-from cute_logger.storage.segments.names import SegmentName, name_in, remove_files, remove_new
+from cute_logger.storage.segments.names import (
+    SegmentName,
+    name_in,
+    remove_files,
+    remove_new,
+    segment_names,
+    segment_paths,
+)
 from cute_logger.storage.segments.offset_index import POSITION_MAX
 from cute_logger.storage.segments.store_pool import StorePool
 from cute_logger.storage.segments.time_search import SearchBudget, SearchPaused
@@ -49,6 +56,8 @@ That is enough for random reads in ten million records in segments of 16 MiB.
 SYNC_THREADS = 16
 STEP_SYNC_COST = 64
 """The fsyncs in one step of a checkpoint, as `StorePool.sync_cost` counts them."""
+REMOVED_AT_ONCE = 4
+"""The most segments of a stream that are removed without yielding."""
 STEP_LOGS = 1_000
 """The most logs that one step of a checkpoint visits."""
 SEARCH_STEP_COST = 20_000
@@ -409,31 +418,58 @@ class StreamFiles:
         Call it only after a checkpoint has recorded the last `sync`.
         """
         for stream_id in stream_ids:
-            self.remove_stream(stream_id)
+            for _ in self.remove_stream(stream_id):
+                pass
         for log in self.logs_with_trimmed().values():
             log.remove_trimmed()
 
-    def remove_stream(self, stream_id: int) -> None:
-        """Delete the files of a stream that the newest checkpoint does not list, unless held."""
-        log = self._logs.pop(stream_id, None)
-        if log is None:
-            return
-        log.close()
+    def remove_stream(self, stream_id: int) -> Iterator[None]:
+        """Delete the files of a stream that the newest checkpoint does not list, unless held.
+
+        It yields between segments. If the caller stops there, another call removes the rest.
+        """
+        if (log := self._logs.pop(stream_id, None)) is not None:
+            log.close()
         self._empty.discard(stream_id)
         folder = self._folder.stream_folder(stream_id)
-        if kept := self.held.retain_segments(stream_id):
+        kept = set((yield from self.held.retain_segments(stream_id)))
+        obsolete = [name for name in self._stored_segments(folder) if name not in kept]
+        yield from self._remove_all_but_last(folder, obsolete)
+        if not self._files.exists(folder):
+            return
+        if retained := self.held.retained_segments(stream_id):
             names = self._files.listdir(folder)
             remove_new(self._files, folder, names)
-            remove_files(self._files, folder, names, kept)
+            remove_files(self._files, folder, names, retained)
         else:
             self._files.remove_folder(folder)
 
-    def remove_trimmed(self, stream_id: int, checkpointed: LogState | None) -> None:
+    def remove_trimmed(self, stream_id: int, checkpointed: LogState | None) -> Iterator[None]:
         """Delete a stream's trimmed and replaced segments, unless they are held or `checkpointed`,
-        the stream's state in the newest checkpoint, lists them.
+        the stream's state in the newest checkpoint, lists them. It yields between segments.
         """
-        kept = self.held.retain_segments(stream_id, checkpointed.names()) if checkpointed else []
-        self._logs[stream_id].remove_trimmed(checkpointed, kept)
+        log = self._logs[stream_id]
+        listed = checkpointed.names() if checkpointed else []
+        kept = (yield from self.held.retain_segments(stream_id, listed)) if checkpointed else []
+        folder = self._folder.stream_folder(stream_id)
+        needed = {*listed, *kept}
+        obsolete = [
+            name
+            for name in self._stored_segments(folder)
+            if name not in needed and _has_left(log, name)
+        ]
+        yield from self._remove_all_but_last(folder, obsolete)
+        log.remove_trimmed(checkpointed, kept)
+
+    def _stored_segments(self, folder: str) -> list[SegmentName]:
+        return segment_names(self._files.listdir(folder)) if self._files.exists(folder) else []
+
+    def _remove_all_but_last(self, folder: str, names: list[SegmentName]) -> Iterator[None]:
+        """Remove segments one by one; the caller's cleanup takes the last `REMOVED_AT_ONCE`."""
+        for name in names[:-REMOVED_AT_ONCE]:
+            for path in filter(self._files.exists, segment_paths(folder, name)):
+                self._files.remove(path)
+            yield
 
     def logs_with_trimmed(self) -> dict[int, Log]:
         """Return the logs that have files of trimmed or replaced segments, by stream id."""
@@ -462,3 +498,11 @@ class StreamFiles:
     def close(self) -> None:
         for log in self._logs.values():
             log.close()
+
+
+def _has_left(log: Log, name: SegmentName) -> bool:
+    """Return whether a trim or a compaction has taken the segment out of the log."""
+    if name.base_offset < log.first_offset:
+        return True
+    is_covered = name.base_offset < log.log_end_offset
+    return is_covered and name.generation < log.generation_at(name.base_offset)

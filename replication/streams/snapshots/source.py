@@ -132,9 +132,7 @@ class SnapshotSource:
         """Pin the newest checkpoint for a follower, unless one is pinned."""
         if self.pinned is None and not self._opening:
             self._opening = True
-            self._jobs.run(
-                WorkerThread.STREAMS, partial(self._holds.begin, SNAPSHOT), self._on_opened
-            )
+            self._jobs.run_steps(WorkerThread.STREAMS, self._holds.begin(SNAPSHOT), self._on_opened)
 
     def _on_opened(self, done: Future[PinnedCheckpoint | None]) -> None:
         self._opening, self._read_at = False, clock.now()
