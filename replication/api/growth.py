@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from typing import Final
 from weakref import WeakKeyDictionary
 
-from ..engine.engine import Engine
+from ..engine.engine import TICK_S, Engine
 from ..engine.state_size import STREAM_BYTES
 from ..errors import LimitReached
 from ..model.partitions import partitions_of
@@ -108,7 +108,7 @@ class Growth:
         if isinstance(append, ResendLetter) or stream.name in self.system_streams:
             return True
         keys = stream.keys
-        now_ms = self._clocks.log_ms()
+        now_ms = self._earliest_apply_ms()
         if keys.find(append.key, now_ms) is not None:
             return True  # a duplicate or a conflict
         if keys.count > keys.entries_max or keys.entries_max <= 0:
@@ -135,7 +135,11 @@ class Growth:
         if command.commits or command.jobs:
             return False
         table = self._machine.transactions
-        return table.would_grow(command.key, len(command.appends), self._clocks.log_ms())
+        return table.would_grow(command.key, len(command.appends), self._earliest_apply_ms())
+
+    def _earliest_apply_ms(self) -> int:
+        """Return a log time that apply will have reached for a command that is admitted now."""
+        return max(self._machine.log_time, self._clocks.log_ms() - int(TICK_S * 1000))
 
     def _is_new_group(self, group: str) -> bool:
         machine = self._machine
