@@ -67,6 +67,25 @@ def test_table_agrees_with_a_dict(seed: int, bits: int, monkeypatch: pytest.Monk
             assert table.dump() == list(model.items())
 
 
+@pytest.mark.parametrize("section_rows", [1, 32, 45, 1_000])
+def test_loaded_table_finds_its_keys_and_counts_their_size(section_rows: int) -> None:
+    original = filled(2_000)
+    rows = original.dump()
+    table = KeyTable(10**6, 100_000)
+    table.count_in(total := packed_keys.SizeTotal())
+    for start in range(0, len(rows), section_rows):
+        table.load(rows[start : start + section_rows])
+    assert table.encoded() == original.encoded()
+    assert total.size_bytes == original.size_bytes
+    assert all(table.find(key, NOW) == record for key, record in rows)
+
+    table.drop_oldest(1_900)  # this rebuilds the hash table
+    assert [key for key, _ in rows if table.find(key, NOW)] == [key for key, _ in rows[1_900:]]
+    assert total.size_bytes < original.size_bytes / 15
+    table.drop_oldest(100)
+    assert total.size_bytes == 0
+
+
 def test_merge_replaces_unexpired_keys() -> None:
     table = filled(3)
     first, second, third = table.dump()
