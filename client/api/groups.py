@@ -26,8 +26,10 @@ from ..errors import (
     InvalidRequest,
     LeaseLost,
     Refused,
+    TransactionUndone,
     UnknownGroup,
 )
+from ..generated_keys import GeneratedKey
 from ..lazy import LazyAttribute
 from ..models.groups import (
     CommitReceipt,
@@ -256,9 +258,11 @@ class GroupCalls(TermCalls):
         gets the original receipts. Raises ConditionFailed, LeaseLost, UnknownStream,
         BeyondHighWatermark, IdempotencyConflict and others. The error names the part that failed:
         `facts["part"]` is `appends`, `commits` or `jobs`, and `facts["part_index"]` its position in
-        that list.
+        that list. Raises TransactionUndone if you reuse a key after one of its streams was
+        recreated, or one of its groups rewound or deleted.
         """
         key = secrets.token_hex(16) if idempotency_key is None else checked_key(idempotency_key)
+        is_generated = idempotency_key is None or isinstance(idempotency_key, GeneratedKey)
         appends = checked_items("appends", appends, TxAppend)
         commits = checked_items("commits", commits, TxCommit)
         jobs = checked_items("jobs", jobs, TxJob)
@@ -286,7 +290,12 @@ class GroupCalls(TermCalls):
                 [_encode_job(job) for job in jobs],
             )
             call = transaction_call(key, body)
-            return await self._caller.call(call, attempts, tx_receipt_from)
+            try:
+                return await self._caller.call(call, attempts, tx_receipt_from)
+            except TransactionUndone as undone:
+                if not is_generated:
+                    raise
+                return tx_receipt_from(undone.facts["receipt"])
 
         try:
             try:
