@@ -52,7 +52,7 @@ def findings(status: ClusterInfo, views: Sequence[ClusterInfo]) -> Iterator[Find
         _check_damage,
         partial(_check_disk_forecast, status),
         _check_inodes,
-        _check_clock,
+        partial(_check_clock, status),
         _check_lag,
         _check_disk_latency,
         _check_file_limit,
@@ -222,13 +222,22 @@ def _check_inodes(node: NodeInfo) -> _Found:
     return "few_inodes", reason, "disk-short"
 
 
-def _check_clock(node: NodeInfo) -> _Found:
+def _check_clock(status: ClusterInfo, node: NodeInfo) -> _Found:
     offset_ms = node.clock_offset_ms or 0
     if abs(offset_ms) <= CLOCK_OFF_MS:
         return None
     side = "ahead of" if offset_ms > 0 else "behind"
     off = approx_duration(abs(offset_ms))
-    return "clock_off", f"the clock of {node.id} is {off} {side} the majority's", "clock-off"
+    agreeing = [
+        other.id
+        for other in status.nodes
+        if other.clock_offset_ms is not None and abs(other.clock_offset_ms) <= CLOCK_OFF_MS
+    ]
+    if agreeing and 2 * len(agreeing) <= len(status.nodes):
+        reference = f"that of {agreeing[0]}; the clocks disagree, and either may be wrong"
+    else:
+        reference = "the majority's"
+    return "clock_off", f"the clock of {node.id} is {off} {side} {reference}", "clock-off"
 
 
 def _check_lag(node: NodeInfo) -> _Found:

@@ -10,6 +10,7 @@ import pytest
 from cute_logger.replication.engine.clocks import FORGET_S, Clocks
 from cute_logger.replication.raft.members import Config, Member
 from cute_logger.replication.runtime import clock
+from support.replicas import MakeCluster
 
 DAY_MS = 24 * 3600 * 1000
 START_MS = 1_700_000_000_000
@@ -21,6 +22,7 @@ class World:
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.now = 100.0
         self.offset_ms = 0
+        self.log_lag_ms = 0
         self.machine = SimpleNamespace(feature_level=2, log_time=5_000)
         members = [Member(f"n{number}", "host", 1) for number in range(1, 6)]
         self.core: Any = SimpleNamespace(
@@ -36,6 +38,7 @@ class World:
             offset_max_ms=10_000,
             core=self.core,
             machine=machine,
+            log_lag_ms=lambda: self.log_lag_ms,
         )
 
     @property
@@ -80,6 +83,57 @@ def test_clock_error_is_measured_against_the_majority(
     world.offset_ms = own_ms
     assert world.error_ms == error_ms
     assert world.clocks.is_skewed == (own_ms != error_ms)
+
+
+@pytest.mark.parametrize("wrong_ms", [-DAY_MS, DAY_MS])
+@pytest.mark.parametrize(
+    ("size", "wrong", "absent"),
+    [
+        (2, {"n1"}, set()),
+        (2, {"n2"}, set()),
+        (3, {"n1"}, {"n3"}),
+        (3, {"n2"}, {"n3"}),
+        (3, {"n2", "n3"}, {"n3"}),
+        (5, {"n2", "n3"}, {"n5"}),
+        (5, {"n1", "n2"}, {"n4", "n5"}),
+    ],
+)
+def test_right_clock_keeps_the_majority_while_nodes_are_down(
+    world: World, size: int, wrong: set[str], absent: set[str], wrong_ms: int
+) -> None:
+    members = world.core.members.newest.members[:size]
+    world.core.members.newest = Config(members)
+    offsets_ms = {member.id: wrong_ms if member.id in wrong else 0 for member in members}
+    world.hear(**{peer.id: offsets_ms[peer.id] if peer.id in absent else 0 for peer in members[1:]})
+    world.now += FORGET_S + 1
+    world.offset_ms = offsets_ms["n1"]
+    world.hear(**{peer.id: offsets_ms[peer.id] for peer in members[1:] if peer.id not in absent})
+    assert world.error_ms == 0
+    assert world.clocks.offsets_ms() == {
+        node: offset_ms for node, offset_ms in offsets_ms.items() if node not in absent
+    }
+
+
+@pytest.mark.parametrize(
+    ("own_ms", "peer_ms"), [(0, -DAY_MS), (0, DAY_MS), (-DAY_MS, 0), (DAY_MS, 0)]
+)
+def test_node_that_has_seen_no_majority_goes_by_the_log(
+    world: World, own_ms: int, peer_ms: int
+) -> None:
+    outage_ms = 600_000
+    world.log_lag_ms = world.true_ms - outage_ms - world.machine.log_time
+    world.offset_ms = own_ms
+    world.machine.feature_level = 1  # the peer reports before the log is replayed
+    world.hear(n2=peer_ms)
+    world.machine.feature_level = 2
+    assert world.error_ms == 0
+
+
+def test_majority_of_corrected_clocks_overrules_the_earlier_majority(world: World) -> None:
+    world.offset_ms = -DAY_MS
+    world.hear(n2=-DAY_MS, n3=-DAY_MS, n4=-DAY_MS)
+    world.hear(n2=0, n3=0, n4=0)
+    assert world.error_ms == 0
 
 
 def test_clock_offsets_are_reported_per_node(world: World) -> None:
@@ -156,3 +210,14 @@ def test_reported_time_outlasts_a_change_of_term_that_follows_at_once(world: Wor
     world.clocks.record_leader_time(1, 600_000)
     world.core.term = lambda: 2
     assert world.clocks.log_ms() == 600_000
+
+
+async def test_lag_of_log_time_follows_the_newest_append(
+    make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cluster = await make_cluster(1)
+    leader = await cluster.leader()
+    clocks = leader._engine.clocks
+    monkeypatch.setattr(leader.writes, "wall_ms", lambda: clocks.log_ms() + DAY_MS)
+    await cluster.append(b"after an outage of a day")
+    assert clocks._log_lag_ms() == pytest.approx(DAY_MS, abs=60_000)

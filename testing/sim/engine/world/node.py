@@ -291,6 +291,8 @@ class SimNode(Machine):
         """Return the timestamp that the process gives a command, in ms."""
         assert self.process is not None
         stamp_ms, core = int(self.process.writes.wall_ms()), self.process.engine.core
+        if self._world.clocks_went_back and not self.process.engine.clocks.has_majority:
+            return stamp_ms  # a fast clock may be the one that continues the earlier time
         # The only voter leads at once, and knows only its own clock until it hears of the others.
         if core.is_leader and len(core.members.newest.voters()) > 1:
             self._world.checks.check_timestamp(self.id, stamp_ms)
