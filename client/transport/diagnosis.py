@@ -12,9 +12,9 @@ from ..models.cluster import ClusterInfo, NodeInfo
 
 PERIOD_S = 0.5
 """Shortest time between two probes."""
-RESPONSE_S = 1.0
+RESPONSE_S = 3.0
 """Time limit of a probe, which may reach a frozen node too."""
-VALID_S = 3.0
+VALID_S = 5.0
 """Time for which a probe's result is used."""
 SLOW_MS = 500
 """Wait of the leader for its disk or for a majority at which the cluster counts as slow."""

@@ -4,7 +4,7 @@ A write with a key or a sequence is copied, and the original stays in flight. A 
 abandoned for the next one instead: only the response to the highest number ends its call for good.
 
 A slow cluster is silent too, and must not get more writes for it. So a further request needs a
-silence of twice the recent latency, a diagnosis that allows it, and a share of the budget.
+silence beyond the recent latency, a diagnosis that allows it, and a share of the budget.
 """
 
 from __future__ import annotations
@@ -31,6 +31,10 @@ UNEXPLAINED_BYTES_MAX = 256 * 1024
 """Largest body of such an attempt. A larger one may still be on its way over a slow link."""
 UPLOAD_BYTES_PER_S = 1024 * 1024
 """Assumed rate at which a body is sent, before its response is due."""
+LATENCY_FACTOR = 1.5
+"""Multiple of the recent latency after which a write counts as silent."""
+DEADLINE_SHARE = 0.15
+"""Largest part of a call's remaining time that one request gets while a node is silent."""
 PROMPT_S = 0.5
 """Response time of a numbered attempt which shows that the abandoned one was at a silent node."""
 
@@ -55,7 +59,9 @@ class WritePacing:
         self._latency_s = 0.0
         """Longest recent response time of a write; it halves with each later attempt."""
 
-    async def wait_for_turn(self, call: Call, node: str, since: float, copies: int) -> None:
+    async def wait_for_turn(
+        self, call: Call, node: str, since: float, copies: int, deadline: float
+    ) -> None:
         """Wait until a write may be repeated, and pay for that.
 
         `copies` is the number of its repetitions so far, and `since` the time from which the latest
@@ -64,23 +70,31 @@ class WritePacing:
         while True:
             now = monotonic()
             if self._may_be_balancer(node) and self.budget.take(now):
-                if now - since >= self._patience_s(call, node, copies):
+                if now - since >= self._patience_s(call, node, copies, deadline - since):
                     return
                 self.budget.refund(1)
             await asyncio.sleep(CHECK_S)
 
-    def _patience_s(self, call: Call, node: str, copies: int) -> float:
+    def _patience_s(self, call: Call, node: str, copies: int, left_s: float) -> float:
+        """Return the silence that is tolerated for a request that had `left_s` to its deadline."""
         cause = self._diagnosis.poll(node)
-        is_small = len(call.body or b"") <= UNEXPLAINED_BYTES_MAX
         if cause is Cause.SLOW_CLUSTER:
             return float("inf")
         if cause is Cause.SILENT_FOLLOWER or self.budget.has_silent_node:
             pause_s = self.budget.pause_s(copies) if copies else HEDGE_S
-        elif cause is Cause.UNEXPLAINED and is_small and not copies:
-            pause_s = UNEXPLAINED_S
-        else:
-            return float("inf")
-        return max(pause_s, 2 * self._latency_s)
+            share_s = max(left_s * DEADLINE_SHARE, PROMPT_S)
+            if _is_numbered(call):  # an attempt that is abandoned too soon can never succeed
+                return max(min(pause_s, share_s), self.usual_s)
+            return min(max(pause_s, self.usual_s), share_s)
+        is_small = len(call.body or b"") <= UNEXPLAINED_BYTES_MAX
+        if cause is Cause.UNEXPLAINED and is_small and not copies:
+            return max(UNEXPLAINED_S, self.usual_s)
+        return float("inf")
+
+    @property
+    def usual_s(self) -> float:
+        """The time within which a working node is expected to respond."""
+        return LATENCY_FACTOR * self._latency_s
 
     def record_response(self, latency_s: float, copies: int, *, has_helped: bool) -> None:
         """Note the end of an attempt; `has_helped` is True if a repetition has saved it time."""
@@ -160,7 +174,7 @@ class HedgedWrite:
         latency_s = monotonic() - self._due_at
         if self._copies:
             response = await self._compare_with_copies(response)
-        has_helped = abandoned > 0 and latency_s < PROMPT_S
+        has_helped = abandoned > 0 and latency_s < max(PROMPT_S, self._pacing.usual_s)
         if not has_helped:
             latency_s += abandoned * HEDGE_S
         copies = abandoned + len(self._copies)
@@ -192,14 +206,15 @@ class HedgedWrite:
         return response
 
     def _begin_repeating(self) -> None:
-        is_numbered = ATTEMPT_HEADER in self._call.headers
-        work = self._abandon_when_due() if is_numbered else self._copy_when_due()
+        work = self._abandon_when_due() if _is_numbered(self._call) else self._copy_when_due()
         self._repeating = asyncio.create_task(work)
 
     async def _abandon_when_due(self) -> None:
         abandoned = self._attempts.abandoned
-        await self._pacing.wait_for_turn(self._call, self._node, self._due_at, abandoned)
-        if self._attempts.remaining_s(monotonic()) > PROMPT_S:
+        await self._pacing.wait_for_turn(
+            self._call, self._node, self._due_at, abandoned, self._attempts.deadline
+        )
+        if self._attempts.remaining_s(monotonic()) > max(PROMPT_S, self._pacing.usual_s):
             self._give_up_original()
         else:
             self._pacing.budget.refund(1)
@@ -207,7 +222,9 @@ class HedgedWrite:
     async def _copy_when_due(self) -> None:
         since = self._due_at
         while True:
-            await self._pacing.wait_for_turn(self._call, self._node, since, len(self._copies))
+            await self._pacing.wait_for_turn(
+                self._call, self._node, since, len(self._copies), self._attempts.deadline
+            )
             since = self._response_due_at()
             self._copies.append(asyncio.create_task(self._send_copy()))
 
@@ -260,6 +277,10 @@ class HedgedWrite:
 
     def _give_up_original(self) -> None:
         self._original.reschedule(asyncio.get_running_loop().time())
+
+
+def _is_numbered(call: Call) -> bool:
+    return ATTEMPT_HEADER in call.headers
 
 
 def _is_duplicate(response: HttpResponse) -> bool:

@@ -154,9 +154,19 @@ async def test_unexplained_silence_allows_one_copy(
     assert len(calls.sent) == 2
 
 
-async def test_write_waits_for_twice_the_recent_latency(calls: Balanced) -> None:
+async def test_write_waits_for_the_recent_latency(calls: Balanced) -> None:
     calls.caller._connections._pacing.record_response(3600, 0, has_helped=False)
     assert await calls.call(KEYED, calls.after(1, ok("slow")), ok("copy")) == "slow"
+
+
+async def test_copies_are_sent_in_time_for_the_deadline(
+    calls: Balanced, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(write_hedging, "DEADLINE_SHARE", 0.01 / DEADLINE_S)
+    monkeypatch.setattr(write_hedging, "PROMPT_S", 0.01)
+    calls.caller._connections._pacing.record_response(3600, 0, has_helped=False)
+    assert await calls.call(NUMBERED, calls.after(1, ok("slow")), ok("next")) == "slow"
+    assert await calls.call(KEYED, frozen, frozen, ok("copy")) == "copy"
 
 
 async def write_at_once(calls: Balanced, count: int) -> None:
