@@ -115,7 +115,7 @@ class Merge:
         self.selection_id = 0
         """`Selection.id` of the streams; `GlobalOrder` sets it."""
         self._read = read
-        self._is_deleted = is_deleted
+        self.is_deleted = is_deleted
         self._cached = cached
         self._sign = -1 if is_down else 1
         self._last = self._sign * last_index
@@ -168,7 +168,7 @@ class Merge:
         _, stream = heappop(self._unreached)
         self._push_next_unreached()
         offset = max(self._unreached_spots.pop(stream.id).offset, stream.log_start_offset)
-        if self._is_deleted(stream):
+        if self.is_deleted(stream):
             offset = stream.next_offset if self._sign > 0 else stream.log_start_offset
         source = self._sources[stream.id] = _Source(stream, offset, self._piece_bytes)
         return source

@@ -215,6 +215,7 @@ class GlobalOrder:
         The caller will consume about `bytes_max`. Both this method and the returned merge raise
         RecordsRemoved and Unreadable.
         """
+        selections = self._selections
         previous = self._spots.get(position, _NO_PAGE)
         remainder = previous.remainder_for(selection, last_index, is_down=is_down)
         if remainder is None:
@@ -231,9 +232,8 @@ class GlobalOrder:
         swaps = self._machine.cache.swaps
         ahead = None if is_down else self._ahead.pop(position, None)
         cached = ahead.batches if ahead is not None and ahead.swaps == swaps else {}
-        merge = Merge(
-            last_index, self._read, self._is_deleted, cached, piece_bytes=size, is_down=is_down
-        )
+        is_deleted = partial(self._is_deleted, selections)
+        merge = Merge(last_index, self._read, is_deleted, cached, piece_bytes=size, is_down=is_down)
         merge.swaps = swaps
         merge.selection_id = selection.id
         if remainder is not None:
@@ -245,6 +245,7 @@ class GlobalOrder:
         else:
             async with self._large_merges:
                 await self._add_streams(merge, streams, position, newest, previous.spots)
+        self._check_attached(selections)
         merge.begin()
         return merge
 
@@ -263,7 +264,7 @@ class GlobalOrder:
             wanted = [
                 stream
                 for stream in streams[first : first + STEP_STREAMS]
-                if stream.first_index <= newest and not self._is_deleted(stream)
+                if stream.first_index <= newest and not merge.is_deleted(stream)
             ]
             merge.add([(stream, known[stream.id]) for stream in wanted if stream.id in known])
             if unknown := [stream for stream in wanted if stream.id not in known]:
@@ -358,18 +359,15 @@ class GlobalOrder:
         if self._machine.streams.get(stream.name) is not stream:
             raise RecordsRemoved
 
-    def _is_deleted(self, stream: Stream) -> bool:
-        """Return whether the stream was deleted. Raises RecordsRemoved if it cannot be known.
+    def _is_deleted(self, selections: Selections, stream: Stream) -> bool:
+        """Return whether a stream from `selections` was deleted. Raises RecordsRemoved."""
+        self._check_attached(selections)
+        return self._machine.streams.get(stream.name) is not stream
 
-        A snapshot replaces all `Stream` objects, and the table is empty while it is installed.
-        """
-        streams = self._machine.streams
-        current = streams.get(stream.name)
-        if current is stream:
-            return False
-        if not streams or (current is not None and current.id == stream.id):
+    def _check_attached(self, selections: Selections) -> None:
+        """Raise RecordsRemoved if a snapshot replaces the state that `selections` describe."""
+        if selections is not self._selections:
             raise RecordsRemoved
-        return True
 
     # ---- gaps
 
@@ -378,6 +376,7 @@ class GlobalOrder:
 
         Raises RecordsRemoved, Unreadable.
         """
+        selections = self._selections
         trims = await self._trims_after(patterns, after) if self._machine.removals.trims else []
         removals = self._machine.removals
         found = [
@@ -394,6 +393,7 @@ class GlobalOrder:
                     found.append(gap)
             if count % STEP_STREAMS == 0:
                 await next_step()
+        self._check_attached(selections)
         return sorted(found, key=lambda gap: gap.through)
 
     async def _trims_after(self, patterns: Patterns, after: int) -> list[Removal]:
@@ -410,7 +410,7 @@ class GlobalOrder:
         stream = self._machine.streams.get(trim.name)
         if stream is None or stream.id != trim.stream_id:
             return self._to_gap(trim)  # deleted since, with the rest of that segment
-        newest = self._machine.removals.trims[stream.id]
+        newest = self._machine.removals.trims.get(stream.id, trim)
         through = await self._trimmed_through(stream, newest, stream.log_start_offset)
         return self._to_gap(newest)._replace(through=through)
 

@@ -144,7 +144,8 @@ async def test_merge_is_not_resumed_for_other_streams_or_a_longer_range() -> Non
 async def test_streams_that_a_snapshot_replaces_are_not_skipped_as_deleted() -> None:
     chats = Chats(10)
     merged = await chats.order.merge(chats.order.select(CHATS), GlobalPosition(1), 10, bytes_max=1)
-    chats.order.attach(Chats(10).machine, None)
+    chats.order.attach(chats.machine, None)
+    del chats.machine.streams["chat-0"]  # the old state is freed in steps
     with pytest.raises(order.RecordsRemoved):
         await merged.take()
 
