@@ -120,14 +120,12 @@ async def readable_streams(context: Context, caller: Caller, query: LogQuery) ->
     reads, patterns = context.live_replica().reads, query.patterns
     reads.check_synced()
     if caller.may("admin"):
-        selection = await reads.order.prepare(patterns)
-    else:
-        token = caller.token
-        key = None if token is None else (token.role, *token.streams)
-        rights = key, lambda name: caller.may("read", stream=name)
-        selection = await reads.order.prepare(patterns, rights)
-    reads.check_synced()  # the installation of a snapshot may have begun between the steps
-    return selection
+        return await reads.order.prepare(patterns)
+    token = caller.token
+    rights = None if token is None else (token.role, *token.streams)
+    return await reads.order.prepare(
+        patterns, (rights, lambda name: caller.may("read", stream=name))
+    )
 
 
 async def resolve_range(context: Context, caller: Caller, query: LogQuery) -> Range:
@@ -210,9 +208,8 @@ async def find_gaps(
     """
     while True:
         with contextlib.suppress(RecordsRemoved):
-            reads = context.live_replica().reads
-            reads.check_synced()
-            found = await reads.order.gaps(query.patterns, wanted.after, wanted.until)
+            order = context.live_replica().reads.order
+            found = await order.gaps(query.patterns, wanted.after, wanted.until)
             return [gap for gap in found if caller.may("read", stream=gap.stream)]
         await asyncio.sleep(0)
 
