@@ -13,6 +13,7 @@ Older backup commands load the other sections, and must still be able to.
 
 from __future__ import annotations
 
+import re
 from functools import cache
 from importlib.metadata import PackageNotFoundError, version
 from typing import Annotated, Final, TypeAlias
@@ -109,7 +110,7 @@ EXPIRED_TOKENS: Final = 9
 
 @cache
 def build_version() -> str:
-    """Return this build's version for display; compatibility depends only on feature levels."""
+    """Return this build's version. Apply depends only on feature levels, never on this."""
     try:
         return version("cute-logger-cluster")
     except PackageNotFoundError:
@@ -121,3 +122,9 @@ def actual_version(version: str | None, level: int) -> str:
     if version not in (None, "0.1.0"):
         return version
     return "0.1.0" if level == FIRST_LEVEL else "0.2.0"
+
+
+def release_of(version: str | None) -> tuple[int, int]:
+    """Return the major and minor number of a version; (0, 0) if it is unknown."""
+    match = re.match(r"([0-9]{1,9})\.([0-9]{1,9})", version or "")
+    return (int(match[1]), int(match[2])) if match else (0, 0)

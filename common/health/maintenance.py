@@ -27,6 +27,7 @@ def findings(status: ClusterInfo, views: Sequence[ClusterInfo], now_ms: int) -> 
         for path, why in view.old_copies.items():
             reason = f"{view.node} keeps {path}, which may hold removed records: {why}"
             yield own_finding(view, "old_copy", reason, "damaged-files")
+    yield from _stalled_work_findings(status, views)
     yield from _mismatch_findings(status)
     for node in status.nodes:
         if node.drained:
@@ -175,6 +176,19 @@ def _archive_findings(status: ClusterInfo, now_ms: int) -> Iterator[Finding]:
     if status.archive_gap_at is not None and now_ms - status.archive_gap_at < ARCHIVE_GAP_MS:
         reason = "the archive has a new gap: some moments cannot be restored"
         yield Finding("archive_gap", reason, "archive")
+
+
+def _stalled_work_findings(status: ClusterInfo, views: Sequence[ClusterInfo]) -> Iterator[Finding]:
+    for view in views:
+        for stalled in view.stalled_work:
+            subject = f"{stalled.work} of the stream {stalled.stream}"
+            reason = f"{subject} is stalled on {view.node}: {stalled.reason}"
+            yield own_finding(view, "work_stalled", reason, "stalled-work")
+    described = {view.node for view in views if view.stalled_work}
+    for node in status.nodes:
+        if node.has_stalled_work and node.id not in described:
+            reason = f"compaction or indexing is stalled on {node.id}: its log names the stream"
+            yield node_finding(node, "work_stalled", reason, "stalled-work")
 
 
 def _mismatch_findings(status: ClusterInfo) -> Iterator[Finding]:

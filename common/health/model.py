@@ -76,6 +76,18 @@ class SpaceShortage:
 
 
 @dataclass(frozen=True, slots=True)
+class StalledWork:
+    """Background work on a stream that keeps failing, or is long overdue."""
+
+    work: str
+    """`compaction` or `indexing`."""
+    stream: str
+    """Name of the stream."""
+    reason: str
+    """Description of the cause; its wording may change."""
+
+
+@dataclass(frozen=True, slots=True)
 class Overload:
     """Requests that a node could not serve in time, during the last 30 seconds."""
 

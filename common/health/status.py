@@ -17,6 +17,7 @@ from .model import (
     Overload,
     SlotUsage,
     SpaceShortage,
+    StalledWork,
     StreamUsage,
 )
 
@@ -135,6 +136,8 @@ class NodeInfo:
     """
     memory_limit_bytes: int | None = None
     """The `memory_limit` that the node last reported; None if that is off, and before 0.11.0."""
+    has_stalled_work: bool | None = None
+    """True if the node's own status lists `stalled_work`; None before 0.11.0."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -244,6 +247,8 @@ class ClusterInfo:
     """Validity of the certificates in the responding node's chain; empty before 0.8.0."""
     replaced_tokens: dict[str, int] = field(default_factory=dict)
     """Like `expiring_tokens`, for expired tokens in use whose name a newer token has."""
+    stalled_work: list[StalledWork] = field(default_factory=list)
+    """Up to 20 cases of stalled work at the responding node, in streams the caller may read."""
 
     def __post_init__(self) -> None:
         if isinstance(self.feature_level, list):  # in 0.1.0, `nodes` was the seventh field

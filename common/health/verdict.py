@@ -27,7 +27,7 @@ CODES: Final = (
     *("archive_behind", "archive_gap", "limit", "jobs_removed", "old_copy", "damage"),
     *("apply_paused", "transaction_waits", "disk_soon", "few_inodes", "clock_off", "behind"),
     *("hung_disk", "slow_disk", "slow_network", "files_used", "few_files"),
-    *("versions_differ", "settings_differ", "drained"),
+    *("versions_differ", "settings_differ", "drained", "work_stalled"),
     *("bootstraps_alone", "address_differs"),
     *load.CODES,
     "links_full",

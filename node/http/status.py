@@ -106,6 +106,9 @@ def _visible_to(caller: Caller, status: ClusterInfo) -> ClusterInfo:
             if caller.may("read", stream=each.stream, group=each.group)
         ],
         space_shortage=shortage,
+        stalled_work=[
+            each for each in status.stalled_work if caller.may("read", stream=each.stream)
+        ],
         stream_usage=usage,
         overload=overload and replace(overload, streams=readable(overload.streams)),
         polls=polls and replace(polls, streams=readable(polls.streams)),

@@ -103,11 +103,23 @@ class Backups(BatchReads):
     async def _wait_for_checkpoint(self, index: int, timeout_s: float) -> None:
         try:
             async with asyncio.timeout(timeout_s):
-                while (persistence := self._engine.background.persistence).covered_index < index:
-                    persistence.start_checkpoint()
+                while not self._has_checkpoint_to_copy(index):
+                    if not self._engine.background.compactor.has_oversized_run:
+                        self._engine.background.persistence.start_checkpoint()
                     await asyncio.sleep(_RECHECK_S)
         except TimeoutError:
+            if self._engine.background.compactor.has_oversized_run:
+                raise NotReady("timed out waiting for the compaction of a large segment") from None
             raise NotReady("timed out writing a checkpoint") from None
+
+    def _has_checkpoint_to_copy(self, index: int) -> bool:
+        """Return whether the checkpoint covers `index`, and suits an older release too.
+
+        That would restore a pending run with an oversized bitmap, but never finish it.
+        """
+        background = self._engine.background
+        is_portable = background.compactor.is_checkpoint_portable
+        return is_portable and background.persistence.covered_index >= index
 
     def _open_checkpoint(self, *, is_checked: bool) -> Generator[None, None, File]:
         """Open the checkpoint. With `is_checked`, first read it whole, which may raise Damaged."""

@@ -304,6 +304,7 @@ class Status:
             is_bootstrapping=self.is_bootstrapping,
             forward_fault=fault if is_current else None,
             space_shortage=self.space_shortage,
+            stalled_work=self._engine.background.service.stalled_work,
         )
 
     def assess(self, status: ClusterStatus) -> Assessment:

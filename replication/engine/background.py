@@ -24,6 +24,7 @@ import logging
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from functools import partial
+from itertools import chain, islice
 
 from .. import levels
 from ..config import shared_settings
@@ -58,6 +59,9 @@ from .stream_scan import stream_steps
 logger = logging.getLogger(__name__)
 
 PERIOD_S = 0.02
+STALL_CHECK_S = 1.0
+STALLED_MAX = 20
+"""Number of cases of stalled work that the status lists."""
 KEEP_TIME_S = 600.0
 """Period at which an idle leader writes a `Tick` to the log."""
 _TICK_SOON_S = 0.2
@@ -129,7 +133,10 @@ class Background:
         )
         self.memory = MemoryBudget(context, self.reports)
         self.handover = Handover(context.core, self.reports, context.measures)
-        self.compactor = Compactor(context, self.repairs, self.capacity, clocks.log_ms)
+        self._stall_check_at = 0.0
+        self.compactor = Compactor(
+            context, self.repairs, self.capacity, clocks.log_ms, self.reports.members_before
+        )
         self.indexer = Indexer(
             jobs=context.jobs,
             machine=context.machine,
@@ -200,6 +207,8 @@ class Background:
         self.repairs.poll()
         self.compactor.poll(now, is_serving=pinned is not None, is_fetching=is_fetching)
         self.indexer.poll(now, is_synced=core.synced)
+        if now >= self._stall_check_at:
+            self._publish_stalled_work(now)
         self.folder_watch.poll(now)
         self.persistence.poll(pinned, is_synced=core.synced)
 
@@ -213,6 +222,11 @@ class Background:
             self.repairs.on_read(peer, message)
         elif isinstance(message, RepairData) and not self.compactor.on_data(peer, message):
             self.repairs.on_data(peer, message)
+
+    def _publish_stalled_work(self, now: float) -> None:
+        self._stall_check_at = now + STALL_CHECK_S
+        stalled = chain(self.compactor.stalled_work(now), self.indexer.stalled_work())
+        self.service.stalled_work = list(islice(stalled, STALLED_MAX))
 
     def _limit_retained_copies(self, now: float) -> None:
         """Give up the segments and the log that are kept for copies, as far as space requires."""

@@ -58,6 +58,7 @@ class PeerReport:
 
     at: float
     """Time of the peer's last report or `Hello`; infinity for builds that send no reports."""
+    hello: Hello
     report: Report | None = None
     round_trip_s: float | None = None
     round_trip_s_min: float = math.inf
@@ -116,6 +117,15 @@ class Reports:
         heard = self._heard.get(peer)
         is_silent = heard is None or heard.at <= clock.now() - SILENT_S
         return self._core.is_connected(peer) and not is_silent
+
+    def members_before(self, release: tuple[int, int]) -> list[str]:
+        """Return the other members that last ran an earlier release, or were never heard from."""
+        upgraded = {self._core.node_id}
+        for peer, heard in self._heard.items():
+            if levels.release_of(heard.hello.version) >= release:
+                upgraded.add(peer)
+        members = self._core.members.newest.members
+        return [member.id for member in members if member.id not in upgraded]
 
     def silence_s(self, peer: str) -> float | None:
         """Return the seconds since `peer` last reported; None if it never did."""
@@ -210,7 +220,7 @@ class Reports:
         """Record a peer's hello, and send it a first report."""
         # Builds below feature level 2 send no reports, so they never count as silent.
         self._heard[peer] = PeerReport(
-            clock.now() if hello.level >= levels.HEALTH_REPORTS else math.inf
+            clock.now() if hello.level >= levels.HEALTH_REPORTS else math.inf, hello
         )
         self.send_report(peer)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 
+from ...common.health.model import StalledWork
 from ..model.cluster_status import Service
 from ..raft.core import RaftCore
 from ..runtime import clock
@@ -17,6 +18,7 @@ class ServiceWatch:
         self.refuses_appends = False
         self.handover_reason: str | None = None
         self.links_are_full = False
+        self.stalled_work: list[StalledWork] = []
         self._core = core
         self._repairs = repairs
         self._applied_index, self._applied_at = 0, math.inf
@@ -39,4 +41,5 @@ class ServiceWatch:
             disk_is_full=self._core.disk_is_full,
             handover_reason=self.handover_reason,
             links_are_full=self.links_are_full,
+            has_stalled_work=bool(self.stalled_work),
         )

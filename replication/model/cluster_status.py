@@ -47,6 +47,7 @@ class Service(msgspec.Struct, frozen=True, array_like=True):
     disk_is_full: bool | None = None
     handover_reason: str | None = None
     links_are_full: bool = False
+    has_stalled_work: bool | None = None
 
 
 class Health(msgspec.Struct, frozen=True, array_like=True):

@@ -25,15 +25,18 @@ UNDECODABLE: Final = (
 _NAMES: Final = {"jobs": "job dispatch", "conversion": "format conversion"}
 
 
+def describe_error(error: Exception) -> str:
+    return f"{type(error).__name__}: {error!s:.200}"
+
+
 def report(measures: Counters, work: DerivedWork, stream: str, error: Exception) -> None:
     """Count and log an error in derived work. Call it on the event loop."""
     measures.derived_work_errors[work] += 1
-    reason = f"{type(error).__name__}: {error!s:.200}"
     logger.error(
         FAILED,
         _NAMES.get(work, work),
         stream,
-        reason,
+        describe_error(error),
         extra=rate_limited(stream=stream),
         exc_info=error,
     )

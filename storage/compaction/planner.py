@@ -13,33 +13,37 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from ..batches.batch import Batch
 from ..batches.segment_reference import is_reference
 from ..errors import OffsetOutOfRange
 from ..segments.offset_index import RELATIVE_OFFSET_MAX
 from ..segments.sealed import SealedSegment, VerifyCursor
-from .bitmap import BITMAP_RECORDS_MAX
+from .bitmap import BITMAP_RECORDS_MAX, BitmapWriter, join_bitmaps
 from .merge import Run
 from .newest_offsets import NewestOffsets
 from .source import CompactableLog
 
 RUN_SEGMENTS_MAX = 1_000
+BITMAP_BYTES_MAX = 4 * 1024 * 1024
+"""The packed size from which a bitmap keeps all further records; another merge removes those.
+
+It takes over 20 million records to reach it. A million further ones add under 5 KB.
+"""
 
 
 class EvaluatedSegment(NamedTuple):
-    """One segment, with the bitmap of its kept records."""
+    """One segment, with the packed bitmap of its kept records."""
 
     segment: SealedSegment
     bitmap: bytes
     size_bytes: int
     """The estimated size of the kept records."""
-
-    @property
-    def loses_records(self) -> bool:
-        return 0 in self.bitmap
+    records: int
+    loses_records: bool
 
 
 class PlannedMerge(NamedTuple):
-    """A run of segments to be merged into one, with the bitmap of its kept records."""
+    """A run of segments to be merged into one, with the packed bitmap of its kept records."""
 
     segments: list[SealedSegment]
     bitmap: bytes
@@ -54,7 +58,7 @@ class Planner:
 
     It holds the newest offset of each key, a read cursor, and the run being collected, and never
     changes the log's records. `scan` must finish before `evaluate` is called. Memory is bounded by
-    `keys_max` and BITMAP_RECORDS_MAX.
+    `keys_max`, BITMAP_RECORDS_MAX and BITMAP_BYTES_MAX.
     """
 
     def __init__(
@@ -74,14 +78,16 @@ class Planner:
         """
         assert tombstones_below <= cleaned_until
         self.below = end_offset
-        """The offset where the pass ends; lowered if a limit on keys or records stops it sooner."""
+        """The offset where the pass ends; lowered if the limit on keys stops it sooner."""
         self._log = log
         self._tombstones_below = tombstones_below
         self._segment_bytes_max = segment_bytes_max
         self._newest = NewestOffsets(cleaned_until, keys_max)
         self._cursor = VerifyCursor(max(cleaned_until, log.first_offset), swaps=log.swaps)
         self._evaluating: SealedSegment | None = None
-        self._bitmap = bytearray()
+        self._bitmap = BitmapWriter()
+        self._is_bitmap_full = False
+        """True if the last segment's bitmap keeps records that were not evaluated."""
         self._size = 0
         self._evaluated_until = 0
         self._open: list[EvaluatedSegment] = []
@@ -109,6 +115,10 @@ class Planner:
         Returns their size in bytes, and the merge to make before the next step, if one is due.
         Skips segments that were trimmed meanwhile. Raises DamagedBatch.
         """
+        if self._evaluating is None and self._is_bitmap_full and self._open:
+            # Finish this segment first: a later one may lose the tombstones of its records.
+            self._evaluated_until = self._open[0].segment.base_offset
+            return 0, self._finish_merge()
         if self._evaluating is None and not self._next_segment():
             planned = self._finish_merge()
             return (0, planned) if planned is not None else None
@@ -120,21 +130,30 @@ class Planner:
             self._evaluating, self._evaluated_until = None, end_offset
             return 0, None
         self._cursor, batches = self._log.read_verified(self._cursor, bytes_max, end=end_offset)
-        for batch in batches:
-            bitmap = self._newest.bitmap(batch, self._tombstones_below)
-            self._bitmap += bitmap
-            self._size += batch.size * bitmap.count(1) // max(1, batch.count)
+        if self._bitmap.removed_records and self._bitmap.size_bytes >= BITMAP_BYTES_MAX:
+            self._is_bitmap_full = True
+        self._bitmap.add(b"".join(map(self._evaluate_batch, batches)))
         size = sum(batch.size for batch in batches)
-        if len(self._bitmap) > BITMAP_RECORDS_MAX:
-            # The bitmap would be too large to replicate, so every pass stops at this segment.
-            self.below = min(self.below, segment.base_offset)
-            self._evaluating = None
-            return size, None
         if self._cursor.offset < end_offset:
             return size, None
-        evaluated = EvaluatedSegment(segment, bytes(self._bitmap), self._size)
+        evaluated = EvaluatedSegment(
+            segment,
+            self._bitmap.finish(),
+            self._size,
+            self._bitmap.records,
+            loses_records=self._bitmap.removed_records > 0,
+        )
         self._evaluating, self._evaluated_until = None, end_offset
         return size, self._add(evaluated)
+
+    def _evaluate_batch(self, batch: Batch) -> bytes:
+        """Return the batch's bitmap, and count the size of its kept records."""
+        if self._is_bitmap_full:
+            bitmap = b"\1" * batch.count
+        else:
+            bitmap = self._newest.bitmap(batch, self._tombstones_below)
+        self._size += batch.size * bitmap.count(1) // max(1, batch.count)
+        return bitmap
 
     def _next_segment(self) -> bool:
         """Move on to the next segment; return False if there is none."""
@@ -142,7 +161,10 @@ class Planner:
             if segment.base_offset >= max(self._evaluated_until, self._log.first_offset):
                 if segment.base_offset >= self.below:
                     return False
-                self._evaluating, self._bitmap, self._size = segment, bytearray(), 0
+                self._evaluating = segment
+                self._bitmap = BitmapWriter()
+                self._is_bitmap_full = False
+                self._size = 0
                 self._cursor = VerifyCursor(segment.base_offset, swaps=self._log.swaps)
                 return True
         return False
@@ -165,7 +187,7 @@ class Planner:
         first, last = together[0].segment, evaluated.segment
         return (
             sum(each.size_bytes for each in together) <= self._segment_bytes_max
-            and sum(len(each.bitmap) for each in together) <= BITMAP_RECORDS_MAX
+            and sum(each.records for each in together) <= BITMAP_RECORDS_MAX
             and len(together) <= RUN_SEGMENTS_MAX
             and last.next_offset - first.base_offset <= RELATIVE_OFFSET_MAX
             and (len(together) == 1 or self._open[-1].segment.next_offset == last.base_offset)
@@ -179,5 +201,5 @@ class Planner:
         merges = len(sizes) > 1 and 2 * max(sizes) <= sum(sizes)
         if not merges and not any(each.loses_records for each in together):
             return None
-        bitmap = b"".join(each.bitmap for each in together)
+        bitmap = join_bitmaps([each.bitmap for each in together])
         return PlannedMerge([each.segment for each in together], bitmap)

@@ -11,7 +11,8 @@ import pytest
 from msgspec import structs
 
 from cute_logger.replication.config import Limits
-from cute_logger.replication.errors import InvalidRequest, StreamImmutable
+from cute_logger.replication.engine import segment_limit
+from cute_logger.replication.errors import InvalidRequest, NotReady, StreamImmutable
 from cute_logger.replication.model.types import Append
 from cute_logger.replication.replica import Replica
 from cute_logger.replication.state import sections as snapshot
@@ -28,18 +29,19 @@ from cute_logger.replication.state.machine import StateMachine
 from cute_logger.replication.state.retention import retention_start
 from cute_logger.replication.state.segment_table import SegmentRow, Segments
 from cute_logger.replication.state.stream import Stream
-from cute_logger.replication.streams.compaction import compactor
-from cute_logger.replication.streams.compaction.merging import RunWork
+from cute_logger.replication.streams.compaction import compactor, pass_queue, schedule
+from cute_logger.replication.streams.compaction.merging import Outcome, PassWork, RunWork, Step
 from cute_logger.replication.streams.compaction.schedule import pass_for_stream
 from cute_logger.storage.batches.batch import Batch
 from cute_logger.storage.batches.record import Record, StoredRecord, encode_records
+from cute_logger.storage.compaction import bitmap
 from cute_logger.storage.compaction.bitmap import compress_bitmap
 from cute_logger.storage.compaction.newest_offsets import NewestOffsets
 from cute_logger.storage.log.log import LogState
 from cute_logger.storage.log.state import Compacted
 from cute_logger.storage.segments.names import SegmentName
 from support.applied import Applied
-from support.replicas import Cluster, MakeCluster, kafka_append_of
+from support.replicas import Cluster, MakeCluster, append_of, kafka_append_of
 from support.waiting import until
 
 FAST = Limits(
@@ -368,6 +370,11 @@ async def test_reads_show_the_same_from_memory_and_from_files(
     assert await everything(node, "t") == seen[0]
 
 
+def stall_reasons(node: Replica) -> str:
+    findings = node.status.assess(node.status.cluster()).findings
+    return "; ".join(finding.reason for finding in findings if finding.code == "work_stalled")
+
+
 def compaction_errors(node: Replica) -> int:
     return node.status.vitals().measures.derived_work_errors["compaction"]
 
@@ -395,12 +402,14 @@ async def test_an_error_in_a_pass_holds_up_that_stream_only(
     await fill("bad")
     await until(lambda: compaction_errors(node), "the error to be counted")
     assert "compaction of stream bad failed: UnicodeError: half a character" in caplog.messages
+    await until(lambda: "half a character" in stall_reasons(node), "the finding")
     await fill("good")
     await until(lambda: streams["good"].cleaned_until, "the other stream to be compacted")
     assert (compaction_errors(node), len(await everything(node, "bad"))) == (1, 4)
     monkeypatch.setattr(NewestOffsets, "add", add)
     monkeypatch.setattr(compactor, "FAILED_PAUSE_S", 0.0)
     await until(lambda: streams["bad"].cleaned_until, "the pass to be retried")
+    await until(lambda: not stall_reasons(node), "the finding to end")
 
 
 async def test_a_follower_whose_merge_fails_fetches_the_segment(
@@ -442,3 +451,121 @@ async def test_idle_node_removes_segments_that_it_replaced_after_its_last_checkp
         slow._engine.background.persistence.checkpoint(saved.set)
         await asyncio.wait_for(saved.wait(), 60)
     await until_compacted(cluster, tmp_path)
+
+
+async def create_filled(node: Replica, name: str, segments: int = 3) -> Stream:
+    """Create a compacted stream whose segments each have two records of the same key."""
+    await node.writes.create_stream(name, COMPACT, timeout_s=60)
+    body = encode_records([Record(bytes(1500), b"key")] * 2)
+    batch = Append(name, body, 2, 1500)
+    await asyncio.gather(*(node.writes.append(batch, timeout_s=60) for _ in range(segments)))
+    return node._engine.machine.streams[name]
+
+
+@pytest.mark.parametrize(
+    ("result", "reason"),
+    [(Step(0, below=0), "no progress"), (None, "has waited"), (Step(1 << 22), "has waited")],
+    ids=["without progress", "abandoned", "endless"],
+)
+async def test_pass_that_never_succeeds_is_reported_and_starves_no_stream(
+    make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch, result: Step | None, reason: str
+) -> None:
+    step = PassWork.step
+    monkeypatch.setattr(
+        PassWork, "step", lambda work: result if work.plan.name == "bad" else step(work)
+    )
+    monkeypatch.setattr(compactor, "LONG_PASS_S", 0.0)
+    monkeypatch.setattr(compactor, "CHECK_STREAMS", 1)
+    monkeypatch.setattr(pass_queue, "OVERDUE_S", 0.0)
+    cluster = await make_cluster(3, FAST)
+    node = await cluster.leader()
+    await create_filled(node, "bad", 40)
+    await until(lambda: reason in stall_reasons(node), "the finding")
+    good = await create_filled(node, "good")
+    await until(lambda: good.cleaned_until, "the other stream to be compacted")
+    await until(lambda: all(map(stall_reasons, cluster.running.values())), "followers to know")
+    await node.writes.delete_stream("bad", timeout_s=60)
+    await until(lambda: not stall_reasons(node), "the finding to end")
+
+
+def test_stream_that_stays_late_is_reported_although_its_passes_succeed() -> None:
+    late = stream(max_compaction_lag_ms=10)
+    queue = pass_queue.PassQueue({"s": late}.get)
+    for now in (0, 599, 600):
+        queue.check([late], now, 7_200_000)
+        queue.record_progress(late.id, now)
+        assert len([*queue.stalled(now, {})]) == (now == 600)
+
+
+async def test_run_that_no_node_can_supply_is_reported_and_starves_no_stream(
+    make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    step = RunWork.step
+    monkeypatch.setattr(compactor, "STUCK_S", 0.0)
+    node = await (await make_cluster(1, FAST)).leader()
+    streams = node._engine.machine.streams
+
+    def differing(work: RunWork) -> tuple[int, Outcome]:
+        return (0, Outcome.DIFFERS) if work.stream_id == streams["bad"].id else step(work)
+
+    monkeypatch.setattr(RunWork, "step", differing)
+    bad = await create_filled(node, "bad")
+    await until(lambda: "nor fetched" in stall_reasons(node), "the finding")
+    good = await create_filled(node, "good")
+    await until(lambda: good.cleaned_until, "the other stream to be compacted")
+    monkeypatch.setattr(RunWork, "step", step)
+    await until(lambda: bad.cleaned_until and not stall_reasons(node), "the retry")
+
+
+async def test_oversized_run_waits_for_all_members_and_stays_out_of_backups(
+    make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for module in (bitmap, compactor, schedule):
+        monkeypatch.setattr(module, "BITMAP_RECORDS_MAX", 1)
+    node = await (await make_cluster(1, FAST)).leader()
+    machine, background = node._engine.machine, node._engine.background
+    older: list[str] = []
+    monkeypatch.setattr(background.compactor, "_members_before", lambda version: older)
+    step = PassWork.step
+
+    def step_during_rollback(work: PassWork) -> Step | None:
+        older[:] = ["n9"]
+        return step(work)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(PassWork, "step", step_during_rollback)
+        large = await create_filled(node, "large")
+        await until(lambda: "upgrade or start n9" in stall_reasons(node), "the finding")
+    assert not large.segments.swaps
+    with monkeypatch.context() as patch:
+        patch.setattr(RunWork, "step", lambda work: (0, Outcome.WAITS))
+        older.clear()
+        await until(lambda: machine.backlog.compactions, "the run to be committed")
+        await node._checkpoint()
+        with pytest.raises(NotReady):
+            await node.backups.checkpoint(timeout_s=0.2)
+    await until(lambda: large.cleaned_until, "the compaction")
+    assert [piece async for piece in await node.backups.checkpoint(timeout_s=60)]
+
+
+async def test_leader_seals_segments_by_records_amid_duplicates_and_refusals(
+    make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(segment_limit, "SEGMENT_RECORDS_MAX", 50)
+    cluster = await make_cluster(3, dataclasses.replace(FAST, entry_bytes=1000))
+    node = await cluster.leader()
+    appends = []
+    for number in range(60):
+        values = [b"%d" % number] * 7
+        keyed = append_of(*values, idempotency_key=f"key-{number}")
+        appends += [keyed, keyed, append_of(*values, stream="missing")]
+    appends.append(append_of(*[b"large"] * 60))
+    writes = (node.writes.append(each, timeout_s=60) for each in appends)
+    await asyncio.gather(*writes, return_exceptions=True)
+    *counts, last = (row.count for row in node._engine.machine.streams["s"].segments)
+    assert (max(counts) <= 50, last) == (True, 60)
+    assert min(counts[:-1]) > 14
+    expected = [b"%d" % number for number in range(60) for _ in range(7)] + [b"large"] * 60
+    for name in cluster.running:
+        assert await cluster.values(name) == expected
+    await until(lambda: not node._engine.batcher.held_bytes, "nothing to be in flight")

@@ -257,3 +257,20 @@ def test_absent_keys_skip_nearly_all_segments(node: Indexed) -> None:
     content = node.indexer.filters(node.stream, KEY)
     assert content is not None
     assert content.is_ready
+
+
+def test_index_that_keeps_failing_is_reported_as_stalled(
+    node: Indexed, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def failing(*arguments: object) -> None:
+        raise RecursionError("too deep")
+
+    fill(node, 20)
+    node.define("i", "btree", "key")
+    with monkeypatch.context() as patch:
+        patch.setattr(ValueIndex, "add", failing)
+        node.turn(40)
+    (stalled,) = node.indexer.stalled_work()
+    assert (stalled.stream, stalled.reason) == ("s", "i: RecursionError: too deep")
+    node.settle()
+    assert not list(node.indexer.stalled_work())

@@ -29,12 +29,13 @@ from cute_logger.storage import (
 )
 from cute_logger.storage.batches.codec import CODEC_REFERENCE
 from cute_logger.storage.batches.segment_reference import reference_body
+from cute_logger.storage.compaction import planner as planning
 from cute_logger.storage.compaction.batch_rewriter import (
     MERGED_BYTES,
     PASSED_BYTES_MIN,
     BatchRewriter,
 )
-from cute_logger.storage.compaction.bitmap import compress_bitmap, decompress_bitmap
+from cute_logger.storage.compaction.bitmap import BitmapReader, WrongBitmap, compress_bitmap
 from cute_logger.storage.compaction.merge import Merge, Run
 from cute_logger.storage.compaction.newest_offsets import NewestOffsets
 from cute_logger.storage.compaction.planner import Planner
@@ -482,13 +483,29 @@ def test_batch_with_inconsistent_record_offsets_is_corrupt() -> None:
         swapped.records()
 
 
-def test_bitmap_must_be_binary_and_bounded() -> None:
-    assert decompress_bitmap(compress_bitmap(b"\0\1\1")) == b"\0\1\1"
-    for wrong in (b"", b"nonsense", compress_bitmap(b"\2"), compress_bitmap(bytes(5_000_000))):
-        with pytest.raises(
-            ValueError, match=r"invalid bitmap|bitmap (is truncated|exceeds|contains)"
-        ):
-            decompress_bitmap(wrong)
+def test_bitmap_must_be_binary_and_long_enough() -> None:
+    batch = build_batch(b"", count=3, base_offset=0, timestamp=1, max_timestamp=1)
+    reader = BitmapReader(compress_bitmap(b"\0\1\1" * 100_000))
+    assert {reader(batch) for _ in range(100_000)} == {b"\0\1\1"}
+    for wrong in (b"", b"nonsense", compress_bitmap(b"\1\2\1"), compress_bitmap(b"\1")):
+        with pytest.raises(WrongBitmap, match=r"invalid bitmap|bitmap (is shorter|contains)"):
+            BitmapReader(wrong)(batch)
+
+
+@pytest.mark.parametrize("bytes_max", [1, 1 << 20])
+def test_oversized_segment_is_compacted_in_as_many_merges_as_its_bitmap_needs(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, bytes_max: int
+) -> None:
+    monkeypatch.setattr(planning, "BITMAP_RECORDS_MAX", 10)
+    monkeypatch.setattr(planning, "BITMAP_BYTES_MAX", bytes_max)
+    with closing(Log.open(str(tmp_path))) as log:
+        for number in range(40):
+            log.append_records([Record(bytes(30_000), b"%d" % min(number % 7, 1))])
+            if number in (2, 35, 38):
+                log.roll()
+        assert compact(log) == 39
+        assert [record.offset for record in log.records()] == [35, 38, 39]
+        assert (log.generation_at(3) > 1) == (bytes_max == 1)
 
 
 def test_keys_of_any_length_are_distinguished() -> None:

@@ -191,6 +191,9 @@ KINDS: Final = {
         "attention", "settings", "A setting that should be equal differs between nodes."
     ),
     "drained": Kind("attention", "upgrade", "A node is drained, and avoids leading."),
+    "work_stalled": Kind(
+        "attention", "stalled-work", "Compaction or indexing keeps failing, or is long overdue."
+    ),
     "bootstraps_alone": Kind(
         "note",
         "settings",

@@ -1,6 +1,6 @@
 """Compacts streams in the background.
 
-    leader   due_pass → PassWork: select records → write the new segment, durable but unnamed
+    leader   PassQueue → PassWork: select records → write the new segment, durable but unnamed
                → CompactStream through the log → apply: the segment table changes atomically
     all      machine.backlog.compactions → RunWork: reproduce the segment → compare → swap
 
@@ -14,25 +14,29 @@ space blocks its stream's runs, and on the leader new passes.
 A node whose result differs (a bug, or a library that compresses differently), that cannot read its
 input, or whose merge raises, fetches the new segment from another node (`fetched_segment.py`), and
 keeps its old segments until that is complete. If a step raises on the leader, that stream is
-skipped for a while. Only disk errors stop the node.
+skipped for a while, as is one whose segment no node can supply. `stalled_work` reports both. Only
+disk errors stop the node.
 """
 
 from __future__ import annotations
 
 import logging
+import math
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
-from cute_logger.common.health.model import SpaceShortage
-from cute_logger.storage.errors import DamagedBatch
+from cute_logger.common.health.model import SpaceShortage, StalledWork
+from cute_logger.storage.compaction.bitmap import BITMAP_RECORDS_MAX, is_oversized
+from cute_logger.storage.errors import DamagedBatch, StorageError
+from cute_logger.storage.segments.names import SegmentName
 from cute_logger.storage.segments.offset_index import POSITION_MAX
 
 from ... import levels
-from ...model.derived_work import report
+from ...model.derived_work import describe_error, report
 from ...raft.messages import RepairData, RepairRead
 from ...runtime import clock
 from ...runtime.runtime import WorkerThread
@@ -48,7 +52,8 @@ from ..repair.repairs import Repairs
 from .fetched_segment import FetchedSegment
 from .materialization import ROOM_FACTOR, due_reference
 from .merging import MaterializationWork, Outcome, PassWork, RunWork, Step, result_or_error
-from .schedule import due_pass, due_segment_ends
+from .pass_queue import PassQueue
+from .schedule import Pass, due_segment_ends, first_oversized
 
 logger = logging.getLogger("cute_logger.replication.compaction.compactor")  # the released name
 
@@ -59,6 +64,20 @@ WAIT_S = 0.05
 """Retry interval while a run's input segments are not written to disk yet."""
 AGAIN_S = 1.0
 """Retry interval after a compaction run fails."""
+AGAIN_S_MAX = 60.0
+"""Longest retry interval of a run that keeps failing."""
+STUCK_S = 10.0
+"""Time for which a run must have failed to be reported."""
+CHECK_STREAMS = 1_000
+"""Number of streams that one poll checks for due work."""
+CANDIDATES_MAX = 32
+"""Number of due streams that one poll tries to start a pass for."""
+LONG_PASS_S = 10.0
+"""Duration of a pass from which that of a much smaller stream may run beside it."""
+SMALL_PASS_DIVISOR = 10
+"""Factor by which that stream must be smaller, and by which its pass tracks fewer keys."""
+OVERSIZED_VERSION = (0, 11)
+"""The first release that accepts the bitmap of an oversized segment."""
 FAILED_PAUSE_S = 60.0
 """Time for which the leader skips a stream after one of its steps raised."""
 NO_ROOM_S = 60.0
@@ -72,11 +91,22 @@ FIRST_REQUEST = 1 << 32
 """First request id for the compactor's segment fetches; lower ids belong to repairs."""
 
 
+class _FailedRun(NamedTuple):
+    """A committed run whose segment this node could neither build nor fetch."""
+
+    run: CompactedRun
+    stream: str
+    since: float
+    retry_at: float
+
+
 @dataclass(eq=False)
 class _LeaderWork:
     """Work in progress on the leader: a compaction pass, or the copy of a staged segment."""
 
     work: PassWork | MaterializationWork
+    began_at: float
+    stepped_at: float
     proposed: CompactedRun | None = None
     """The proposed compaction run; work resumes once it is applied and swapped in."""
     agreed: CompactedRun | None = None
@@ -86,7 +116,7 @@ class _LeaderWork:
 class Compactor:
     """Runs compaction on this node: plans it on the leader, and applies committed runs everywhere.
 
-    It owns the run in progress and, on the leader, the drafts: at most one pass and one reference.
+    It owns the run in progress and, on the leader, the drafts: up to two passes and a reference.
     Invariants:
 
     - One step runs at a time, on the streams thread.
@@ -97,8 +127,14 @@ class Compactor:
     """
 
     def __init__(
-        self, context: WorkContext, repairs: Repairs, capacity: Capacity, log_ms: Callable[[], int]
+        self,
+        context: WorkContext,
+        repairs: Repairs,
+        capacity: Capacity,
+        log_ms: Callable[[], int],
+        members_before: Callable[[tuple[int, int]], list[str]],
     ) -> None:
+        """`members_before` returns the members that may run a release before the given one."""
         self._jobs = context.jobs
         self._core = context.core
         self._machine = context.machine
@@ -110,6 +146,7 @@ class Compactor:
         self._repairs = repairs
         self._capacity = capacity
         self._log_ms = log_ms
+        self._members_before = members_before
         self._is_busy = False
         self._step_began = 0.0
         self._next_at = 0.0
@@ -118,21 +155,72 @@ class Compactor:
         self._drafts: deque[_LeaderWork] = deque()
         """The leader's work in progress, in round-robin order.
 
-        It holds at most one compaction pass and one copy of a staged segment.
+        It holds at most two compaction passes and one copy of a staged segment.
         """
         self._materialize_at = 0.0
         self._materialized_last = 0
         """Id of the stream whose staged segment this node most recently started to copy."""
         self._failed_at: dict[int, float] = {}
         """Time at which a compaction step last failed on the leader, by stream id."""
+        self._failed_copies: dict[int, StalledWork] = {}
+        """The last failure to copy a staged segment, by stream id, until a copy succeeds."""
         self._compacted: tuple[int, list[str]] = (-1, [])
         """A Raft index, and the names of the compacted streams at that index."""
+        self._unchecked: list[str] = []
+        """Names of the compacted streams that the current check has yet to visit."""
+        self._queue = PassQueue(lambda name: self._machine.streams.get(name))
+        self._may_have_pass = False
+        """False if the queue had no pass to start, and has not changed since."""
+        self._failed_runs: dict[int, _FailedRun] = {}
+        """The failed run of each stream that has one, by stream id."""
+        self._oversized_runs: dict[tuple[int, SegmentName], bool] = {}
+        """For each pending run of many offsets, whether its bitmap is oversized."""
+        self._portable_checkpoint = 0
+        """The count of checkpoints from which the newest has no oversized bitmap."""
         self._fetcher = Fetcher(self._jobs, self._core.gate.post, FIRST_REQUEST)
 
     @property
     def is_pass_running(self) -> bool:
         """True while this node, as the leader, runs a compaction pass."""
-        return any(isinstance(each.work, PassWork) for each in self._drafts)
+        return bool(self._passes())
+
+    @property
+    def is_checkpoint_portable(self) -> bool:
+        """False if the checkpoint may list a run that releases before 0.11.0 cannot perform."""
+        self._track_oversized_runs()
+        return self._measures.checkpoints >= self._portable_checkpoint
+
+    @property
+    def has_oversized_run(self) -> bool:
+        return any(self._oversized_runs.values())
+
+    def _track_oversized_runs(self) -> None:
+        known, self._oversized_runs = self._oversized_runs, {}
+        for stream_id, run in self._machine.backlog.compactions:
+            if run.end_offset - run.base_offset > BITMAP_RECORDS_MAX:
+                key = stream_id, run.name
+                self._oversized_runs[key] = known[key] if key in known else is_oversized(run.bitmap)
+        if self.has_oversized_run:
+            self._portable_checkpoint = self._measures.checkpoints + 2  # one may be in progress
+
+    def stalled_work(self, now: float) -> Iterator[StalledWork]:
+        """Yield the streams whose compaction fails on this node, or is long overdue."""
+        for failed in self._failed_runs.values():
+            if now - failed.since >= STUCK_S:
+                reason = (
+                    f"the segment at offset {failed.run.base_offset} can neither be built here"
+                    " nor fetched from another node"
+                )
+                yield StalledWork("compaction", failed.stream, reason)
+        for failure in self._failed_copies.values():
+            stream = self._machine.streams.get(failure.stream)
+            if stream is not None and stream.references:
+                yield failure
+        running = {draft.work.plan.stream_id: draft.stepped_at for draft in self._passes()}
+        yield from self._queue.stalled(now, running)
+
+    def _passes(self) -> list[_LeaderWork]:
+        return [draft for draft in self._drafts if isinstance(draft.work, PassWork)]
 
     def describe_space_shortage(self) -> SpaceShortage | None:
         """Describe a segment copy or compaction that waits for disk space; None if none does.
@@ -154,7 +242,7 @@ class Compactor:
         if not references:
             return None
         (stream_id, size), free_bytes = references[0], self._capacity.free_bytes or 0
-        name = next(each.name for each in machine.streams.values() if each.id == stream_id)
+        name = self._name_of(stream_id)
         return SpaceShortage(
             name, ROOM_FACTOR * size, free_bytes, machine.backlog.has_too_many_runs
         )
@@ -166,16 +254,25 @@ class Compactor:
         no segment is swapped while it `is_fetching` one.
         """
         self._fetcher.stop_waiting(now)
+        if self._machine.backlog.compactions or self._failed_runs:
+            self._track_oversized_runs()
+            self._forget_finished_failures()
+        is_leading = self._core.is_leader and self._machine.applied_term == self._core.term()
+        if is_leading:
+            self._check_streams(now)
+        else:
+            self._queue.clear()
+            self._failed_copies.clear()
         if self._is_busy or is_fetching or self._fetcher.is_busy or now < self._next_at:
             return
         self._step_began = now
         if (self._work or self._drafts) and self._capacity.is_critical():
             self._free_disk_space(now)
-        if self._machine.backlog.compactions:
+        if self._machine.backlog.compactions and any(self._oldest_runs()):
             self._step_run()
             return
         self._abandon_work()  # any work left belongs to a deleted stream
-        if not self._core.is_leader or self._machine.applied_term != self._core.term():
+        if not is_leading:
             self._end_leader_work(*self._drafts)
             return
         # End the drafts whose records were trimmed or deleted before their run was done.
@@ -190,6 +287,8 @@ class Compactor:
         if self._drafts:
             logger.warning("compaction postponed: the disk is full", extra={"for_s": NO_ROOM_S})
             self._check_at = now + NO_ROOM_S
+            self._unchecked.clear()
+            self._may_have_pass = False
         self._abandon_work()
         self._end_leader_work(*self._drafts)
 
@@ -222,8 +321,12 @@ class Compactor:
     # ---- committed runs, on every node
 
     def _oldest_runs(self) -> Iterator[PendingRun]:
-        """Yield each stream's oldest pending run; runs are ordered only within a stream."""
-        seen = set()
+        """Yield each stream's oldest pending run; runs are ordered only within a stream.
+
+        A stream is left out while it waits for the retry of a failed run.
+        """
+        now = clock.now()
+        seen = {key for key, failed in self._failed_runs.items() if now < failed.retry_at}
         for stream_id, run in self._machine.backlog.compactions:
             if stream_id not in seen:
                 seen.add(stream_id)
@@ -240,9 +343,7 @@ class Compactor:
     def _next_run(self) -> PendingRun | None:
         """Return the run in progress, else the first runnable one; None if all lack disk space."""
         work = self._work
-        if work is not None and any(
-            run is work.run for _, run in self._machine.backlog.compactions
-        ):
+        if work is not None and self._is_pending(work.run):
             return work.stream_id, work.run
         streams = {each.id: each for each in self._machine.streams.values()}
         for stream_id, run in self._oldest_runs():
@@ -272,7 +373,7 @@ class Compactor:
             own = next((each for each in self._drafts if each.proposed == run), None)
             if own is None:
                 # Another leader's run: the segments that the drafts read are about to change.
-                self._end_leader_work(*self._drafts)
+                self._end_drafts_of(stream_id)
             else:
                 made, own.proposed = own.work.detach(), None
                 if run.staging_id:
@@ -294,9 +395,7 @@ class Compactor:
             self._abandon_work()
             self._pause_until(clock.now() + AGAIN_S)
             if self._is_next(work.run):
-                streams = self._machine.streams.values()
-                name = next(each.name for each in streams if each.id == work.stream_id)
-                report(self._measures, "compaction", name, result)
+                report(self._measures, "compaction", self._name_of(work.stream_id), result)
                 self._begin_fetch(work.stream_id, work.run)
             return
         size, outcome = result
@@ -330,6 +429,9 @@ class Compactor:
                 return stream.segments.row_at(run.base_offset)
         return None
 
+    def _name_of(self, stream_id: int) -> str:
+        return next(each.name for each in self._machine.streams.values() if each.id == stream_id)
+
     def _finish(self, stream_id: int, done: Callable[[CompactedRun], bool]) -> None:
         self._work = None
         self._machine.mark_compacted(stream_id, done)
@@ -346,10 +448,10 @@ class Compactor:
     def _begin_fetch(self, stream_id: int, run: CompactedRun) -> None:
         row = self._row_of(stream_id, run)
         if row is not None and not self._fetcher.is_busy:
-            self._end_leader_work(*self._drafts)  # the swap will move their cursors
-            self._fetcher.begin(self._fetch(stream_id, row))
+            self._end_drafts_of(stream_id)  # the swap will move their cursors
+            self._fetcher.begin(self._fetch(stream_id, run, row))
 
-    def _fetch(self, stream_id: int, row: SegmentRow) -> Steps:
+    def _fetch(self, stream_id: int, failed_run: CompactedRun, row: SegmentRow) -> Steps:
         """Fetch a segment from one of the other nodes, piece by piece."""
         for peer in self._core.connected_members():
             segment = FetchedSegment(self._stream_files, stream_id, row)
@@ -371,7 +473,24 @@ class Compactor:
                 )
                 return
             self._jobs.run(WorkerThread.STREAMS, segment.abandon)
-        self._pause_until(clock.now() + AGAIN_S)
+        if self._is_pending(failed_run):
+            self._postpone_run(stream_id, failed_run)
+
+    def _is_pending(self, run: CompactedRun) -> bool:
+        return any(pending is run for _, pending in self._machine.backlog.compactions)
+
+    def _postpone_run(self, stream_id: int, run: CompactedRun) -> None:
+        """Let other streams go first, for a quarter of the time that the run has been failing."""
+        now = clock.now()
+        earlier = self._failed_runs.get(stream_id)
+        since = now if earlier is None else earlier.since
+        pause_s = min(AGAIN_S + (now - since) / 4, AGAIN_S_MAX)
+        retry_at = max(now, self._next_at) + pause_s
+        self._failed_runs[stream_id] = _FailedRun(run, self._name_of(stream_id), since, retry_at)
+
+    def _forget_finished_failures(self) -> None:
+        failures = self._failed_runs.items()
+        self._failed_runs = {key: each for key, each in failures if self._is_pending(each.run)}
 
     def _abandon_work(self) -> None:
         work, self._work = self._work, None
@@ -381,53 +500,117 @@ class Compactor:
     # ---- drafts, on the leader
 
     def _step_leader_work(self, now: float) -> None:
-        for kind, due in (PassWork, self._due_pass), (MaterializationWork, self._due_reference):
-            if not any(isinstance(each.work, kind) for each in self._drafts) and (work := due(now)):
-                self._drafts.append(_LeaderWork(work))
+        for work in self._due_pass(now), self._due_reference(now):
+            if work is not None:
+                self._drafts.append(_LeaderWork(work, began_at=now, stepped_at=now))
         draft = next((each for each in self._drafts if each.proposed is None), None)
         if draft is not None:
+            draft.stepped_at = now
             self._drafts.rotate(-1)
             self._run(
                 partial(result_or_error, draft.work.step), partial(self._on_leader_step, draft)
             )
 
-    def _due_pass(self, now: float) -> PassWork | None:
-        if now < self._check_at or self._capacity.is_critical():
-            return None
-        self._check_at = now + self._limits.compaction_period_s
-        streams = self._compacted_streams()
-        if self._machine.feature_level >= levels.IDLE_COMPACTION:
+    def _check_streams(self, now: float) -> None:
+        """Queue the streams that are due and seal their old segments, some streams at a time."""
+        if not self._unchecked:
+            if now < self._check_at:
+                return
+            self._check_at = now + self._limits.compaction_period_s
+            self._unchecked = self._compacted_names()[::-1]
+            self._forget_old_errors(now)
+        names = reversed(self._unchecked[-CHECK_STREAMS:])
+        del self._unchecked[-CHECK_STREAMS:]
+        streams = [*filter(None, map(self._machine.streams.get, names))]
+        may_seal = self._machine.feature_level >= levels.IDLE_COMPACTION
+        if may_seal and not self._capacity.is_critical():
             for end in due_segment_ends(streams, self._log_ms()):
                 self._propose(end, 0, lambda outcome: None)  # if refused, an append seals it
-        plan = due_pass(self._eligible_streams(streams, now), self._log_ms())
-        if plan is None:
-            return None
-        plan = plan._replace(keeps_positions=self._machine.feature_level >= levels.GLOBAL_ORDER)
-        return PassWork(self._stream_files, plan, self._limits.compaction_keys_max)
+        self._queue.check(streams, now, self._log_ms())
+        self._may_have_pass = True
 
-    def _compacted_streams(self) -> list[Stream]:
-        """Return the compacted streams; the others are visited only after an entry is applied."""
+    def _forget_old_errors(self, now: float) -> None:
+        errors = self._failed_at.items()
+        self._failed_at = {key: at for key, at in errors if now < at + FAILED_PAUSE_S}
+        if not self._machine.staging_streams:
+            self._failed_copies.clear()
+
+    def _due_pass(self, now: float) -> PassWork | None:
+        """Return the pass of the stream whose turn it is, if one may start."""
+        if not self._may_have_pass or self._capacity.is_critical():
+            return None
+        self._may_have_pass = False
+        size_limit = self._size_limit_of_next_pass(now)
+        if not size_limit:
+            return None
+        keys_max = self._limits.compaction_keys_max
+        if self.is_pass_running:
+            keys_max = math.ceil(keys_max / SMALL_PASS_DIVISOR)
+
+        def may_run(stream: Stream) -> bool:
+            return stream.size_bytes < size_limit and self._is_eligible(stream)
+
+        keeps_positions = self._machine.feature_level >= levels.GLOBAL_ORDER
+        for stream, due in self._queue.candidates(may_run, self._log_ms(), CANDIDATES_MAX):
+            if (plan := self._supported_part(stream, due)) is not None:
+                plan = plan._replace(keeps_positions=keeps_positions)
+                return PassWork(self._stream_files, plan, keys_max)
+        return None
+
+    def _size_limit_of_next_pass(self, now: float) -> float:
+        """Return the size below which a stream's pass may start beside the running ones."""
+        passes = self._passes()
+        if not passes:
+            return math.inf
+        if len(passes) > 1 or now < passes[0].began_at + LONG_PASS_S:
+            return 0
+        stream = self._machine.streams.get(passes[0].work.plan.name)
+        return 0 if stream is None else stream.size_bytes / SMALL_PASS_DIVISOR
+
+    def _supported_part(self, stream: Stream, plan: Pass) -> Pass | None:
+        """Return the part of a pass that all members can perform; None if that gains nothing."""
+        row = self._blocking_segment(stream, range(plan.end_offset))
+        if row is None:
+            return plan
+        if row.base_offset > max(plan.cleaned_until, stream.log_start_offset):
+            return plan._replace(end_offset=row.base_offset)
+        return None
+
+    def _blocking_segment(self, stream: Stream, offsets: range) -> SegmentRow | None:
+        """Return and report the first segment in `offsets` that a member could not compact."""
+        older = self._members_before(OVERSIZED_VERSION)
+        row = first_oversized(stream, offsets) if older else None
+        if row is not None:
+            reason = (
+                f"the segment at offset {row.base_offset} has {row.count:,} records, and needs"
+                f" 0.11.0 or later on all members: upgrade or start {', '.join(older)}"
+            )
+            self._queue.record_obstacle(stream.id, reason)
+        return row
+
+    def _compacted_names(self) -> list[str]:
+        """Return the compacted streams' names; the others are visited only after a new entry."""
         index, streams = self._machine.applied_index, self._machine.streams
         if self._compacted[0] != index:
             self._compacted = index, [name for name, each in streams.items() if each.is_compacted]
-        return [streams[name] for name in self._compacted[1]]
+        return self._compacted[1]
 
     def _due_reference(self, now: float) -> MaterializationWork | None:
         if not self._machine.staging_streams or now < self._materialize_at:
             return None
+        if any(isinstance(draft.work, MaterializationWork) for draft in self._drafts):
+            return None
         self._materialize_at = now + AGAIN_S  # reset once this reference is materialized
-        streams = self._eligible_streams(self._machine.streams.values(), now)
+        streams = filter(self._is_eligible, self._machine.streams.values())
         plan = due_reference(streams, self._materialized_last)
         if plan is None or not self._has_room(plan.reference.size_bytes):
             return None
         self._materialized_last = plan.stream_id
         return MaterializationWork(self._stream_files, plan)
 
-    def _eligible_streams(self, streams: Iterable[Stream], now: float) -> Iterator[Stream]:
-        """Return the streams for which no compaction step failed within `FAILED_PAUSE_S`."""
-        failed = {key: at for key, at in self._failed_at.items() if now < at + FAILED_PAUSE_S}
-        self._failed_at = failed
-        return (each for each in streams if each.id not in failed)
+    def _is_eligible(self, stream: Stream) -> bool:
+        """Return False if the stream has a failed run, or is paused after a failed step."""
+        return stream.id not in self._failed_at and stream.id not in self._failed_runs
 
     def _has_room(self, size: int) -> bool:
         capacity = self._capacity
@@ -437,12 +620,7 @@ class Compactor:
         step, work = done.result(), draft.work
         if isinstance(step, Exception):
             self._charge_rate_limit(0)
-            self._end_leader_work(draft)
-            if isinstance(step, DamagedBatch):
-                self._repairs.report(work.plan.stream_id, step)
-            else:
-                self._failed_at[work.plan.stream_id] = clock.now()
-                report(self._measures, "compaction", work.plan.name, step)
+            self._fail(draft, step)
             return
         self._charge_rate_limit(step.size if step is not None else 0)
         if draft not in self._drafts:
@@ -452,18 +630,38 @@ class Compactor:
         elif step.below is not None and isinstance(work, PassWork):
             if step.below > work.plan.cleaned_until:
                 self._propose_run(draft, None, step.below)
-            self._end_leader_work(draft)
-        elif step.run is not None:
-            if step.run.size_bytes > POSITION_MAX:
-                logger.warning(
-                    "compacted segment of stream %s exceeds the maximum segment size",
-                    work.plan.name,
-                    extra={"stream": work.plan.name},
-                )
                 self._end_leader_work(draft)
-                return
-            draft.proposed = step.run
-            self._propose_run(draft, step.run, 0)
+            else:
+                self._fail(draft, StorageError(f"the pass made no progress at offset {step.below}"))
+        elif step.run is not None:
+            self._on_run_built(draft, step.run)
+
+    def _on_run_built(self, draft: _LeaderWork, run: CompactedRun) -> None:
+        stream = self._machine.streams.get(draft.work.plan.name)
+        offsets = range(run.base_offset, run.end_offset)
+        if run.size_bytes > POSITION_MAX:
+            self._fail(draft, StorageError("the new segment exceeds the maximum segment size"))
+        elif stream is not None and not run.staging_id and self._blocking_segment(stream, offsets):
+            self._end_leader_work(draft)  # a member was rolled back during the pass
+        else:
+            draft.proposed = run
+            self._propose_run(draft, run, 0)
+
+    def _fail(self, draft: _LeaderWork, error: Exception) -> None:
+        """End a draft. Have damage repaired; after any other error, pause its stream."""
+        plan = draft.work.plan
+        self._end_leader_work(draft)
+        if isinstance(error, DamagedBatch):
+            self._repairs.report(plan.stream_id, error)
+            return
+        self._failed_at[plan.stream_id] = clock.now()
+        self._may_have_pass = True
+        report(self._measures, "compaction", plan.name, error)
+        if isinstance(plan, Pass):
+            self._queue.record_obstacle(plan.stream_id, describe_error(error))
+        else:
+            reason = f"a large transaction cannot be copied into it: {describe_error(error)}"
+            self._failed_copies[plan.stream_id] = StalledWork("compaction", plan.name, reason)
 
     def _propose_run(
         self, draft: _LeaderWork, run: CompactedRun | None, cleaned_until: int
@@ -477,15 +675,23 @@ class Compactor:
         self, draft: _LeaderWork, run: CompactedRun | None, outcome: object
     ) -> None:
         if run is None:
-            # Check again at once: this pass may not have reached the end.
-            self._check_at = clock.now()
+            self._may_have_pass = True  # of another stream, or the rest of this one
+            self._queue.record_progress(draft.work.plan.stream_id, clock.now())
         elif outcome is True:
             draft.agreed = run
+            if run.staging_id:
+                self._failed_copies.pop(draft.work.plan.stream_id, None)
         elif run is draft.proposed:
             self._end_leader_work(draft)
+
+    def _end_drafts_of(self, stream_id: int) -> None:
+        drafts = [draft for draft in self._drafts if draft.work.plan.stream_id == stream_id]
+        self._end_leader_work(*drafts)
 
     def _end_leader_work(self, *drafts: _LeaderWork) -> None:
         for draft in drafts:
             if draft in self._drafts:
                 self._drafts.remove(draft)
+                if isinstance(draft.work, PassWork):
+                    self._queue.end_turn(draft.work.plan.stream_id)
                 self._jobs.run(WorkerThread.STREAMS, draft.work.abandon)

@@ -9,12 +9,7 @@ from collections.abc import Callable
 from enum import Enum
 from typing import NamedTuple, TypeVar
 
-from cute_logger.storage.compaction.bitmap import (
-    BitmapReader,
-    WrongBitmap,
-    compress_bitmap,
-    decompress_bitmap,
-)
+from cute_logger.storage.compaction.bitmap import BitmapReader, WrongBitmap
 from cute_logger.storage.compaction.merge import Merge, MergedSegment, Run, swap
 from cute_logger.storage.compaction.planner import PlannedMerge, Planner
 from cute_logger.storage.errors import DamagedBatch, OffsetOutOfRange
@@ -119,7 +114,7 @@ class RunWork:
     def _begin(self, log: Log) -> Merge | SegmentCopy:
         if self.run.staging_id:
             return SegmentCopy(self._files, log, self.run.base_offset)
-        self._bitmap = BitmapReader(decompress_bitmap(self.run.bitmap))
+        self._bitmap = BitmapReader(self.run.bitmap)
         return Merge(log, to_run(self.run), keeps_positions=self.run.keeps_positions)
 
     def _step_merge(self, merge: Merge | SegmentCopy) -> int:
@@ -234,11 +229,10 @@ class PassWork:
         if made is None:
             return Step(size)
         names = [each.name for each in planned.segments]
-        bitmap = compress_bitmap(planned.bitmap)
         end_offset = planned.segments[-1].next_offset
         first_offset = self._merge.first_offset or 0
         run = CompactedRun(
-            names, end_offset, bitmap, *made, first_offset, self.plan.keeps_positions
+            names, end_offset, planned.bitmap, *made, first_offset, self.plan.keeps_positions
         )
         return Step(size, run)
 

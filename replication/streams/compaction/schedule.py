@@ -1,4 +1,4 @@
-"""The compaction schedule: which stream the leader compacts next, and how far.
+"""The compaction schedule: when a stream is due for compaction, and how far.
 
 Only the leader evaluates it, periodically. Its proposal lists the records to keep, and replicas
 compact only by that entry, so this logic may change between versions. Ages are measured in log
@@ -10,8 +10,11 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
+from cute_logger.storage.compaction.bitmap import BITMAP_RECORDS_MAX
+
 from ...state import settings as policy
 from ...state.commands import EndSegment
+from ...state.segment_table import SegmentRow
 from ...state.stream import SEGMENT_BYTES_MAX, Stream
 
 
@@ -29,13 +32,14 @@ class Pass(NamedTuple):
     """Priority: the fraction of bytes not yet compacted, plus 1 if compaction is overdue."""
     keeps_positions: bool = False
     """True if merged records keep their global order positions, as in `CompactedRun`."""
+    late_ms: int = 0
+    """Time by which the oldest uncompacted record has exceeded `max.compaction.lag.ms`."""
 
 
-def due_pass(streams: Iterable[Stream], now_ms: int) -> Pass | None:
-    """Return the most urgent pass at log time `now_ms`, if any is due."""
-    compacted = (stream for stream in streams if stream.is_compacted)
-    due = (found for stream in compacted if (found := pass_for_stream(stream, now_ms)) is not None)
-    return max(due, key=lambda each: each.urgency, default=None)
+def first_oversized(stream: Stream, offsets: range) -> SegmentRow | None:
+    """Return the first segment in `offsets` that releases before 0.11.0 cannot compact."""
+    rows = (row for row in stream.segments.sealed() if row.base_offset in offsets)
+    return next((row for row in rows if row.count > BITMAP_RECORDS_MAX), None)
 
 
 def due_segment_ends(streams: Iterable[Stream], now_ms: int) -> Iterator[EndSegment]:
@@ -86,4 +90,5 @@ def pass_for_stream(stream: Stream, now_ms: int) -> Pass | None:
         stream.tombstones_below(now_ms),
         stream.number("segment.bytes", SEGMENT_BYTES_MAX),
         ratio + is_overdue,
+        late_ms=now_ms - oldest - lag_ms_max if is_overdue else 0,
     )

@@ -16,18 +16,19 @@ from __future__ import annotations
 
 import logging
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
 from functools import partial
 from itertools import product
 from typing import Final, NamedTuple
 
+from cute_logger.common.health.model import StalledWork
 from cute_logger.common.rate_limit import rate_limited
 from cute_logger.storage.batches.batch import Batch
 from cute_logger.storage.errors import DamagedBatch, OffsetOutOfRange
 from cute_logger.storage.indexes.value_tree import BadIndex, NoRoom
 
-from ...model.derived_work import UNDECODABLE
+from ...model.derived_work import UNDECODABLE, describe_error
 from ...model.metrics import Counters
 from ...runtime import clock
 from ...runtime.runtime import Jobs, WorkerThread
@@ -66,6 +67,8 @@ PENDING_BYTES_MAX: Final = 64 << 20
 RETRY_S: Final = 1.0
 """Delay before the first retry after building a secondary index fails."""
 RETRY_S_MAX: Final = 600.0
+STALLED_PAUSE_S: Final = 8.0
+"""Backoff from which a failing index is reported as stalled: that of its fourth failure."""
 REBUILD_CHECK_S: Final = 1.0
 """Time between two checks of whether a tree is due for a rebuild."""
 
@@ -73,6 +76,8 @@ REBUILD_CHECK_S: Final = 1.0
 class _Failure(NamedTuple):
     pause_s: float
     retry_at: float
+    reason: str | None = None
+    """The error; None for damage or low disk space, which have findings of their own."""
 
 
 class Indexer:
@@ -146,6 +151,16 @@ class Indexer:
             if self._machine.streams.get(stream.name) is stream:
                 self._add(found)
         return found
+
+    def stalled_work(self) -> Iterator[StalledWork]:
+        """Yield the indexes that keep failing, or cannot be written."""
+        reasons = dict.fromkeys(self._logged, "there is no space for its file")
+        for ref, failure in self._failures.items():
+            if failure.reason is not None and failure.pause_s >= STALLED_PAUSE_S:
+                reasons[ref] = failure.reason
+        for ref, reason in reasons.items():
+            if (content := self._contents.get(ref)) is not None:
+                yield StalledWork("indexing", content.stream.name, f"{content.name}: {reason}")
 
     def poll_soon(self) -> None:
         """Check for work at once, because a search is waiting."""
@@ -298,6 +313,7 @@ class Indexer:
             self._fail(content, error, is_usable=False)
             return False
         if plan is None:
+            self._logged.discard(content.ref)
             self._failures.pop(content.ref, None)
             self._pending_bytes.pop(content.ref, None)
             return False
@@ -349,7 +365,8 @@ class Indexer:
         found = done.result()
         if isinstance(found, DamagedBatch):
             self._damages.report(content.stream.id, found)
-            self._pause(AGAIN_S)
+            self._failures[content.ref] = _Failure(AGAIN_S, self._now + AGAIN_S)
+            self._pause(0.0)
         elif found:
             self._process_batches(content, read, found)
         else:
@@ -422,7 +439,7 @@ class Indexer:
         """
         last = self._failures.get(content.ref)
         pause_s = RETRY_S if last is None else min(2 * last.pause_s, RETRY_S_MAX)
-        self._failures[content.ref] = _Failure(pause_s, self._now + pause_s)
+        self._failures[content.ref] = _Failure(pause_s, self._now + pause_s, describe_error(error))
         self._report(content, error, again_in_s=pause_s)
         if is_usable:
             content.flush()
@@ -431,7 +448,7 @@ class Indexer:
 
     def _report(self, content: Content, error: Exception, **facts: float) -> None:
         self._measures.derived_work_errors["index"] += 1
-        stream, reason = content.stream.name, f"{type(error).__name__}: {error!s:.200}"
+        stream, reason = content.stream.name, describe_error(error)
         logger.error(
             "building index %s of stream %s failed: %s",
             *(content.name, stream, reason),
