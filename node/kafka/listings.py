@@ -13,7 +13,7 @@ from .protocol.fields import Array, Structure, Values, Writer
 
 T = TypeVar("T")
 
-_MEMBERS_PER_STEP: Final = 250
+_MEMBERS_PER_STEP: Final = 100
 _PARTS_PER_STEP: Final = 20_000
 """Number of encoded values that also ends a step: one member may have a thousand partitions."""
 

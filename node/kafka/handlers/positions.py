@@ -147,9 +147,13 @@ async def offset_fetch(call: Call) -> Listing:
     def fetch(wanted: Values) -> Values:
         return _fetch_group_offsets(call, wanted, refused, unstable.get(wanted["group"], set()))
 
+    is_narrow = all(wanted["topics"] is not None for wanted in groups)
+    # Monitors ask for the same groups. Equal requests may share a response unless it has errors.
+    is_shared = not (is_narrow or refused or held or any(each.get("member") for each in groups))
     return Listing(
         {"groups": describe_each(groups, fetch)} if is_several else fetch(fields),
-        is_narrow=all(wanted["topics"] is not None for wanted in groups),
+        selection=repr(groups) if is_shared else None,
+        is_narrow=is_narrow,
         is_short=len(groups) == 1 and _offset_count(call, groups[0]) <= _OFFSETS_PER_STEP,
     )
 

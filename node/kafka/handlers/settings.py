@@ -24,6 +24,7 @@ from ...stream_settings import (
     parse_stream_config,
     with_defaults,
 )
+from ..broker import Cluster
 from ..calls import Call, deduplicate
 from ..listings import Listing, describe_each
 from ..protocol.errors import (
@@ -199,14 +200,14 @@ def _format_value(name: str, value: int | str | bool) -> str:
 
 async def describe_configs(call: Call) -> Listing:
     resources = deduplicate(call.fields["resources"], "type", "name")
-    described = describe_each(resources, partial(_describe_resource, call))
+    described = describe_each(resources, partial(_describe_resource, call, call.broker.cluster))
     return Listing({"resources": described}, is_short=len(resources) == 1)
 
 
-def _describe_resource(call: Call, resource: Values) -> Values:
+def _describe_resource(call: Call, cluster: Cluster, resource: Values) -> Values:
     response = {"type": resource["type"], "name": resource["name"]}
     try:
-        settings = {each["name"]: each for each in _settings_of(call, resource)}
+        settings = {each["name"]: each for each in _settings_of(call, cluster, resource)}
     except Exception as error:
         refusal = to_refusal(error)
         return response | {"error": refusal.number, "message": refusal.detail}
@@ -216,8 +217,7 @@ def _describe_resource(call: Call, resource: Values) -> Values:
     return response | {"settings": [settings[name] for name in names if name in settings]}
 
 
-def _settings_of(call: Call, resource: Values) -> list[Values]:
-    cluster = call.broker.cluster
+def _settings_of(call: Call, cluster: Cluster, resource: Values) -> list[Values]:
     voters = len(cluster.voters)
     if resource["type"] == BROKER:
         call.caller.check("read")
