@@ -10,11 +10,8 @@ from typing import Final
 import msgspec
 from aiohttp import web
 
-from ...replication.model.patterns import Patterns, compile_patterns
 from ..requests.listings.body import ListingBody
 from ..requests.listings.scheduler import Build
-from ..requests.names import checked_patterns
-from ..requests.queries import LevelQuery
 from .bodies import JSON, MSGPACK
 from .request import Request
 from .responses import begin_stream, prefers_msgpack, write_timeout
@@ -23,18 +20,6 @@ _MSGPACK_HEAD: Final = struct.Struct(">BI")
 """The type and the length of an array or a map."""
 _MSGPACK_ARRAY: Final = 0xDD
 _MSGPACK_MAP: Final = 0xDF
-
-
-class StreamsQuery(LevelQuery, frozen=True, kw_only=True):
-    streams: str | None = None
-    """List only these streams: names and patterns, separated by commas, as in `orders-*,stock`. A
-    stream's name includes its partitions."""
-
-    def stream_patterns(self) -> Patterns | None:
-        """Return `streams`, compiled. Raises Problem `invalid_request`."""
-        if self.streams is None:
-            return None
-        return compile_patterns(checked_patterns("streams", self.streams))
 
 
 class ListingEncoder:

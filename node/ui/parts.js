@@ -83,7 +83,7 @@ export const Table = ({ label, columns, children }) =>
     </table>
   </div>`;
 
-const SHOWN = 100; // Rows at first: each has twenty elements, and is redrawn every 2 s.
+export const SHOWN = 100; // Rows at first: each has twenty elements, and is redrawn every 2 s.
 
 export const Find = ({ wanted, onFind }) =>
   html`<input
@@ -95,17 +95,22 @@ export const Find = ({ wanted, onFind }) =>
   />`;
 
 /** The first items of `all` whose `textOf` contains `wanted`, with a button to show more. */
-export function Long({ all, wanted = "", textOf, children }) {
+export function Long({ all, wanted = "", textOf, total, onLimit, children }) {
   const [limit, setLimit] = useState(SHOWN);
   const text = wanted.trim().toLowerCase();
   const found = text ? all.filter((each) => textOf(each).toLowerCase().includes(text)) : all;
-  if (text && !found.length) return html`<p class="hint">No match among ${count(all.length)} names.</p>`;
-  const more = Math.min(found.length - limit, 4 * limit);
+  if (text && !found.length) return html`<p class="hint">No name matches.</p>`;
+  const matching = total ?? found.length; // With `total`, `all` has only the rows up to the limit.
+  const more = Math.min(matching - limit, 4 * limit);
+  const showMore = () => {
+    setLimit(limit + more);
+    onLimit?.(limit + more);
+  };
   return html`${children(found.slice(0, limit))}
     ${more > 0 &&
     html`<p class="rest">
-      Showing ${count(limit)} of ${count(found.length)}.
-      <button type="button" onClick=${() => setLimit(limit + more)}>Show ${count(more)} more</button>
+      Showing ${count(limit)} of ${count(matching)}.
+      <button type="button" onClick=${showMore}>Show ${count(more)} more</button>
     </p>`}`;
 }
 

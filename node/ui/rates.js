@@ -1,9 +1,8 @@
 // Streams, and how fast they grow: the difference between two polls.
 
-import { get } from "./api.js";
+import { PERIOD_MS, getListing } from "./listings.js";
 import { usePolled } from "./store.js";
 
-const PERIOD_MS = 2_000;
 const LOOKS = 40;
 /** Minimum time between samples: the polls of two views can return at the same instant. */
 const GAP_MS = PERIOD_MS / 4;
@@ -18,18 +17,18 @@ export function partitionsOf(stream, all) {
   return names.map((name) => byName.get(name)).filter(Boolean);
 }
 
-/** Return all streams with `perSecond`, new records (null after the first poll), and `rates`, their recent history. */
-export function useStreams() {
-  return usePolled(
-    async (signal) => {
-      const { streams } = await get("v1/streams", { signal });
-      const ids = new Set(streams.map((stream) => stream.id));
-      for (const id of looks.keys()) if (!ids.has(id)) looks.delete(id);
-      return streams.map(withRates);
-    },
-    PERIOD_MS,
-    [],
-  );
+/** List streams with `perSecond`, new records (null after the first poll), and `rates`, their recent history. */
+export async function getStreams(filters, signal) {
+  const { streams, total } = await getListing("v1/streams", filters, signal);
+  const ids = new Set(streams.map((stream) => stream.id));
+  for (const id of looks.keys()) if (!ids.has(id)) looks.delete(id);
+  return { streams: streams.map(withRates), total };
+}
+
+/** Poll the streams of `getStreams`. */
+export function useStreams(filters) {
+  const poll = async (signal) => (await getStreams(filters, signal)).streams;
+  return usePolled(poll, PERIOD_MS, Object.values(filters));
 }
 
 function withRates(stream) {

@@ -19,7 +19,8 @@ from ...requests.listings.body import ListingBody
 from ...requests.problems import invalid
 from ...requests.queries import LevelQuery, WriteQuery
 from ...requests.reads.freshness import find_or_catch_up, stream_or_catch_up
-from ..listings import ListingEncoder, StreamsQuery, respond_with_listing
+from ..listing_queries import ListingQuery, TopRows
+from ..listings import ListingEncoder, respond_with_listing
 from ..request import Request, wait_for_consistency
 from ..responses import respond
 
@@ -45,6 +46,8 @@ class Indexes(msgspec.Struct):
 class AllIndexes(msgspec.Struct):
     streams: dict[str, list[IndexInfo]]
     """Secondary indexes by stream name."""
+    total: int | msgspec.UnsetType = msgspec.UNSET
+    """With `limit`: the number of indexes that match."""
 
 
 async def put_index(request: Request, query: IndexQuery, body: IndexBody) -> web.Response:
@@ -107,9 +110,9 @@ async def list_indexes(request: Request, query: LevelQuery) -> web.Response:
     return respond(request, Indexes(infos))
 
 
-async def list_all_indexes(request: Request, query: StreamsQuery) -> web.StreamResponse:
+async def list_all_indexes(request: Request, query: ListingQuery) -> web.StreamResponse:
     """List the secondary indexes of all streams on this node."""
-    patterns = query.stream_patterns()
+    patterns = query.checked_streams()
     await wait_for_consistency(request, query)
 
     async def visible_indexes() -> AsyncIterator[dict[str, list[IndexInfo]]]:
@@ -117,9 +120,19 @@ async def list_all_indexes(request: Request, query: StreamsQuery) -> web.StreamR
             yield {name: step[name] for name in step if request.caller.may("read", stream=name)}
 
     async def build(encoder: ListingEncoder) -> ListingBody:
-        return encoder.fields(streams=await encoder.map(visible_indexes()))
+        if query.limit is None:
+            return encoder.fields(streams=await encoder.map(visible_indexes()))
+        top = TopRows[tuple[str, IndexInfo]](query.limit, query.contains)
+        async for step in visible_indexes():
+            for stream, indexes in step.items():
+                for info in indexes:
+                    top.add((stream, info), f"{stream} {info.name}")
+        streams: dict[str, list[IndexInfo]] = {}
+        for stream, info in top.rows():
+            streams.setdefault(stream, []).append(info)
+        return encoder.fields(streams=streams, total=top.total)
 
-    return await respond_with_listing(request, build, query.streams, is_narrow=bool(patterns))
+    return await respond_with_listing(request, build, query.selection, is_narrow=bool(patterns))
 
 
 def _stream_and_index(request: Request) -> tuple[str, str]:

@@ -2,6 +2,7 @@
 
 import { get } from "../api.js";
 import { NOTHING, count, span } from "../format.js";
+import { getListing, useRows } from "../listings.js";
 import { Ago, Empty, Find, Loaded, Long, Table } from "../parts.js";
 import { link } from "../router.js";
 import { usePolled } from "../store.js";
@@ -15,15 +16,15 @@ export function Groups({ path: [name] }) {
 
 function All() {
   const [wanted, setWanted] = useState("");
-  const groups = usePolled((signal) => get("v1/groups", { signal }), 2_000, []);
+  const groups = useRows((filters, signal) => getListing("v1/groups", filters, signal), wanted);
   return html`<div class="heading">
       <h1>Groups</h1>
       <${Find} wanted=${wanted} onFind=${setWanted} />
     </div>
     <${Loaded} from=${groups}>
-      ${({ groups: all }) =>
-        all.length
-          ? html`<${Positions} positions=${all.flatMap(positionsOf)} wanted=${wanted} />`
+      ${({ groups: all, contains }) =>
+        all.length || contains
+          ? html`<${Positions} positions=${all.flatMap(positionsOf)} paging=${groups.paging} />`
           : html`<${Empty} title="No consumer groups yet">
               A group tracks its consumers' offset in a stream. It is created by its first commit or
               lease.
@@ -51,12 +52,12 @@ function addressOf({ stream }, offset) {
 }
 
 /** One row for each stream of each group, those furthest behind first. */
-export function Positions({ positions, wanted }) {
+export function Positions({ positions, paging }) {
   const most = Math.max(1, positions.reduce((lag, each) => Math.max(lag, each.lag), 0));
   const hasWorkers = positions.some((each) => each.jobs);
   const letters = useDeadLetters(hasWorkers);
   const textOf = (each) => `${each.group} ${each.stream}`;
-  return html`<${Long} all=${positions.sort(byLag)} wanted=${wanted} textOf=${textOf}>
+  return html`<${Long} all=${positions.sort(byLag)} ...${paging} textOf=${textOf}>
     ${(found) => html`<${Rows} positions=${found} most=${most} letters=${hasWorkers && letters} />`}
   <//>`;
 }

@@ -1,24 +1,23 @@
 // Secondary indexes of all streams, on the responding node.
 
-import { get } from "../api.js";
 import { count } from "../format.js";
+import { getListing, useRows } from "../listings.js";
 import { Empty, Find, Loaded, Long, Table } from "../parts.js";
 import { link } from "../router.js";
-import { usePolled } from "../store.js";
 import { html, useState } from "../vendor/preact.js";
 
 export function Indexes() {
-  const indexes = usePolled((signal) => get("v1/indexes", { signal }), 2_000, []);
   const [wanted, setWanted] = useState("");
+  const indexes = useRows((filters, signal) => getListing("v1/indexes", filters, signal), wanted);
   const textOf = (index) => `${index.stream} ${index.name}`;
   return html`<div class="heading">
       <h1>Indexes</h1>
       <${Find} wanted=${wanted} onFind=${setWanted} />
     </div>
     <${Loaded} from=${indexes}>
-      ${({ streams }) =>
-        Object.keys(streams).length
-          ? html`<${Long} all=${Object.entries(streams).flatMap(withStream)} ...${{ wanted, textOf }}>
+      ${({ streams, contains }) =>
+        Object.keys(streams).length || contains
+          ? html`<${Long} all=${Object.entries(streams).flatMap(withStream)} ...${indexes.paging} textOf=${textOf}>
               ${(found) => html`<${IndexTable} indexes=${found} />`}
             <//>`
           : html`<${Empty} title="No indexes yet">

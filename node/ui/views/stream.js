@@ -3,6 +3,7 @@
 import { get } from "../api.js";
 import { count, plural, size } from "../format.js";
 import { areLines } from "../lines.js";
+import { getListing, useRows } from "../listings.js";
 import { ForAdmins } from "../live.js";
 import { Ago, Empty, Growth, Immutable, Loaded } from "../parts.js";
 import { partitionsOf, useStreams } from "../rates.js";
@@ -22,7 +23,7 @@ const TABS = { lines: "Log lines", records: "Records", groups: "Groups", indexes
 const NEAR = 10; // Number of partitions linked before and after this one.
 
 export function Stream({ path: [name, offset], query }) {
-  const streams = useStreams();
+  const streams = useStreams({ streams: name.split("@")[0] });
   const found = streams.data?.find((each) => each.name === name);
   const stream = found && { ...found, all: partitionsOf(found, streams.data) };
   if (streams.data && !stream) {
@@ -113,7 +114,8 @@ const Fact = ({ name, children }) =>
   </div>`;
 
 function Groups({ stream }) {
-  const groups = usePolled((signal) => get("v1/groups", { signal }), 2_000, []);
+  const streams = stream.name.includes("@") ? stream.name : `${stream.name}@0`;
+  const groups = useRows((filters, signal) => getListing("v1/groups", { ...filters, streams }, signal), "");
   return html`<${Loaded} from=${groups}>
     ${({ groups: all }) => {
       const found = all.flatMap((group) =>
@@ -121,7 +123,7 @@ function Groups({ stream }) {
           .filter((each) => each.stream === stream.name)
           .map((each) => ({ ...each, group: group.name })),
       );
-      if (found.length) return html`<${Positions} positions=${found} />`;
+      if (found.length) return html`<${Positions} positions=${found} paging=${groups.paging} />`;
       return html`<${Empty} title="No group reads this stream">
         A group tracks its consumers' offset. It is created by its first commit or lease.
       <//>`;

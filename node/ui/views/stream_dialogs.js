@@ -2,6 +2,7 @@
 
 import { get, send } from "../api.js";
 import { capital, count, list, plural, size, time } from "../format.js";
+import { getListing } from "../listings.js";
 import { Dialog, Failure, Field } from "../parts.js";
 import { go } from "../router.js";
 import { CHOICES, inWords, isLocked } from "../settings.js";
@@ -173,7 +174,7 @@ function Loss({ parts, isWhole }) {
   const left = sum((each) => each.high_watermark - each.to);
   const { data, problem } = usePolled(
     async (signal) => {
-      const { groups } = await get("v1/groups", { signal });
+      const { groups } = await getListing("v1/groups", { streams: parts[0].name.split("@")[0] }, signal);
       const readers = groups.map((group) => readerOf(group, parts)).filter(Boolean);
       if (!gone || parts.length > 1) return { readers };
       const [{ name, log_start_offset: start, to }] = parts;

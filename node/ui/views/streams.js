@@ -2,12 +2,16 @@
 
 import { Spark } from "../chart.js";
 import { count, size } from "../format.js";
+import { useRows } from "../listings.js";
 import { Ago, Empty, Find, Growth, Immutable, Loaded, Long, Table } from "../parts.js";
-import { useStreams } from "../rates.js";
+import { getStreams, useStreams } from "../rates.js";
 import { link } from "../router.js";
 import { kept } from "../settings.js";
 import { html, useState } from "../vendor/preact.js";
 import { CreateStream } from "./stream_dialogs.js";
+
+/** Number of most recently written streams among which the busiest are sought. */
+const CANDIDATES = 500;
 
 const None = ({ children }) =>
   html`<${Empty} title="No streams yet">
@@ -16,9 +20,9 @@ const None = ({ children }) =>
   <//>`;
 
 export function Streams() {
-  const streams = useStreams();
   const [dialog, setDialog] = useState(null);
   const [wanted, setWanted] = useState("");
+  const streams = useRows(getStreams, wanted);
   const create = () => setDialog(html`<${CreateStream} onClose=${() => setDialog(null)} />`);
   return html`<div class="heading">
       <h1>Streams</h1>
@@ -26,9 +30,9 @@ export function Streams() {
       <button type="button" class="main" onClick=${create}>Create a stream</button>
     </div>
     <${Loaded} from=${streams}>
-      ${(all) =>
-        all.length
-          ? html`<${Long} all=${all} wanted=${wanted} textOf=${(stream) => stream.name}>
+      ${({ streams: all, contains }) =>
+        all.length || contains
+          ? html`<${Long} all=${all} ...${streams.paging} textOf=${(stream) => stream.name}>
               ${(found) => html`<${Rows} streams=${found} />`}
             <//>`
           : html`<${None} />`}
@@ -71,7 +75,7 @@ const byGrowth = (one, other) =>
 
 /** The streams that grow fastest, for the overview. */
 export function Busiest() {
-  return html`<${Loaded} from=${useStreams()}>
+  return html`<${Loaded} from=${useStreams({ limit: CANDIDATES, prefer: "recent" })}>
     ${(all) => {
       if (!all.length) return html`<${None} />`;
       const busiest = all.sort(byGrowth).slice(0, 7);
