@@ -18,6 +18,7 @@ if TYPE_CHECKING:  # a command imports only the parts of the client that it uses
     from .api.partial_results import PartialResults
     from .errors import Refused
     from .models.dead_letters import LetterPage
+    from .models.groups import GroupInfo
     from .models.log import LogGap, LogPage
     from .models.streams import Receipt
     from .transport.caller import ClusterCaller
@@ -41,6 +42,18 @@ def partial_results(client: Calls) -> PartialResults:
 def treat_trace_headers_as_data(client: GroupCalls) -> None:
     """Make a reused idempotency key a conflict even if only the records' trace headers differ."""
     client._trace_headers = frozenset()
+
+
+async def groups_on_patterns(client: GroupCalls, timeout: float | None = None) -> list[GroupInfo]:
+    """Return the groups with their positions on patterns; an old node adds all others."""
+    return await client._list_groups({}, {"global_order": 1}, None, timeout)
+
+
+async def groups_in_streams(client: GroupCalls, streams: list[str]) -> list[GroupInfo]:
+    """Return the groups with their positions in `streams`, and possibly all others."""
+    if not streams:
+        return []
+    return await client._list_groups({}, {"streams": ",".join(streams)}, None, None)
 
 
 async def no_record_has_field(

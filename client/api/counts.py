@@ -7,22 +7,20 @@ from contextlib import aclosing
 from datetime import datetime, timedelta
 from typing import Any
 
-from ...common.patterns import Patterns
 from ...common.units import parse_span_ms
 from ..arguments import (
     checked_choice,
     checked_count,
     checked_min_index,
-    checked_patterns,
     checked_stream,
 )
 from ..errors import Refused
 from ..models.counts import Count, Counts, CountSums, count_page_from
-from ..models.streams import streams_from
 from ..protocol import wire
 from ..transport.call import Call
 from ..transport.freshness import Freshness
 from .base import Calls
+from .listings import list_streams
 from .read_options import CONSISTENCIES, to_epoch_ms
 from .record_filter import NEEDS_NEWER_NODES, RecordFilter, checked_text, record_filter
 
@@ -98,12 +96,11 @@ class CountCalls(Calls):
     ) -> AsyncGenerator[list[Count], None]:
         """Yield the entries of each page, of each stream that the name or pattern selects."""
         if isinstance(stream, str) and ("*" in stream or "," in stream):
-            match = Patterns(checked_patterns(stream)).match
             freshness = Freshness(min_index, session="preferred")
             call = Call.read("/v1/streams", {"consistency": query.get("consistency")}, freshness)
-            found = await self._caller.call(call, self._new_attempts(timeout), streams_from)
-            names = [each.name for each in found if match(each.name)]
-            topics = {each.name.partition("@")[0] for each in found if "@" in each.name}
+            found = await list_streams(self._caller, call, stream, self._new_attempts(timeout))
+            names = [each.name for each in found]
+            topics = {each.name for each in found if each.partitions}
         else:
             names, query = [checked_stream(stream)], query | {"partition": "all"}
             topics = set()

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from typing import Any, TypeVar
 
+from ...common.patterns import group_matcher
 from ..arguments import (
     checked_choice,
     checked_count,
@@ -15,6 +16,7 @@ from ..arguments import (
     checked_key,
     checked_member,
     checked_min_index,
+    checked_patterns,
     checked_position,
     checked_stream,
 )
@@ -53,6 +55,7 @@ from ..transport.call import Call
 from ..transport.freshness import Freshness
 from ..transport.retry import refusal_or_unknown
 from .conditions import Conditions, build_conditions
+from .listings import call_with_filters
 from .retried_records import TRACE_HEADERS, with_original_headers
 from .terms import TermCalls
 
@@ -195,6 +198,7 @@ class GroupCalls(TermCalls):
 
     async def groups(
         self,
+        pattern: str | Sequence[str] | None = None,
         *,
         uncommitted: bool = False,
         stream: str | None = None,
@@ -202,6 +206,8 @@ class GroupCalls(TermCalls):
         timeout: float | None = None,
     ) -> list[GroupInfo]:
         """Return all groups with their offsets, lags and leases.
+
+        With `pattern`, such as `test-*,billing`, only the groups whose names match.
 
         With `uncommitted`, also Kafka groups that have members but no committed offset. Nodes
         before 0.5.0 refuse that with InvalidRequest.
@@ -212,6 +218,18 @@ class GroupCalls(TermCalls):
         query: dict[str, wire.Parameter] = {"uncommitted": 1} if uncommitted else {}
         if stream is not None:
             query["stream"] = checked_stream(stream)
+        text = None if pattern is None else checked_patterns(pattern)
+        listed = await self._list_groups(query, {"groups": text}, after, timeout)
+        matches = group_matcher(text or "*")
+        return [group for group in listed if matches(group.name)]
+
+    async def _list_groups(
+        self,
+        query: dict[str, wire.Parameter],
+        filters: dict[str, wire.Parameter],
+        after: int | None,
+        timeout: float | None,
+    ) -> list[GroupInfo]:
         call = Call(
             "GET",
             wire.build_path("v1", "groups"),
@@ -219,7 +237,8 @@ class GroupCalls(TermCalls):
             wait_s=LIST_S,
             freshness=Freshness(checked_min_index(after)),
         )
-        return await self._caller.call(call, self._new_attempts(timeout), groups_from)
+        attempts = self._new_attempts(timeout)
+        return await call_with_filters(self._caller, call, filters, attempts, groups_from)
 
     async def group(
         self, name: str, *, after: int | None = None, timeout: float | None = None

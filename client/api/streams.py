@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any, TypeVar
@@ -17,7 +17,7 @@ from ..arguments import (
 )
 from ..errors import Refused, StreamExists, UnknownStream
 from ..loggers import get_logger
-from ..models.streams import StreamInfo, log_start_from, stream_info_from, streams_from
+from ..models.streams import StreamInfo, log_start_from, stream_info_from
 from ..partitions import EXPECTED_MAX, partition_of
 from ..protocol import wire
 from ..record import utf8
@@ -26,6 +26,7 @@ from ..transport.freshness import Freshness
 from ..transport.proxies import is_from_proxy, is_missing_route
 from ..transport.retry import Attempts
 from .base import Calls
+from .listings import list_streams
 
 T = TypeVar("T")
 
@@ -81,11 +82,18 @@ class StreamCalls(Calls):
         return await self._caller.call(call, self._new_attempts(timeout), stream_info_from)
 
     async def streams(
-        self, *, after: int | None = None, timeout: float | None = None
+        self,
+        pattern: str | Sequence[str] | None = None,
+        *,
+        after: int | None = None,
+        timeout: float | None = None,
     ) -> list[StreamInfo]:
-        """Return all streams, each as `stream` returns it."""
+        """Return all streams, each as `stream` returns it.
+
+        With `pattern`, such as `orders-*,stock`, only the matching streams and their partitions.
+        """
         call = self._metadata_call(wire.build_path("v1", "streams"), after)
-        return await self._caller.call(call, self._new_attempts(timeout), streams_from)
+        return await list_streams(self._caller, call, pattern, self._new_attempts(timeout))
 
     def _metadata_call(self, path: str, after: int | None) -> Call:
         return Call.read(path, freshness=Freshness(checked_min_index(after), session="preferred"))

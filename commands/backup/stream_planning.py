@@ -17,6 +17,7 @@ from functools import cache, partial
 from itertools import groupby, islice
 
 from cute_logger.client import AsyncClient, CuteError, StreamInfo
+from cute_logger.client.arguments import PATTERN
 from cute_logger.replication.model.partitions import base_stream_name, partitions_of
 
 from .archive import Archive
@@ -89,9 +90,10 @@ async def plan_stream_restore(
         raise InvalidChoice("--as: with a pattern, expected * for each name, as in '*.restored'")
     is_wanted = name_matcher(streams)
     await _commit_index(client)  # so that the list has all that was acknowledged
+    is_valid = is_pattern(streams) or PATTERN.fullmatch(streams)  # the planner reports a bad name
     found = [
         each
-        for each in await client.streams()
+        for each in await client.streams(streams if is_valid else None)
         if each.name == streams or is_wanted(base_stream_name(each.name))
     ]
     plan = StreamPlan(new_name or "*", {each.id for each in found if each.id})

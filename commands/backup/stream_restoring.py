@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from typing import NamedTuple
 
 from cute_logger.client import AsyncClient, InvalidRequest, LeaseLost, StreamExists
+from cute_logger.client.internal import groups_on_patterns
 from cute_logger.replication import levels
 from cute_logger.replication.model.patterns import compile_patterns, is_global_order
 from cute_logger.replication.model.types import StreamConfig
@@ -118,7 +119,7 @@ async def _pattern_positions(
         try:
             groups = await client.groups(stream=partition)
         except InvalidRequest:  # nodes before 0.6.0 list only all groups
-            groups = await client.groups()
+            groups = await groups_on_patterns(client)
         found.update(
             (group.name, position.stream)
             for group in groups

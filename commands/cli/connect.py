@@ -90,12 +90,13 @@ def complete_stream_names(ctx: click.Context, _: click.Parameter, incomplete: st
 
     async def fetch_streams() -> list[str]:
         async with create_client(StreamCalls, ctx.params.get("server")) as client:
-            return [info.name for info in await client.streams(timeout=COMPLETION_S)]
+            pattern = f"{incomplete}*" if incomplete else None
+            return [info.name for info in await client.streams(pattern, timeout=COMPLETION_S)]
 
     try:
         with ctx.scope():
             names = asyncio.run(fetch_streams())
-    except (CuteError, click.UsageError):
+    except (CuteError, click.UsageError, ValueError):
         return []
     return [name for name in names if name.startswith(incomplete)]
 

@@ -14,6 +14,7 @@ import click
 
 from ...client import partitions
 from ...client.api.jobs import JobCalls
+from ...client.arguments import PATTERN
 from ...client.errors import CuteError, InvalidRequest, LeaseLost, UnknownGroup
 from ...client.internal import partial_results
 from ...common.moments import END_MS
@@ -41,17 +42,18 @@ def group() -> None:
     """List, show and remove consumer groups; commit offsets; manage dead letters."""
 
 
-@group.command(epilog="Example: cute group ls --json")
+@group.command(epilog="Example: cute group ls 'billing-*' --json")
+@click.argument("pattern", required=False)
 @server_option
 @json_option
 @async_command
-async def ls(server: str | None, as_json: bool) -> None:
-    """List all groups with their position in each stream."""
+async def ls(pattern: str | None, server: str | None, as_json: bool) -> None:
+    """List all groups, or those that match PATTERN, with their position in each stream."""
     async with responding_client(JobCalls, server) as client:
         try:
-            groups = await client.groups(uncommitted=True)
+            groups = await client.groups(pattern, uncommitted=True)
         except InvalidRequest:  # a node before 0.5.0
-            groups = await client.groups()
+            groups = await client.groups(pattern)
     if as_json:
         print_json({"groups": [asdict(each) for each in groups]})
     else:
@@ -191,7 +193,10 @@ async def _remove_matching(
     client: JobCalls, pattern: str, idle_ms: int | None, *, is_sure: bool, as_json: bool
 ) -> int:
     """Remove the matching groups and print the count; groups with consumers are kept."""
-    found = [each for each in await client.groups() if fnmatchcase(each.name, pattern)]
+    # A node knows only the wildcard `*`, which here replaces all from the first `?` or `[` on.
+    wider = re.sub(r"[^A-Za-z0-9._*-].*", "*", pattern, flags=re.DOTALL)
+    listed = await client.groups(wider if PATTERN.fullmatch(wider) else None)
+    found = [each for each in listed if fnmatchcase(each.name, pattern)]
     names = [each.name for each in found if idle_ms is None or _is_idle(each, idle_ms)]
     if names and not is_sure and can_prompt():
         some = ", ".join(names[:3]) + (", …" if len(names) > 3 else "")

@@ -9,11 +9,9 @@ from typing import TYPE_CHECKING
 import click
 
 from ...client.api.streams import StreamCalls
-from ...client.arguments import checked_patterns
 from ...client.errors import Forbidden, UnknownStream
 from ...common.units import approx_duration, count_text
 from ...replication.model.partitions import base_stream_name
-from ...replication.model.patterns import Patterns
 from .connect import (
     async_command,
     complete_stream_names,
@@ -83,10 +81,7 @@ async def create(
 async def ls(pattern: str | None, server: str | None, as_json: bool) -> None:
     """List all streams, or those that match PATTERN, such as 'orders-*,stock'."""
     async with responding_client(StreamCalls, server) as client:
-        streams = await client.streams()
-        if pattern is not None:
-            wanted = Patterns(checked_patterns(pattern))
-            streams = [each for each in streams if wanted.match(each.name)]
+        streams = await client.streams(pattern)
     if as_json:
         print_json({"streams": [asdict(info) for info in streams]})
         return
@@ -197,10 +192,9 @@ async def _remove_all(
     """List the matching streams, ask, and delete those listed; return the exit status."""
     if "@" in pattern:
         raise click.UsageError(f"{pattern} names partitions: a stream is deleted with all of them")
-    wanted = Patterns(checked_patterns(pattern))
     found: dict[str, list[StreamInfo]] = {}
-    for each in await client.streams():
-        if wanted.match(each.name) and not each.name.startswith("_"):
+    for each in await client.streams(pattern):
+        if not each.name.startswith("_"):
             found.setdefault(base_stream_name(each.name), []).append(each)
     sizes = {
         name: _offset_count(partitions)
@@ -227,7 +221,8 @@ async def _remove_all(
         click.confirm(f"Permanently delete {streams} with {records}?", abort=True, err=True)
         # The answer may have taken long, and holds only for the streams that were listed.
         ids = {each.id for partitions in found.values() for each in partitions}
-        recreated = {each.name for each in await client.streams() if each.id not in ids} & {*found}
+        current = await client.streams(pattern)
+        recreated = {each.name for each in current if each.id not in ids} & {*found}
     for name in sorted(recreated):
         print(f"cute: {name} was not deleted: it was recreated after the listing", file=sys.stderr)
     names = [name for name in found if name not in recreated]
@@ -249,8 +244,7 @@ async def _describe_stream(client: StreamCalls, name: str) -> str:
 
 async def _partitions(client: StreamCalls, first: StreamInfo) -> list[StreamInfo]:
     """Return the `StreamInfo` of each partition of a stream; `[first]` if it has only one."""
-    names = set(first.partitions)
-    return [each for each in await client.streams() if each.name in names] if names else [first]
+    return await client.streams(first.name) if first.partitions else [first]
 
 
 def _offset_count(partitions: list[StreamInfo]) -> int:

@@ -17,6 +17,7 @@ from cute_logger.client.api.cluster import ClusterCalls
 from cute_logger.client.api.groups import GroupCalls
 from cute_logger.client.api.reads import ReadCalls
 from cute_logger.client.errors import ClusterUnreachable, CuteError
+from cute_logger.client.internal import groups_on_patterns
 from cute_logger.client.models.cluster import ClusterInfo, NodeInfo
 from cute_logger.client.models.groups import GroupInfo
 from cute_logger.client.transport.trust import failure_reason, load_ca_context, system_tls_context
@@ -51,7 +52,7 @@ class Survey:
     certificates: Mapping[str, CertificateValidity] = field(default_factory=dict)
     """Validity of the certificate that each address presents, which may be a proxy's."""
     groups: Sequence[GroupInfo] = ()
-    """The consumer groups, if the leader has listed them."""
+    """The consumer groups on patterns, if the leader has listed them."""
     unbounded_logs: Mapping[str, int] = field(default_factory=dict)
     """Sizes in bytes of the streams of log lines that have no retention."""
     internal_urls: Set[str] = frozenset()
@@ -208,7 +209,7 @@ async def _resolves(host: str) -> bool:
 async def _with_replicated_state(survey: Survey, url: str, view: ClusterInfo) -> Survey:
     ca = os.environ.get("CUTE_CA")
     async with GroupCalls(url, ca=ca) as client:
-        groups = await client.groups(timeout=RESPONSE_S)
+        groups = await groups_on_patterns(client, RESPONSE_S)
     sizes = view.stream_usage.without_retention if view.stream_usage else {}
     async with ReadCalls(url, ca=ca) as reader:
         logs = await find_log_streams(reader, sizes, RESPONSE_S)

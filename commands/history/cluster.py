@@ -9,11 +9,12 @@ from dataclasses import replace
 from typing import Any, TypeVar
 
 from cute_logger.client import InvalidRequest, OffsetTrimmed, Page, StreamInfo
+from cute_logger.client.api.listings import list_streams
 from cute_logger.client.api.read_options import ReadOptions
 from cute_logger.client.global_order.options import LogOptions
 from cute_logger.client.global_order.source import NodePages
 from cute_logger.client.models.indexes import indexes_from
-from cute_logger.client.models.streams import stream_info_from, streams_from
+from cute_logger.client.models.streams import stream_info_from
 from cute_logger.client.partitions import EXPECTED_MAX
 from cute_logger.client.protocol import wire
 from cute_logger.client.transport.call import Call
@@ -61,9 +62,9 @@ class Cluster(NodePages):
     async def stream(self, name: str) -> StreamInfo:
         return await self._get(stream_info_from, "streams", name)
 
-    async def streams(self) -> list[StreamInfo]:
+    async def streams(self, names: list[str]) -> list[StreamInfo]:
         call = Call.read(wire.build_path("v1", "streams"), freshness=Freshness(session="preferred"))
-        return await self._caller.call(call, self._new_attempts(None), streams_from)
+        return await list_streams(self._caller, call, names, self._new_attempts(None))
 
     async def indexes(self, stream: str) -> dict[str, str]:
         """Return the sources of the indexes that a partition's filters can name."""

@@ -24,7 +24,6 @@ from cute_logger.client import (
     UnknownGroup,
 )
 from cute_logger.client.api.partial_results import RETENTION
-from cute_logger.common.patterns import Patterns
 
 from ..backup.location import BackupLocation, Folder
 from .catalog import (
@@ -76,8 +75,7 @@ async def prepare_sources(
             await asyncio.to_thread(catalog.publish)
     # This validates the pattern, and has the node catch up.
     began = (await client.read_log_page(pattern, until=0, consistency="linearizable")).index
-    patterns = Patterns(pattern)
-    infos = {each.name: each for each in await client.streams() if patterns.match(each.name)}
+    infos = {each.name: each for each in await client.streams(pattern)}
     parts = sorted((name.partition("@")[0], int(name.partition("@")[2] or 0)) for name in infos)
     catalogs = [Catalog(location, *each) for each in parts]
     generations: dict[str, int | None] = {}

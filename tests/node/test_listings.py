@@ -9,11 +9,14 @@ import socket
 import msgspec
 import pytest
 
+from cute_logger.client import AsyncClient
+from cute_logger.node.http import routes
 from cute_logger.node.kafka.protocol.envelope import encode_request
 from cute_logger.node.kafka.protocol.messages import MESSAGES
 from cute_logger.node.requests.context import Budget
 from cute_logger.node.requests.listings import body, scheduler
 from cute_logger.node.requests.listings.body import ListingBody
+from cute_logger.node.requests.problems import invalid
 from cute_logger.replication.state.positions import Position
 from support.kafka import kafka
 from support.waiting import until
@@ -112,6 +115,42 @@ async def test_listings_take_patterns(shop):
     assert (await get("/v1/indexes?streams=s*"))["streams"].keys() == {"stock"}
     for path in ("streams?streams=", "groups?groups=a%20b", "indexes?streams=a,,b"):
         await shop.refused("GET", f"/v1/{path}", "invalid_request")
+
+
+async def test_limit_keeps_the_first_the_most_recent_or_the_most_lagging(shop):
+    await shop.append("stock", "value")
+    for query, expected in {
+        "limit=2": (STREAMS[:2], 5),
+        "limit=1&prefer=recent": (["stock"], 5),
+        "limit=1&contains=RS@": (["orders@1"], 2),
+    }.items():
+        listed = await shop.call("GET", f"/v1/streams?{query}", status=200)
+        assert ([stream["name"] for stream in listed["streams"]], listed["total"]) == expected
+    listed = await shop.call("GET", "/v1/groups?limit=2&contains=bill", status=200)
+    assert (positions_of(listed), listed["total"]) == ({"billing": ["orders", "stock"]}, 5)
+    listed = await shop.call("GET", "/v1/indexes?limit=1", status=200)
+    assert (len(listed["streams"]), listed["total"]) == (1, 2)
+    await shop.refused("GET", "/v1/streams?contains=a", "invalid_request")
+
+
+@pytest.mark.parametrize("is_old", [False, True])
+async def test_client_filters_only_if_the_node_refuses_to(shop, monkeypatch, is_old):
+    read_query = routes.read_query
+    unfiltered = []
+
+    async def read_like_a_node(request, kind):
+        has_filter = bool({"streams", "groups"} & set(request.rel_url.query))
+        if has_filter and is_old:
+            raise invalid("streams", "unknown parameter")
+        if not has_filter and request.path in ("/v1/streams", "/v1/groups"):
+            unfiltered.append(request.path)
+        return await read_query(request, kind)
+
+    monkeypatch.setattr(routes, "read_query", read_like_a_node)
+    async with AsyncClient(shop.config.http_url) as log:
+        assert [each.name for each in await log.streams(["s*", "*-eu"])] == ["orders-eu", "stock"]
+        assert [each.name for each in await log.groups("b*")] == ["billing"]
+    assert unfiltered == (["/v1/streams", "/v1/groups"] if is_old else [])
 
 
 async def test_listed_streams_are_those_of_one_moment(shop, tiny_steps):

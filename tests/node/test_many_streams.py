@@ -221,13 +221,13 @@ async def test_stream_rm_keeps_streams_that_were_created_after_its_listing(
 
     async def list_and_then_create() -> list:
         listed = await list_streams()
-        monkeypatch.setattr(type(log), "streams", lambda _: list_streams())
+        monkeypatch.setattr(type(log), "streams", lambda _, pattern: list_streams())
         await log.delete_stream("chat-1")
         for name in ("chat-1", "chat-3"):
             await log.produce(name, "not listed", create=True)
         return listed
 
-    monkeypatch.setattr(type(log), "streams", lambda _: list_and_then_create())
+    monkeypatch.setattr(type(log), "streams", lambda _, pattern: list_and_then_create())
     monkeypatch.setattr(streams_command, "can_prompt", lambda: True)
     monkeypatch.setattr("sys.stdin", io.StringIO("y\n"))
     options = {"is_sure": False, "is_dry": False, "as_json": False}

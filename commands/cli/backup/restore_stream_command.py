@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from cute_logger.client.internal import groups_in_streams
 from cute_logger.common.units import count_text
 from cute_logger.storage.errors import StorageError
 
@@ -97,9 +98,9 @@ async def restore_stream(
             except InvalidChoice as error:
                 raise click.UsageError(str(error)) from None
             results = [each async for each in restore_streams(client, plan, _warn)]
-        groups = await client.groups()
+        restored = [each for each in results if not isinstance(each, StorageError)]
+        groups = await groups_in_streams(client, [each.name for each in restored])
     positions = {(group.name, each.stream): each for group in groups for each in group.streams}
-    restored = [each for each in results if not isinstance(each, StorageError)]
     errors = [str(each) for each in results if isinstance(each, StorageError)]
     if not as_json:
         for each in restored:

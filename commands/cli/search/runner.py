@@ -14,9 +14,7 @@ import click
 
 from cute_logger.client import AsyncClient, SearchPage
 from cute_logger.client.api.terms import TypedTerm, is_ambiguous
-from cute_logger.client.arguments import checked_patterns
 from cute_logger.client.internal import no_record_has_field
-from cute_logger.common.patterns import Patterns
 from cute_logger.common.where import Comparison, FieldTerm, Groups, TermLiteral, source_named
 
 from ..connect import (
@@ -152,8 +150,7 @@ async def _is_scanned(client: AsyncClient, stream: str, groups: Groups | None) -
     """
     if not is_pattern(stream):
         return False
-    match = Patterns(checked_patterns(stream)).match
-    first = next((each.name for each in await client.streams() if match(each.name)), None)
+    first = next((each.name for each in await client.streams(stream)), None)
     indexes = {} if first is None else {each.name: each.on for each in await client.indexes(first)}
     return not _uses_indexes(groups, indexes)
 

@@ -174,7 +174,7 @@ class LogReader:
 
         names = (await self._cluster.log_page(replace(_probe(options), after=0))).trimmed
         if len(names) > _SINGLE_REQUESTS_MAX:
-            infos = [each for each in await self._cluster.streams() if each.name in names]
+            infos = [each for each in await self._cluster.streams([*names]) if each.name in names]
         else:
             infos = [*filter(None, await in_parallel(info_of, [*names]))]
         return [each for each in infos if is_compacted(each) or was_compacted(each)]

@@ -58,7 +58,7 @@ async def test_unused_groups_are_removed_together(url: str) -> None:
 async def test_concurrently_removed_groups_are_not_an_error(url: str, monkeypatch) -> None:
     listed = GroupCalls.groups
 
-    async def groups(client: GroupCalls) -> list[GroupInfo]:
+    async def groups(client: GroupCalls, pattern: str) -> list[GroupInfo]:
         found = await listed(client)
         await client.delete_group("console-1")
         return found

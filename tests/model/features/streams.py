@@ -163,6 +163,9 @@ def _check_removals(view: View) -> None:
 async def stream_list(view: View) -> None:
     found = {each.name: each for each in await view.log.streams() if each.name[0] != "_"}
     expect("streams", sorted(found), sorted(partition.name for partition in view.kept))
+    matching = [name for name in found if name.partition("@")[0] == "stock" or name[0] == "o"]
+    listed = await view.log.streams("o*,stock")
+    expect("streams by pattern", [each.name for each in listed], matching)
     for partition, start in view.starts.items():
         info = found[partition.name]
         got = (info.log_start_offset, info.high_watermark)
