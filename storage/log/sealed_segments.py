@@ -140,11 +140,13 @@ class SealedSegments:
 
     def sync(self, *, unsynced_max: int = 0) -> None:
         """Sync segments, oldest first, until at most `unsynced_max` are unsynced."""
-        while len(self._unsynced) > unsynced_max:
-            base_offset, segment = next(iter(self._unsynced.items()))
+        for segment in list(self._unsynced.values()):
+            if len(self._unsynced) <= unsynced_max:
+                break
             segment.sync()
-            del self._unsynced[base_offset]
-            self._idle.add(self._folder, segment)
+            # A signal handler may have synced the log meanwhile.
+            if self._unsynced.pop(segment.base_offset, None) is not None:
+                self._idle.add(self._folder, segment)
 
     def close(self) -> None:
         segments = list(self._unsynced.values())
