@@ -35,6 +35,8 @@ LATENCY_FACTOR = 1.5
 """Multiple of the recent latency after which a write counts as silent."""
 DEADLINE_SHARE = 0.15
 """Largest part of a call's remaining time that one request gets while a node is silent."""
+OVERDRAFT_S = 0.7
+"""Shortest time between two requests of a client beyond its budget."""
 PROMPT_S = 0.5
 """Response time of a numbered attempt which shows that the abandoned one was at a silent node."""
 
@@ -56,6 +58,7 @@ class WritePacing:
         self.budget = HedgeBudget()
         self._diagnosis = diagnosis
         self._may_be_balancer = may_be_balancer
+        self._overdrawn_at = float("-inf")
         self._latency_s = 0.0
         """Longest recent response time of a write; it halves with each later attempt."""
 
@@ -68,16 +71,28 @@ class WritePacing:
         request's response is due.
         """
         while True:
-            now = monotonic()
-            if self._may_be_balancer(node) and self.budget.take(now):
-                if now - since >= self._patience_s(call, node, copies, deadline - since):
+            if self._may_be_balancer(node):
+                cause = self._diagnosis.poll(node)
+                now = monotonic()
+                is_paid = self.budget.take(now)  # first, since it may forget a silent node
+                is_due = now - since >= self._patience_s(call, cause, copies, deadline - since)
+                if is_due and (is_paid or self._overdraw(cause, since, now)):
                     return
-                self.budget.refund(1)
+                if is_paid:
+                    self.budget.refund(1)
             await asyncio.sleep(CHECK_S)
 
-    def _patience_s(self, call: Call, node: str, copies: int, left_s: float) -> float:
+    def _overdraw(self, cause: Cause | None, since: float, now: float) -> bool:
+        """Allow a request beyond the budget, all of which may have gone to the silent follower."""
+        if cause is not Cause.SILENT_FOLLOWER or now - since < self.usual_s:
+            return False
+        if now - max(since, self._overdrawn_at) < OVERDRAFT_S:
+            return False
+        self._overdrawn_at = now
+        return True
+
+    def _patience_s(self, call: Call, cause: Cause | None, copies: int, left_s: float) -> float:
         """Return the silence that is tolerated for a request that had `left_s` to its deadline."""
-        cause = self._diagnosis.poll(node)
         if cause is Cause.SLOW_CLUSTER:
             return float("inf")
         if cause is Cause.SILENT_FOLLOWER or self.budget.has_silent_node:

@@ -55,6 +55,7 @@ def calls(monkeypatch: pytest.MonkeyPatch) -> Balanced:
         monkeypatch.setattr(module, "HEDGE_S", 0.01)
     monkeypatch.setattr(write_hedging, "CHECK_S", 0.001)
     monkeypatch.setattr(write_hedging, "UNEXPLAINED_S", 3600)
+    monkeypatch.setattr(write_hedging, "OVERDRAFT_S", 3600)
     monkeypatch.setattr(hedging, "QUIET_S", 3600)
     monkeypatch.setattr(diagnosis, "PERIOD_S", 0.001)
     return Balanced(Endpoints([BALANCER]))
@@ -167,6 +168,14 @@ async def test_copies_are_sent_in_time_for_the_deadline(
     calls.caller._connections._pacing.record_response(3600, 0, has_helped=False)
     assert await calls.call(NUMBERED, calls.after(1, ok("slow")), ok("next")) == "slow"
     assert await calls.call(KEYED, frozen, frozen, ok("copy")) == "copy"
+
+
+async def test_write_outlasts_a_budget_that_went_to_the_frozen_node(
+    calls: Balanced, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(write_hedging, "OVERDRAFT_S", 0.01)
+    unlucky = [frozen] * (1 + hedging.FIRST_COPIES)
+    assert await calls.call(KEYED, *unlucky, ok("copy")) == "copy"
 
 
 async def write_at_once(calls: Balanced, count: int) -> None:
