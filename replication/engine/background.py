@@ -210,7 +210,7 @@ class Background:
         if now >= self._stall_check_at:
             self._publish_stalled_work(now)
         self.folder_watch.poll(now)
-        self.persistence.poll(pinned, is_synced=core.synced)
+        self.persistence.poll(snapshots.needs_log_after, is_synced=core.synced)
 
     def receive(self, peer: str, message: Message) -> None:
         """Dispatch a message to its component."""

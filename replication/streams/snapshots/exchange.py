@@ -61,6 +61,11 @@ class SnapshotExchange:
         return self._source.pinned.index if self._source.pinned is not None else None
 
     @property
+    def needs_log_after(self) -> int | None:
+        """Like `pinned_index`, but 0 while a snapshot's index is not known yet."""
+        return 0 if self._source.is_pinning else self.pinned_index
+
+    @property
     def fetching_index(self) -> int | None:
         """Raft index of the snapshot being fetched; None if none is."""
         return self._catchup.index

@@ -123,19 +123,20 @@ class SnapshotSource:
         self._jobs = jobs
         self._on_damaged = on_damaged
         self._on_damaged_read = on_damaged_read
-        self._opening = False
+        self.is_pinning = False
+        """True while the checkpoint that will be `pinned` is being read."""
         self._read_at = 0.0
         self._reading: set[tuple[str, SnapshotRead]] = set()
         """The requests that wait for the disk, each with its sender."""
 
     def pin(self) -> None:
         """Pin the newest checkpoint for a follower, unless one is pinned."""
-        if self.pinned is None and not self._opening:
-            self._opening = True
+        if self.pinned is None and not self.is_pinning:
+            self.is_pinning = True
             self._jobs.run_steps(WorkerThread.STREAMS, self._holds.begin(SNAPSHOT), self._on_opened)
 
     def _on_opened(self, done: Future[PinnedCheckpoint | None]) -> None:
-        self._opening, self._read_at = False, clock.now()
+        self.is_pinning, self._read_at = False, clock.now()
         try:
             self.pinned = done.result()
         except Damaged as damage:
