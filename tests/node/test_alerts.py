@@ -165,6 +165,21 @@ def test_alerts_about_load_name_the_streams(
     assert 'streams="chatter "' in describe_alert(tmp_path, alert, Phase(10, figures))
 
 
+def test_memory_near_the_limit_raises_an_alert_that_names_the_largest_part(tmp_path: Path) -> None:
+    target = 'instance="n1", job="cute"'
+    used = f'cute_limit_used{{limit="memory", {target}}}'
+    well = {
+        f"cute_ready{{{target}}}": 1.0,
+        f'cute_limit{{limit="memory", {target}}}': 1000.0,
+        f'cute_state_bytes{{part="keys", {target}}}': 400.0,
+        f'cute_state_bytes{{part="streams", {target}}}': 100.0,
+        used: 790.0,
+    }
+    low = well | {used: 810.0}
+    check_raised(tmp_path, {"CuteMemoryLow"}, well, low)
+    assert 'largest="keys"' in describe_alert(tmp_path, "CuteMemoryLow", Phase(10, low))
+
+
 def test_open_files_near_the_limit_raise_an_alert(tmp_path: Path) -> None:
     labels = '{instance="n1", job="cute"}'
     well = {f"cute_ready{labels}": 1.0, f"process_max_fds{labels}": 1024.0}

@@ -30,6 +30,14 @@ def limit_metrics(replica: Replica) -> Iterator[Metric]:
         most.add_metric((limit.name,), limit.limit)
     yield used
     yield most
+    state = GaugeMetricFamily(
+        "cute_state_bytes",
+        "Counted memory of each part of the replicated state, such as keys, streams or groups.",
+        labels=("part",),
+    )
+    for part, size_bytes in replica.status.state_bytes().items():
+        state.add_metric((part,), size_bytes)
+    yield state
 
 
 class IndexSummary(NamedTuple):

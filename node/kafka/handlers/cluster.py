@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterable
-from contextlib import suppress
 from itertools import accumulate
 from typing import Final
 
-from cute_logger.replication.errors import NoLeader, NotLeader, OutcomeUnknown
+from cute_logger.replication.errors import LimitReached, NoLeader, NotLeader, OutcomeUnknown
 from cute_logger.replication.model.partitions import partition_name
 from cute_logger.replication.runtime.steps import in_steps, next_step, sorted_in_steps
 
@@ -23,6 +22,7 @@ from ..protocol.errors import (
     INVALID_TOPIC,
     LEADER_NOT_AVAILABLE,
     NONE,
+    POLICY_VIOLATION,
     TOPIC_AUTHORIZATION_FAILED,
     UNKNOWN_TOPIC_OR_PARTITION,
     UNSUPPORTED_VERSION,
@@ -82,7 +82,7 @@ async def metadata(call: Call) -> Values | Listing | None:
         call.close("this follower knows no leader for its consumer")
         return None
     is_listing = wanted is None or (not wanted and call.version == 0)
-    pending = set[str]()
+    uncreated = dict[str, int]()
     if is_listing:
         wanted = None
     else:
@@ -93,11 +93,13 @@ async def metadata(call: Call) -> Values | Listing | None:
         is_for_leader = missing and not broker.is_leading
         if is_for_leader and (response := await forward_to_leader(call, MESSAGES[METADATA])):
             return response
-        pending = await _create_topics(call, missing)
-    return await _metadata_listing(call, wanted, pending)
+        uncreated = await _create_topics(call, missing)
+    return await _metadata_listing(call, wanted, uncreated)
 
 
-async def _metadata_listing(call: Call, wanted: list[Values] | None, pending: set[str]) -> Listing:
+async def _metadata_listing(
+    call: Call, wanted: list[Values] | None, uncreated: dict[str, int]
+) -> Listing:
     """Return the response for the `wanted` topics, or for all."""
     broker = call.broker
     status = broker.context.live_replica().status
@@ -113,8 +115,8 @@ async def _metadata_listing(call: Call, wanted: list[Values] | None, pending: se
     referral: Values = {}
     if cluster.leader < 0 and broker.may_have_better_node:
         referral = _refer_to_other_node(call, response, wanted)
-    elif pending and cluster.leader >= 0:  # this node cannot reach the leader's client port
-        call.needs_other_node = True
+    elif LEADER_NOT_AVAILABLE in uncreated.values() and cluster.leader >= 0:
+        call.needs_other_node = True  # this node cannot reach the leader's client port
 
     async def topics() -> AsyncIterator[Values]:
         known_leadership = leadership
@@ -123,7 +125,7 @@ async def _metadata_listing(call: Call, wanted: list[Values] | None, pending: se
             if known_leadership != (status.term, status.leader_id):  # a leader must match its epoch
                 known_leadership = status.term, status.leader_id
                 partition = _partition_fields(call, broker.cluster)
-            described = _describe_topic(call, partition, topic, pending)
+            described = _describe_topic(call, partition, topic, uncreated)
             # A listing omits the topics that were deleted meanwhile, and the forbidden ones.
             if wanted is not None or "error" not in described:
                 yield described
@@ -172,16 +174,21 @@ def _visible_partitions(call: Call, topic: Values) -> int:
     return call.broker.topics.count(name) if is_visible else 0
 
 
-async def _create_topics(call: Call, names: list[str]) -> set[str]:
-    """Create topics with the default settings; return those that have to wait for a leader."""
+async def _create_topics(call: Call, names: list[str]) -> dict[str, int]:
+    """Create topics with the default settings; return the error of each that was not created."""
     broker, created = call.broker, list[str]()
-    with suppress(NoLeader, NotLeader, OutcomeUnknown):
+    error = NONE
+    try:
         for name in names:
             config = complete_stream_config({})
             await broker.topics.create(name, broker.partition_count, config, call.timeout_s)
             created.append(name)
+    except (NoLeader, NotLeader, OutcomeUnknown):
+        error = LEADER_NOT_AVAILABLE
+    except LimitReached:
+        error = POLICY_VIOLATION
     await audit_creation(call, created)
-    return set(names).difference(created)
+    return dict.fromkeys(names[len(created) :], error)
 
 
 def _missing_topics(call: Call, names: list[str | None]) -> list[str]:
@@ -199,7 +206,9 @@ def _missing_topics(call: Call, names: list[str | None]) -> list[str]:
     ]
 
 
-def _describe_topic(call: Call, partition: Values, wanted: Values, pending: set[str]) -> Values:
+def _describe_topic(
+    call: Call, partition: Values, wanted: Values, uncreated: dict[str, int]
+) -> Values:
     broker = call.broker
     try:
         name = call.name_of(wanted)
@@ -212,9 +221,7 @@ def _describe_topic(call: Call, partition: Values, wanted: Values, pending: set[
         return topic | {"error": TOPIC_AUTHORIZATION_FAILED}
     count = broker.topics.count(name)
     if not count:
-        return topic | {
-            "error": LEADER_NOT_AVAILABLE if name in pending else UNKNOWN_TOPIC_OR_PARTITION
-        }
+        return topic | {"error": uncreated.get(name, UNKNOWN_TOPIC_OR_PARTITION)}
     topic["id"] = broker.topics.id_of(name)
     epochs = (broker.topics.leader_epoch(partition_name(name, index)) for index in range(count))
     topic["partitions"] = [
