@@ -31,7 +31,7 @@ PEER_LOADS := figures deployed paths calls peers small many
 
 .PHONY: help up test test-core test-slow test-fast test-all lint shellcheck docs site dist load figures \
 	peers-installed screenshots hosts hours model chaos mutations \
-	contract fuzz kafka takeover linearizability properties saturation overload senders deployment constraints clean
+	contract fuzz kafka takeover linearizability properties memory saturation overload senders deployment constraints clean
 
 help:
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-11s %s\n", $$1, $$2 }' Makefile
@@ -126,6 +126,9 @@ peers-installed:
 
 hours: $(STAMP)
 	$(MODULE) campaigns.hours $(BENCH)
+
+memory: $(STAMP)
+	$(MODULE) campaigns.memory $(BENCH)
 
 saturation: $(STAMP)
 	$(MODULE) campaigns.saturation $(BENCH)

@@ -11,7 +11,7 @@ from typing import Final
 from ..runtime import clock
 from ..state.machine import StateMachine
 
-STREAM_BYTES: Final = 9_000
+STREAM_BYTES: Final = 8_000
 """Cost of a stream that has been written to, with its share of a checkpoint in progress."""
 INDEX_BYTES: Final = 2_000
 SEGMENT_BYTES: Final = 800
