@@ -74,7 +74,6 @@ class PatternGroups:
     async def _measure(self, name: str) -> _Measurement:
         table, order, patterns = self._positions, self._order, compile_patterns(name[1:])
         await order.prepare(patterns)
-        await order.prepare(patterns)
         positions = {
             group: table.find(group, name) or Position() for group in table.groups_in(name)
         }
