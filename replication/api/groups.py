@@ -52,6 +52,7 @@ from ..state.stream import Stream, stream_number
 from ..streams.global_order.order import check_order_level
 from .pattern_groups import PatternGroups
 from .reads import Reads
+from .undone_transactions import check_not_undone
 from .writes import Writes, build_append_command, check_kafka_level
 
 AT_A_TIME = 2_000
@@ -309,7 +310,7 @@ class Groups:
 
         Raises what `append` and `commit_offset` raise; IdempotencyConflict for a batch whose
         producer sequence was appended before; LeaseLost for a job that is done, or leased to
-        another worker.
+        another worker; TransactionUndone for a duplicate whose work has since been undone.
         """
         if transaction.jobs:
             check_jobs_level(self._machine)
@@ -341,7 +342,9 @@ class Groups:
         done = await self._writes.call_if(command, body_bytes, conditions, timeout_s)
         receipt = cast("TransactionReceipt", done)
         if any(is_global_order(commit.stream) for commit in commits):
-            return dataclasses.replace(receipt, commits=[*map(self._with_lag, receipt.commits)])
+            receipt = dataclasses.replace(receipt, commits=[*map(self._with_lag, receipt.commits)])
+        if receipt.duplicate:
+            check_not_undone(self._machine, command, receipt)
         return receipt
 
     def build_commit_command(self, commit: OffsetCommit) -> CommitOffset:
