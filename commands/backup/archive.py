@@ -232,9 +232,11 @@ class Archive:
 
     def read(self, file: PieceFile) -> ArchivePiece:
         """Read a piece. Raises BadBackup."""
+        return self._decode(file, read_checked(self.location, file.name))
+
+    def _decode(self, file: PieceFile, data: bytes) -> ArchivePiece:
         path = f"{self.location.url}/{file.name}"
         try:
-            data = read_checked(self.location, file.name)
             piece = msgspec.msgpack.decode(data, type=ArchivePiece)
         except (msgspec.MsgspecError, UnicodeDecodeError) as error:
             reason = f"cannot decode {path}; a newer version may have written it"
@@ -250,11 +252,20 @@ class Archive:
                 return self.read(file)
         return None
 
-    def _read_or_error(self, file: PieceFile) -> ArchivePiece | BadBackup:
+    def _read_or_error(self, file: PieceFile) -> bytes | BadBackup:
         try:
-            return self.read(file)
+            return read_checked(self.location, file.name)
         except BadBackup as error:
             return error
+
+    def _read_all(self, files: list[PieceFile]) -> Iterator[ArchivePiece | BadBackup]:
+        """Yield each piece or its damage. Only bytes are read ahead: decoded entries are larger."""
+        contents = read_ahead(self._read_or_error, files, attrgetter("size"))
+        for file, data in zip(files, contents, strict=True):
+            try:
+                yield data if isinstance(data, BadBackup) else self._decode(file, data)
+            except BadBackup as error:
+                yield error
 
     def entries(self, index: int, term: int, progress: Progress) -> Iterator[Entry]:
         """Yield the entries that follow the one with this index and term, up to the first gap.
@@ -264,8 +275,7 @@ class Archive:
         digest = next((each.entry for each in self.backups if each.raft_index == index), None)
         damages = list[tuple[int, BadBackup]]()
         files = [each for each in self.pieces if each.last > index]
-        pieces = read_ahead(self._read_or_error, files, attrgetter("size"))
-        for file, piece in zip(files, pieces, strict=True):
+        for file, piece in zip(files, self._read_all(files), strict=True):
             if file.first > index + 1:
                 break
             if isinstance(piece, BadBackup):

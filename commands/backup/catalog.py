@@ -44,8 +44,8 @@ from cute_logger.storage.errors import Damaged, StorageError
 from cute_logger.storage.folder import checkpoint
 from cute_logger.storage.numbers import Number
 from cute_logger.storage.segments.names import SegmentName, parse_stem, stem
-from cute_logger.storage.segments.store import parse_all
 
+from .batches import batches_in
 from .location import (
     IN_FLIGHT_MAX,
     PART_BYTES,
@@ -240,7 +240,7 @@ def with_links_resolved(
             (piece, name) for name in backup.pieces if (piece := SegmentPiece.parse(name))
         )
         names = [name for piece, name in pieces if piece[:2] == (side, SegmentName(start, 0))]
-        parts = (parse_all(read_checked(location, name))[0] for name in names)
+        parts = (batches_in(read_checked(location, name)) for name in names)
         yield from resolve_batches(batch, chain.from_iterable(parts))
 
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from cute_logger.storage.batches.batch import CHAIN_START
-from cute_logger.storage.errors import IncompleteBatch
+from cute_logger.storage.errors import CorruptBatch, IncompleteBatch
 from cute_logger.storage.log.state import Compacted
-from cute_logger.storage.segments.store import parse_all
 
+from .batches import batches_in
 from .catalog import BadBackup
 
 
@@ -35,12 +35,15 @@ class ChainVerifier:
 
         Raises BadBackup, using `name` to identify `data`.
         """
-        batches, end, error = parse_all(data)
-        if error is not None and not (batches and isinstance(error, IncompleteBatch)):
-            raise BadBackup(f"{name} is damaged at byte {end}: {error.reason}")
-        for batch in batches:
-            self._check_link(ChainLink(batch.base_offset, batch.chain), name)
-            self.link = ChainLink(batch.next_offset, batch.digest())
+        end = 0
+        try:
+            for batch in batches_in(data):
+                self._check_link(ChainLink(batch.base_offset, batch.chain), name)
+                self.link = ChainLink(batch.next_offset, batch.digest())
+                end += batch.size
+        except CorruptBatch as error:
+            if not (end and isinstance(error, IncompleteBatch)):
+                raise BadBackup(f"{name} is damaged at byte {end}: {error.reason}") from None
         return end
 
     def skip(self, before: ChainLink, behind: ChainLink, name: str) -> None:

@@ -25,9 +25,9 @@ from cute_logger.replication.state.sections import GroupRows, KeyRows
 from cute_logger.storage.batches.batch import Batch
 from cute_logger.storage.batches.codec import CODEC_KAFKA
 from cute_logger.storage.batches.segment_reference import is_reference
-from cute_logger.storage.segments.store import parse_all
 
 from .archive import Archive
+from .batches import batches_in
 from .catalog import (
     Backup,
     BackupFile,
@@ -213,7 +213,7 @@ class BackupRollForward(RestorePlan):
         for piece, name in self._pieces:
             is_settled = piece.segment.generation > 0
             start = self._then.streams[self._names[piece.stream]].log_start_offset
-            for stored in parse_all(read_checked(self.location, name))[0]:
+            for stored in batches_in(read_checked(self.location, name)):
                 # Compaction merges non-Kafka batches; a trimmed link has lost its staging stream.
                 is_merged = is_settled and stored.codec != CODEC_KAFKA
                 is_lost = is_reference(stored) and stored.next_offset <= start

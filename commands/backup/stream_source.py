@@ -24,6 +24,7 @@ from cute_logger.storage.batches.record import StoredRecord
 from cute_logger.storage.segments.store import parse_all
 
 from .archive import Archive
+from .batches import batches_in
 from .catalog import Backup, BackupFile, BadBackup, SegmentPiece, with_links_resolved
 from .contents import read_segments
 from .deletion_search import ExistingStream, LastState, TrimPeriod
@@ -130,7 +131,7 @@ def from_backup(
         own = replace(backup, pieces=pieces[stream.id])
         with suggest_alternative(archive, file):
             for _, _, data in read_segments(archive.location, own, state, progress, {}, stream):
-                kept = (b for b in parse_all(data)[0] if b.next_offset > stream.log_start_offset)
+                kept = (b for b in batches_in(data) if b.next_offset > stream.log_start_offset)
                 yield from with_links_resolved(archive.location, backup, kept)
 
     yield [

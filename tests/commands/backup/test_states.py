@@ -8,12 +8,13 @@ from typing import Any
 
 import pytest
 
-from cute_logger.commands.backup import catalog, create
+from cute_logger.commands.backup import batches, catalog, create
 from cute_logger.commands.backup.location import Folder
 from cute_logger.replication.state import roll_forward
 from cute_logger.replication.state.machine import StateMachine
 from cute_logger.replication.state.release import is_released
-from cute_logger.storage.errors import Damaged
+from cute_logger.storage.batches.batch import build_batch
+from cute_logger.storage.errors import Damaged, IncompleteBatch
 from cute_logger.storage.folder import checkpoint
 from support.data_folders import flip
 
@@ -36,6 +37,18 @@ def test_checkpoint_is_parsed_and_checked_in_parts_of_any_size(size: int) -> Non
     for damaged in (*truncated, *flipped, data + b"\0"):
         with pytest.raises(Damaged):
             list(checkpoint.parse_lazily(split(damaged, size), "file"))
+
+
+@pytest.mark.parametrize("window_bytes", [1, 300, 10_000])
+def test_piece_is_parsed_in_windows(window_bytes: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(batches, "WINDOW_BYTES", window_bytes)
+    data = b"".join(
+        build_batch(bytes(size), count=1, base_offset=offset, timestamp=0, max_timestamp=0).data
+        for offset, size in enumerate([20, 20, 20, 20, 900, 20, 20])
+    )
+    assert b"".join(batch.data for batch in batches.batches_in(data)) == data
+    with pytest.raises(IncompleteBatch):
+        list(batches.batches_in(data[:-1]))
 
 
 def test_failed_read_of_a_part_is_not_damage(tmp_path: Path) -> None:
