@@ -56,8 +56,11 @@ from .engine.forced_recovery import recover_at_startup
 from .errors import ReplicationError
 from .model.metrics import Counters
 from .runtime import clock, descriptors
+from .runtime.memory import release_free_memory
 from .runtime.runtime import AsyncioRuntime
+from .runtime.steps import next_step
 from .runtime.system_memory import system_memory_limit
+from .state.release import release_in_steps
 from .transport.peers import Peers
 
 LINGER_S = 1.0
@@ -208,19 +211,33 @@ class Replica:
                 return
             try:
                 await self._close()
+                await self._release_state()
                 await self._open()
             except (OSError, StorageError) as error:
                 self._fail(error)
                 return
             self._peers.set_inbox(self._engine)
+            self._engine.reconfigure()  # the settings may have changed during the recovery
             self._engine.start()
+
+    async def _release_state(self) -> None:
+        """Free the closed engine's state, so that the node never holds two."""
+        self.status.freeze()
+        # Attaching again drops the streams that these parts have cached.
+        for part in (self.reads, self.letter_counts, self.stream_sizes):
+            part.attach(self._engine)
+        for _ in release_in_steps(self._engine.machine):
+            await next_step()
+        # Another thread loads the new state, and cannot reuse the free memory of this one's heap.
+        await asyncio.get_running_loop().run_in_executor(None, release_free_memory)
 
     def reconfigure(self, timing: Timing, limits: Limits) -> None:
         """Apply new timing and limits to the running replica."""
         copy_settings(self._config.timing, timing)
         copy_settings(self._config.limits, limits)
         self._detect_memory()
-        self._engine.reconfigure()
+        if not self._engine.stopped:
+            self._engine.reconfigure()
 
     def _detect_memory(self) -> None:
         if self._is_real:

@@ -496,7 +496,9 @@ class StreamFiles:
         self.close()
 
     def close(self) -> None:
-        for log in self._logs.values():
+        """Close the logs, and free their memory."""
+        while self._logs:
+            _, log = self._logs.popitem()
             log.close()
 
 
