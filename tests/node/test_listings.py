@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import random
 import socket
+from contextlib import AsyncExitStack
 
 import msgspec
 import pytest
 
 from cute_logger.client import AsyncClient
 from cute_logger.node.http import routes
+from cute_logger.node.kafka import connection as kafka_connection
 from cute_logger.node.kafka.protocol.envelope import encode_request
 from cute_logger.node.kafka.protocol.messages import MESSAGES
 from cute_logger.node.requests.context import Budget
@@ -91,6 +93,29 @@ async def test_kafka_listings_are_whole(shop, tiny_steps):
         [(topic["name"], len(topic["partitions"])) for topic in group["topics"]]
         for group in fetched["groups"]
     ] == [counts, [], [("stock", 1)]]
+
+
+async def test_long_kafka_requests_are_parsed_in_separate_iterations(node, monkeypatch):
+    parse_request = kafka_connection.parse_request
+    in_iteration = []
+    counts = []
+
+    def count_and_parse(data):
+        in_iteration.append(data)
+        counts.append(len(in_iteration))
+        asyncio.get_running_loop().call_soon(in_iteration.clear)
+        return parse_request(data)
+
+    topics = [{"name": f"{number:0200}"} for number in range(50)]
+    async with AsyncExitStack() as stack:
+        ends = [await stack.enter_async_context(kafka(node.config.http)) for _ in range(6)]
+        for end in ends:
+            await end.ask("ListGroups")
+        monkeypatch.setattr(kafka_connection, "parse_request", count_and_parse)
+        requests = (end.ask("Metadata", 4, topics=topics, may_create=False) for end in ends)
+        responses = await asyncio.gather(*requests)
+    assert [len(response["topics"]) for response in responses] == [50] * 6
+    assert counts == [1] * 6
 
 
 async def test_listings_take_patterns(shop):

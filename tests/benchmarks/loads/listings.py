@@ -61,6 +61,7 @@ async def _run(trial: Trial, streams: int, positions: int, callers: int, only: s
     for row, request in _requests(names):
         if re.search(only, row):
             await _measure(trial, row, http, request, callers)
+    trial.expect(not replica._engine.stopped, "the node has failed")
     replica._engine.stop()
     await replica.stop()
     await server.close()
@@ -69,12 +70,12 @@ async def _run(trial: Trial, streams: int, positions: int, callers: int, only: s
 async def _fill(replica: Replica, streams: int, positions: int) -> list[str]:
     engine = replica._engine
     engine.recovered.stream_files.create = lambda stream_id: None
-    engine.background.persistence.start_checkpoint = lambda: None  # it would miss the files
+    engine.background.persistence.checkpoint = lambda then: then()  # it would miss the files
     random = Random(0)
     names = [f"chat-{random.getrandbits(128):036x}" for _ in range(streams)]
     config = complete_stream_config({})
-    for first in range(0, streams, 500):
-        step = names[first : first + 500]
+    for first in range(0, streams, 100):
+        step = names[first : first + 100]
         await asyncio.gather(
             *(replica.writes.create_stream(name, config, timeout_s=600) for name in step)
         )
