@@ -19,14 +19,16 @@ from cute_logger.replication.model.polls import holder_of
 from cute_logger.replication.model.types import LeasedJobs, ReturnedJobs, WorkerRequest
 from cute_logger.storage.batches.record import StoredRecord
 
+from ...requests.listings.body import ListingBody
 from ...requests.names import checked_name
 from ...requests.problems import invalid
 from ...requests.queries import Count, StreamQuery, WriteQuery
 from ...requests.reads.freshness import find_or_catch_up, stream_or_catch_up
 from ...requests.reads.pages import R, TextRecord
 from ...requests.writes.jobs import DeadLetters, FailedJobs, Polls, WorkerCall
+from ..listings import ListingEncoder, respond_with_listing
 from ..request import Request, long_poll, wait_for_consistency
-from ..responses import deliver_records, respond
+from ..responses import deliver_records
 from .groups import TTL_MS_DEFAULT, TTL_MS_MAX, Member
 from .reads import records_for_response
 
@@ -229,7 +231,7 @@ def _dead_letter_policy(body: WorkBody, stream: str) -> DeadLetters | None:
     return DeadLetters(checked_name("dead_letters", name, writes=True), attempts)
 
 
-async def list_jobs(request: Request, query: OpenQuery) -> web.Response:
+async def list_jobs(request: Request, query: OpenQuery) -> web.StreamResponse:
     """List the open jobs of a group in a stream.
 
     These are the records that workers have reached and not finished: taken, delayed, or blocked by
@@ -239,8 +241,14 @@ async def list_jobs(request: Request, query: OpenQuery) -> web.Response:
     await wait_for_consistency(request, query)
     context = request.context
     await stream_or_catch_up(context, stream, query.stream_id)
-    jobs = context.live_replica().jobs
-    find = partial(jobs.open, group, stream, query.offset, query.limit + 1)
-    found = await find_or_catch_up(context, find, UnknownGroup)
-    next_offset = found[query.limit].offset if len(found) > query.limit else None
-    return respond(request, OpenJobs(found[: query.limit], next_offset))
+    replica = context.live_replica()
+    await find_or_catch_up(context, partial(replica.groups.check_exists, group), UnknownGroup)
+
+    async def build(encoder: ListingEncoder) -> ListingBody:
+        replica.reads.find(stream, query.stream_id)  # it may have been replaced meanwhile
+        found = replica.jobs.open(group, stream, query.offset, query.limit + 1)
+        next_offset = found[query.limit].offset if len(found) > query.limit else None
+        return encoder.fields(**msgspec.structs.asdict(OpenJobs(found[: query.limit], next_offset)))
+
+    selection = group, stream, query.stream_id, query.offset, query.limit
+    return await respond_with_listing(request, build, selection)
