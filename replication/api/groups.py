@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import dataclasses
 import heapq
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
@@ -18,7 +19,8 @@ from .. import levels
 from ..engine.clocks import Clocks
 from ..engine.engine import Engine
 from ..engine.guards import AppendCondition
-from ..errors import BatchTooLarge, InvalidRequest
+from ..engine.outages import RECHECK_S, Outages
+from ..errors import BatchTooLarge, InvalidRequest, LeaseLost
 from ..model.group_metadata import Committer
 from ..model.partitions import base_stream_name, partitions_of
 from ..model.patterns import compile_patterns, is_global_order
@@ -78,6 +80,10 @@ async def _sort_by_group(
     return heapq.merge(*runs)
 
 
+RESERVED_WAIT_S = 1.0
+"""Longest wait for a reserved lease. A standby sees it as expired, and asks again at once."""
+
+
 class Groups:
     """Offsets, leases and transactions. The writes also raise the errors of `Writes`.
 
@@ -89,10 +95,12 @@ class Groups:
         self._reads = reads
         self._machine: StateMachine
         self._clocks: Clocks
+        self._outages: Outages
         self.on_patterns: PatternGroups
 
     def attach(self, engine: Engine) -> None:
         self._machine, self._clocks = engine.machine, engine.clocks
+        self._outages = engine.outages
         self.on_patterns = PatternGroups(self._reads.order, engine.machine.groups.position_table)
 
     # ---- reads, on any node
@@ -280,8 +288,32 @@ class Groups:
         """Take or renew the lease on a group's position. Raises UnknownStream, LeaseLost."""
         if is_global_order(stream):
             check_order_level(self._machine)
+        if self._outages.is_active:
+            await self._yield_to_holder(group, stream, member, timeout_s)
         command = AcquireLease(group, stream, member, ttl_ms, self._writes.wall_ms())
         return cast("LeaseGrant", await self._writes.call(command, timeout_s))
+
+    async def _yield_to_holder(
+        self, group: str, stream: str, member: str, timeout_s: float
+    ) -> None:
+        """Wait while an outage reserves the lease for another member, or raise LeaseLost."""
+        self._writes.check_accepting()
+        await self._reads.barrier(timeout_s=timeout_s)
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + min(RESERVED_WAIT_S, timeout_s / 2)
+        while (holder := self._reserved_for(group, stream)) not in (None, member):
+            if loop.time() >= deadline:
+                detail = (
+                    f"the lease is reserved for {holder}, which could not renew it in an outage"
+                )
+                raise LeaseLost(detail, member=holder, expires_in_ms=0)
+            await asyncio.sleep(RECHECK_S)
+
+    def _reserved_for(self, group: str, stream: str) -> str | None:
+        position = self._machine.groups.find(group, stream)
+        if position is None or (lease := position.lease) is None:
+            return None
+        return lease.member if self._outages.reserves_lease(lease.id, lease.expires_at) else None
 
     async def release_lease(
         self, group: str, stream: str, *, lease: int | None, member: str | None, timeout_s: float
