@@ -55,7 +55,7 @@ from .engine.engine import Engine, Host
 from .engine.forced_recovery import recover_at_startup
 from .errors import ReplicationError
 from .model.metrics import Counters
-from .runtime import clock, descriptors
+from .runtime import clock, descriptors, gc_tuning
 from .runtime.memory import release_free_memory
 from .runtime.runtime import AsyncioRuntime
 from .runtime.steps import next_step
@@ -151,10 +151,16 @@ class Replica:
                 removed = self._engine.machine.groups.jobs.removed
                 removed.flush(clock.now(), is_leader=self.status.is_leader)
                 self.letter_counts.refresh()
+                self._report_state_size()
                 self.on_check()
             if self._is_real:
                 self.measures.open_files = descriptors.open_files()
             asyncio.get_running_loop().call_later(CHECK_S, self._check_alarms)
+
+    def _report_state_size(self) -> None:
+        parts = self._engine.background.memory.size.parts()
+        packed_bytes = parts["keys"] + parts["transactions"]
+        gc_tuning.set_state_size(sum(parts.values()) - packed_bytes)
 
     async def _open(self) -> None:
         """Recover from the data folder, build the engine, and attach the APIs to it."""

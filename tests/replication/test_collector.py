@@ -30,7 +30,11 @@ del cycle
 assert not is_collected(THAW_S_MIN=0)
 grown = [object() for _ in range(sys.getallocatedblocks())]
 assert not is_collected(THAW_S_MIN=600)
-assert is_collected(THAW_S_MIN=0)
+module["set_state_size"](len(grown) * module["OBJECT_BYTES"])
+assert not is_collected(THAW_S_MIN=0), "the state explains the growth"
+assert not is_collected(THAW_S_MAX=0, SMALL_STATE_BYTES=0), "a large state is not thawed by age"
+leaked = [object() for _ in range(sys.getallocatedblocks())]
+assert is_collected()
 """
 
 
