@@ -116,7 +116,7 @@ def _validate(call: Call) -> None:
 
 def _group_of(call: Call) -> ConsumerGroup:
     """Return the group of a member that has joined before. Raises Refusal."""
-    group = call.broker.coordinator.groups().get(call.fields["group"])
+    group = call.broker.coordinator.get(call.fields["group"])
     if not isinstance(group, ConsumerGroup):
         # Kafka's GROUP_ID_NOT_FOUND is fatal in librdkafka. After a restore, members must rejoin.
         raise Refusal(UNKNOWN_MEMBER_ID, "unknown member id: rejoin the group")
@@ -129,7 +129,7 @@ def _refuse_if_late(call: Call) -> None:
     It would release partitions that the member has received since. As in `late_requests.py`, the
     connection is closed, so a client that does still use it retries on a new one.
     """
-    group = call.broker.coordinator.groups().get(call.fields["group"])
+    group = call.broker.coordinator.get(call.fields["group"])
     member = group.members.get(call.fields["member"]) if group is not None else None
     if isinstance(member, Consumer) and call.origin.number < member.connection:
         call.origin.is_refused = True
@@ -252,7 +252,7 @@ async def consumer_group_describe(call: Call) -> Listing:
 def _describe_group(call: Call, name: str) -> Values:
     try:
         call.check("read", group=name)
-        group = call.broker.coordinator.groups().get(name)
+        group = call.broker.coordinator.get(name)
         if not isinstance(group, ConsumerGroup):  # clients then send DescribeGroups
             raise Refusal(GROUP_ID_NOT_FOUND, f"group {name} does not use the consumer protocol")
     except Exception as error:

@@ -62,6 +62,7 @@ async def list_groups(call: Call) -> Values | Listing:
 async def _listed_groups(
     call: Call, states: frozenset[str], types: frozenset[str]
 ) -> AsyncIterator[Values]:
+    await call.broker.coordinator.load_all()
     loaded = call.broker.coordinator.groups()
     used = {name: group for name, group in loaded.items() if not _is_unused(group)}
     names = await sorted_in_steps([*call.broker.context.live_replica().groups.names(), *used])
@@ -90,7 +91,7 @@ async def describe_groups(call: Call) -> Listing:
 def _describe_group(call: Call, name: str) -> Values:
     try:
         call.check("read", group=name)
-        group = call.broker.coordinator.groups().get(name)
+        group = call.broker.coordinator.get(name)
         if group is None or _is_unused(group):
             call.broker.context.live_replica().groups.check_exists(name)
             return {"group": name, "state": EMPTY}

@@ -223,7 +223,7 @@ async def _partitions_of_group(call: Call, group: str, held: set[str]) -> dict[s
 
 def _check_epoch(call: Call, name: str, member: str, epoch: int) -> None:
     """Check a member of the consumer protocol that fetches offsets. Raises Refusal."""
-    group = call.broker.coordinator.groups().get(name)
+    group = call.broker.coordinator.get(name)
     if isinstance(group, ConsumerGroup) and not group.member(member, None).has_epoch(epoch):
         raise Refusal(STALE_MEMBER_EPOCH, f"member epoch {epoch} is out of date")
 
@@ -253,7 +253,7 @@ async def offset_delete(call: Call) -> Values:
     name, groups = call.fields["group"], call.broker.context.live_replica().groups
     try:
         call.check("admin", group=name)
-        group = call.broker.coordinator.groups().get(name)
+        group = call.broker.coordinator.get(name)
         subscribed = group.subscribed_topics() if group is not None else set()
     except Exception as error:
         return {"error": group_refusal_of(error).number}
