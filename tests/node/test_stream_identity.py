@@ -121,7 +121,7 @@ async def test_duplicate_transaction_reports_the_original_stream_id(orders) -> N
     options = {"json": {"appends": appends}, "headers": {"Idempotency-Key": "k"}}
     await orders.call("POST", "/v1/tx", status=200, **options)
     before, _ = await make_again(orders)
-    again = await orders.call("POST", "/v1/tx", status=200, **options)
+    again = (await orders.refused("POST", "/v1/tx", "transaction_undone", **options))["receipt"]
     assert again["duplicate"]
     assert again["appends"][0]["id"] == before
 

@@ -54,6 +54,7 @@ def test_few_error_codes_exist_beyond_the_api_contract() -> None:
         "session_lost",
         "limit_reached",
         "stale_ticket",
+        "transaction_undone",
     }
 
 
