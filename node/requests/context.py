@@ -202,8 +202,8 @@ class Context:
     def vitals(self) -> Vitals:
         """Return the replica's monitoring statistics. Raises Problem `not_ready`.
 
-        Counting a long backlog of jobs blocks the event loop for half a second. Figures that took
-        long are cached, so that they cost a hundredth of the time at most.
+        They visit all streams. Figures that took long are cached, so that they cost a hundredth of
+        the time at most.
         """
         replica = self.live_replica()
         if self._vitals is None or time.monotonic() >= self._vitals_until:

@@ -20,7 +20,7 @@ from ..engine.clocks import Clocks
 from ..engine.engine import Engine
 from ..engine.guards import AppendCondition
 from ..engine.outages import RECHECK_S, Outages
-from ..errors import BatchTooLarge, InvalidRequest, LeaseLost
+from ..errors import BatchTooLarge, InvalidRequest, LeaseLost, NotReady
 from ..model.group_metadata import Committer
 from ..model.partitions import base_stream_name, partitions_of
 from ..model.patterns import compile_patterns, is_global_order
@@ -52,6 +52,7 @@ from ..state.machine import StateMachine
 from ..state.positions import Position
 from ..state.stream import Stream, stream_number
 from ..streams.global_order.order import check_order_level
+from .group_totals import GroupCounter
 from .pattern_groups import PatternGroups
 from .reads import Reads
 from .undone_transactions import check_not_undone
@@ -97,10 +98,12 @@ class Groups:
         self._clocks: Clocks
         self._outages: Outages
         self.on_patterns: PatternGroups
+        self.counter: GroupCounter
 
     def attach(self, engine: Engine) -> None:
         self._machine, self._clocks = engine.machine, engine.clocks
         self._outages = engine.outages
+        self.counter = GroupCounter(engine.machine, engine.clocks)
         self.on_patterns = PatternGroups(self._reads.order, engine.machine.groups.position_table)
 
     # ---- reads, on any node
@@ -216,6 +219,7 @@ class Groups:
         for number, stream in enumerate(streams, 1):
             if is_global_order(stream) and len(self._machine.streams) > DESCRIBED_AT_A_TIME:
                 await next_step()  # a pattern's lag may visit every stream
+                await self._reads.order.prepare(compile_patterns(stream[1:]))
             self._reads.check_synced()
             position = self._machine.groups.find(name, stream)
             found = self._machine.position_stream(stream)
@@ -271,11 +275,16 @@ class Groups:
         StaleMember for a `committer`, which is checked from feature level 6 on.
         """
         command = replace(self.build_commit_command(commit), committer=committer)
-        return self._with_lag(cast("CommitReceipt", await self._writes.call(command, timeout_s)))
+        receipt = cast("CommitReceipt", await self._writes.call(command, timeout_s))
+        return await self._with_lag(receipt)
 
-    def _with_lag(self, receipt: CommitReceipt) -> CommitReceipt:
+    async def _with_lag(self, receipt: CommitReceipt) -> CommitReceipt:
         if not is_global_order(receipt.stream):
             return receipt
+        try:
+            await self._reads.order.prepare(compile_patterns(receipt.stream[1:]))
+        except NotReady:
+            return receipt  # a snapshot is being installed, but the commit must not look refused
         return with_lag(receipt, self._reads.order.last_index)
 
     @property
@@ -373,10 +382,11 @@ class Groups:
         ]
         done = await self._writes.call_if(command, body_bytes, conditions, timeout_s)
         receipt = cast("TransactionReceipt", done)
-        if any(is_global_order(commit.stream) for commit in commits):
-            receipt = dataclasses.replace(receipt, commits=[*map(self._with_lag, receipt.commits)])
         if receipt.duplicate:
             check_not_undone(self._machine, command, receipt)
+        if any(is_global_order(commit.stream) for commit in commits):
+            commits_with_lag = [await self._with_lag(commit) for commit in receipt.commits]
+            receipt = dataclasses.replace(receipt, commits=commits_with_lag)
         return receipt
 
     def build_commit_command(self, commit: OffsetCommit) -> CommitOffset:

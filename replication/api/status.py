@@ -412,7 +412,6 @@ class Status:
             return self._frozen[1]
         engine, machine = self._engine, self._engine.machine
         background, capacity = engine.background, engine.background.capacity
-        now = machine.groups.now(engine.clocks.log_ms())
         return Vitals(
             engine.measures,
             engine.recovered.wal.pending_bytes,
@@ -431,8 +430,6 @@ class Status:
             background.compactor.is_pass_running,
             len(machine.backlog.compactions),
             len(machine.groups),
-            machine.groups.lag_max(machine.streams, now),
-            machine.groups.jobs.counts(now),
             machine.groups.jobs.removed.totals,
         )
 

@@ -9,7 +9,6 @@ from dataclasses import dataclass, field
 from typing import Final, Literal, TypeAlias, get_args
 
 from ..runtime import clock
-from .open_jobs import JobCounts
 
 FLUSH_BOUNDS_S: Final = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 1.0)
 
@@ -144,9 +143,5 @@ class Vitals:
     compactions_waiting: int
     """Number of committed compactions still to be applied to this node's files."""
     group_count: int
-    group_lag_max: int
-    """Largest lag of any group in any stream, in records."""
-    jobs: JobCounts
-    """Unfinished jobs of all groups, by state."""
     removed_jobs: dict[str, int]
     """Number of jobs whose records were removed before they were done, by reason."""

@@ -20,8 +20,6 @@ feature level 1 it uses those entries' timestamps.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-
 import msgspec
 
 from ...common.removed_jobs import BEFORE_FIRST_WORKER, TRIMMED, RemovedJobs
@@ -113,12 +111,6 @@ class GroupTable:
     def now(self, log_ms: int) -> int:
         """Return the value of the lease clock at log time `log_ms`."""
         return self.time_ms + self.since_ms(log_ms)
-
-    def lag_max(self, streams: Mapping[str, Stream], now: int) -> int:
-        """Return the largest lag of any position; 0 if nothing is committed."""
-        shared = self.jobs.lags(streams, now)
-        lags = (lag for groups in shared.values() for lag in groups.values())
-        return max((self.position_table.lag_max(streams, shared), *lags))
 
     # ---- commits
 

@@ -13,8 +13,6 @@ from typing import TypeAlias
 
 import msgspec
 
-from .stream import Stream
-
 
 class Lease(msgspec.Struct, frozen=True, array_like=True, gc=False):
     id: int
@@ -137,17 +135,10 @@ class PositionTable:
         counts = ((len(each.by_group), stream) for stream, each in self._streams.items())
         return max(counts, default=(0, ""))
 
-    def lag_max(self, streams: Mapping[str, Stream], without: Mapping[str, Collection[str]]) -> int:
-        """Return the largest lag, leaving out each stream's groups in `without`; 0 if none."""
-        lowest = (
-            (
-                streams[stream].next_offset,
-                each.lowest.offset(each.by_group, without.get(stream, ())),
-            )
-            for stream, each in self._streams.items()
-            if stream in streams  # lag in the global order is not a record count
-        )
-        return max((0, *(end - offset for end, offset in lowest if offset is not None)))
+    def lowest_offset(self, stream: str, without: Collection[str]) -> int | None:
+        """Return the lowest offset of the stream's groups not in `without`, if any."""
+        found = self._streams.get(stream)
+        return found.lowest.offset(found.by_group, without) if found is not None else None
 
     # ---- changes
 

@@ -32,7 +32,7 @@ from cute_logger.replication.state.commands import (
 )
 from cute_logger.replication.state.groups import describe
 from cute_logger.replication.state.jobs import queue as job_queue
-from support.applied import lower
+from support.applied import lag_max, lower
 from support.extent import extent
 from support.group_feed import GroupFeed, saved
 
@@ -277,7 +277,7 @@ def test_lag_counts_due_and_unassigned_jobs(feed: JobFeed) -> None:
     def seen() -> tuple[int, JobCounts | None]:
         groups, stream = feed.machine.groups, feed.machine.streams["s"]
         found = describe(groups, "g", stream, groups.find("g", "s"), feed.now, 0)
-        assert groups.lag_max(feed.machine.streams, groups.now(feed.now)) == found.lag
+        assert lag_max(feed.machine, groups.now(feed.now)) == found.lag
         return found.lag, found.jobs
 
     taken = feed.take(RECORDS)
@@ -292,7 +292,7 @@ def test_lag_counts_due_and_unassigned_jobs(feed: JobFeed) -> None:
     feed.take(1)
     assert seen() == (4, JobCounts(1, 1, 2, 2))
     feed.commit(RECORDS, group="reader")
-    assert feed.machine.groups.lag_max(feed.machine.streams, 0) == 7
+    assert lag_max(feed.machine, 0) == 7
     feed.commit(RECORDS + 7, group="reader")
     feed.now += 5000
     assert seen() == (6, JobCounts(3, 0, 1, 2))  # also before anything is applied

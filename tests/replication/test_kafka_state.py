@@ -35,7 +35,7 @@ from cute_logger.replication.state.producers import (
 from cute_logger.replication.state.sections import Snapshot, restore
 from cute_logger.storage.batches.codec import CODEC_KAFKA
 from cute_logger.storage.log.state import LogState
-from support.applied import Applied, lower
+from support.applied import Applied, lag_max, lower
 from support.kafka_batches import kafka_batch
 
 
@@ -266,7 +266,7 @@ def test_committed_offset_keeps_its_metadata(applied: Applied) -> None:
 def test_kafkas_clients_may_be_ahead_of_the_end(applied: Applied) -> None:
     assert isinstance(applied(CommitOffset("g", "s", 42, None, 0)), BeyondHighWatermark)
     assert applied(CommitOffset("g", "s", 42, None, 0, may_be_ahead=True)).lag == 0
-    assert applied.machine.groups.lag_max(applied.machine.streams, 0) == 0
+    assert lag_max(applied.machine, 0) == 0
 
 
 def test_checkpoint_has_the_full_kafka_state(applied: Applied) -> None:

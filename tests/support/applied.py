@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from cute_logger.replication.api.group_totals import GroupTotals, add_up
 from cute_logger.replication.levels import NEWEST_LEVEL
 from cute_logger.replication.model.limits import LIMITS
 from cute_logger.replication.state.batch_cache import BatchCache
@@ -18,6 +19,13 @@ from cute_logger.storage.batches.record import Record, encode_records
 def lower(patch: pytest.MonkeyPatch, name: str, most: int) -> None:
     """Lower the limit `name` to `most`."""
     patch.setitem(LIMITS, name, replace(LIMITS[name], most=most, most_before=most))
+
+
+def lag_max(machine: StateMachine, now: int) -> int:
+    """Return the largest lag of any group, as the metrics report it."""
+    totals = GroupTotals()
+    list(add_up(machine, now, totals))
+    return totals.lag_max
 
 
 class Applied:

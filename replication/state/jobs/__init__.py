@@ -19,8 +19,7 @@ Times are on the clock of the `GroupTable`.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from dataclasses import astuple
+from collections.abc import Iterator
 from itertools import islice
 from typing import TypeAlias
 
@@ -30,8 +29,6 @@ from cute_logger.storage.numbers import Number
 
 from ... import levels
 from ...model.limits import LIMITS
-from ...model.open_jobs import JobCounts
-from ..stream import Stream
 from .queue import JobQueue, OpenJob
 from .removed import RemovalReports
 
@@ -71,17 +68,9 @@ class JobTable:
         if self._queues.pop((group, stream), None) is not None:
             self.removed.forget(group, stream)
 
-    def counts(self, now: int) -> JobCounts:
-        """Return the number of jobs in each state, summed over all queues."""
-        found = [astuple(queue.counts(now)) for queue in self._queues.values()]
-        return JobCounts(*map(sum, zip(*found, strict=True))) if found else JobCounts(0, 0, 0, 0)
-
-    def lags(self, streams: Mapping[str, Stream], now: int) -> dict[str, dict[str, int]]:
-        """Return the workers' lags by stream and group."""
-        found: dict[str, dict[str, int]] = {}
-        for (group, stream), queue in self._queues.items():
-            found.setdefault(stream, {})[group] = queue.lag(streams[stream].next_offset, now)
-        return found
+    def queue_keys(self) -> list[tuple[str, str]]:
+        """Return the group and the stream of each queue."""
+        return list(self._queues)
 
     def streams(self) -> list[str]:
         return [stream for _, stream in self._queues]

@@ -375,9 +375,11 @@ class JobQueue:
         counts = self._count_states(now)
         waiting = counts.free
         for key in self._long_lines:
-            first, *others = (self.open[offset] for offset in self._lines[key])
+            line = iter(self._lines[key])
+            first = self.open[next(line)]
             if first.lease or first.free_at <= now:
-                waiting += sum(job.free_at <= now for job in others)
+                for offset in line:
+                    waiting += self.open[offset].free_at <= now
         work = counts.free + counts.blocked
         until = now + work // COUNTED_PER_MS if work > COUNTED_AT_ONCE else 0
         self._counted = _CachedCounts(counts, waiting, self.read_to, until)
