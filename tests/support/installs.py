@@ -95,8 +95,9 @@ def fetched(seed: int) -> tuple[SimDisk, Staging, list[Piece], dict[int, LocalEx
     staging = Staging(disk, node.folder)
     staging.begin()
     staging.write_checkpoint(0, read_all(source, checkpoint.path_in(leader.folder.path)))
-    local = node.stream_files.local_extents({})
-    pieces = plan_pieces(snapshot.log_states(staging.checkpoint_sections()), local)
+    wanted = snapshot.log_states(staging.checkpoint_sections())
+    local = node.stream_files.local_extents(wanted)
+    pieces = plan_pieces(wanted, local)
     for piece in pieces:
         path = store_path(leader.folder.stream_folder(piece.stream_id), piece.base_offset)
         staging.write_piece(piece, piece.start, read_all(source, path, piece.start))

@@ -476,11 +476,12 @@ class StreamFiles:
         return {stream_id: log for stream_id, log in self._logs.items() if log.has_trimmed}
 
     def local_extents(self, wanted: Mapping[int, LogState]) -> dict[int, LocalExtent]:
-        """Sync each stream and return its extent, with the digests needed to fetch `wanted`."""
+        """Sync the `wanted` streams; return their extents, with the digests that a fetch needs."""
         extents = {}
-        for stream_id, state in self.sync().items():
+        for stream_id in filter(self._logs.__contains__, wanted):
             log = self._logs[stream_id]
-            ends = fetch_boundaries(wanted.get(stream_id, LogState()), state)
+            state = log.sync()
+            ends = fetch_boundaries(wanted[stream_id], state)
             chains = {
                 end: reference
                 for end in ends

@@ -20,10 +20,7 @@ from ...runtime import clock
 from ...runtime.runtime import Jobs, WorkerThread
 from ...state.sections import (
     BadCheckpoint,
-    StreamRow,
-    decode_section,
-    is_meta_or_stream,
-    log_states,
+    stream_states,
 )
 from ...transport.fetcher import PIECE_BYTES, DiskJob, Fetcher, GiveUp, Pause, PendingRequest, Steps
 from ..disk.local_extent import LocalExtent
@@ -281,16 +278,22 @@ class Catchup:
     def _compare_with_local(self) -> tuple[list[Piece], dict[int, LocalExtent]]:
         """Compare the fetched checkpoint with the local files. Raises BadSnapshot.
 
-        Return the segment ranges to fetch, and the extents of the local logs, which are now synced.
+        Return the segment ranges to fetch, and the extents of the local logs that they continue.
+        All local logs are synced. Streams are compared one by one, to keep nothing of equal ones.
         """
+        self._stream_files.sync()
+        pieces: list[Piece] = []
+        local: dict[int, LocalExtent] = {}
         try:
-            wanted = log_states(self._staging.checkpoint_sections())
+            for row, state in stream_states(self._staging.checkpoint_sections()):
+                wanted = {row.id: state}
+                extents = self._stream_files.local_extents(wanted)
+                if missing := plan_pieces(wanted, extents, {row.id: row.chain}):
+                    pieces += missing
+                    local |= extents
         except BadCheckpoint as error:
             raise BadSnapshot(str(error)) from error
-        sections = filter(is_meta_or_stream, self._staging.checkpoint_sections())
-        rows = (row for row in map(decode_section, sections) if isinstance(row, StreamRow))
-        local = self._stream_files.local_extents(wanted)
-        return plan_pieces(wanted, local, {row.id: row.chain for row in rows}), local
+        return pieces, local
 
     def _run_or_give_up(self, job: DiskJob) -> Generator[DiskJob, Any, Any]:
         """Run a disk job; on BadSnapshot give up, so that the next offer starts over."""
