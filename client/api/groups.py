@@ -308,7 +308,7 @@ class GroupCalls(TermCalls):
                 [_encode_commit(commit) for commit in commits],
                 [_encode_job(job) for job in jobs],
             )
-            call = transaction_call(key, body)
+            call = transaction_call(key, body, is_new_key=idempotency_key is None)
             try:
                 return await self._caller.call(call, attempts, tx_receipt_from)
             except TransactionUndone as undone:
@@ -413,7 +413,7 @@ def _lease_cluster_id(*leases: Lease | int | None) -> str | None:
     return next((lease.cluster for lease in leases if isinstance(lease, Lease)), None)
 
 
-def transaction_call(idempotency_key: str, body: bytes) -> Call:
+def transaction_call(idempotency_key: str, body: bytes, *, is_new_key: bool = False) -> Call:
     """Return the request for a transaction that `wire.pack_transaction` has encoded."""
     return Call(
         "POST",
@@ -424,7 +424,7 @@ def transaction_call(idempotency_key: str, body: bytes) -> Call:
         writes=True,
         is_numbered=False,
         tells_timeout=True,
-        hedge="write",
+        hedge="write" if is_new_key else "keyed_write",
     )
 
 

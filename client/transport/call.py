@@ -10,7 +10,7 @@ from ..protocol import wire
 from .framed_pool import FramedAppend
 from .freshness import SESSION, Freshness
 
-Hedge: TypeAlias = Literal["scan", "write"]
+Hedge: TypeAlias = Literal["scan", "write", "keyed_write"]
 
 
 @dataclass(slots=True)
@@ -72,7 +72,8 @@ class Call:
     """The treatment of silence at a load balancer; by default, reads are copied and writes wait.
 
     "scan" is a read that is copied later, because a node may spend a second on its page. "write" is
-    a short, idempotent write that is repeated early (`write_hedging.py`).
+    a short, idempotent write that is repeated early (`write_hedging.py`). "keyed_write" is such a
+    write with a key that another call may have used.
     """
 
     @staticmethod

@@ -197,7 +197,8 @@ class Connections:
 
     def _request_http(self, call: Call, node: str, attempts: Attempts) -> Awaitable[HttpResponse]:
         """Send an attempt over HTTP, as a hedged write if it is one. Raises NotSent, NoResponse."""
-        if call.hedge == "write" and selection.may_be_balancer(self._endpoints, node):
+        is_hedged = call.hedge in ("write", "keyed_write")
+        if is_hedged and selection.may_be_balancer(self._endpoints, node):
             return HedgedWrite(self._pacing, self, call, node, attempts).run()
         return self.send_http(call, node, attempts)
 

@@ -34,7 +34,9 @@ UPLOAD_BYTES_PER_S = 1024 * 1024
 LATENCY_FACTOR = 1.5
 """Multiple of the recent latency after which a write counts as silent."""
 DEADLINE_SHARE = 0.15
-"""Largest part of a call's remaining time that one request gets while a node is silent."""
+"""Largest part of a call's remaining time that one copy gets while a node is silent."""
+ATTEMPT_GROWTH = 1.4
+"""Factor by which each numbered attempt gets more time, so that a slow one succeeds at last."""
 OVERDRAFT_S = 0.7
 """Shortest time between two requests of a client beyond its budget."""
 PROMPT_S = 0.5
@@ -96,10 +98,11 @@ class WritePacing:
         if cause is Cause.SLOW_CLUSTER:
             return float("inf")
         if cause is Cause.SILENT_FOLLOWER or self.budget.has_silent_node:
+            if _is_numbered(call):
+                pause_s = HEDGE_S / 2 * ATTEMPT_GROWTH**copies if copies else HEDGE_S
+                return max(pause_s, self.usual_s)
             pause_s = self.budget.pause_s(copies) if copies else HEDGE_S
             share_s = max(left_s * DEADLINE_SHARE, PROMPT_S)
-            if _is_numbered(call):  # an attempt that is abandoned too soon can never succeed
-                return max(min(pause_s, share_s), self.usual_s)
             return min(max(pause_s, self.usual_s), share_s)
         is_small = len(call.body or b"") <= UNEXPLAINED_BYTES_MAX
         if cause is Cause.UNEXPLAINED and is_small and not copies:
@@ -158,6 +161,7 @@ class HedgedWrite:
         except TimeoutError:
             if self._winner is None:
                 self._attempts.abandoned += 1
+                self._attempts.rounds = 0  # the silence was its backoff
                 raise NoResponse(f"no response for {monotonic() - self._due_at:.1f} s") from None
             return self._accept_copy(self._winner)
         except (NotSent, NoResponse):
@@ -208,7 +212,7 @@ class HedgedWrite:
             return self._winner or self._duplicate or original
         if not _is_duplicate(original):
             return original
-        if self._has_sequence:
+        if self._owns_duplicates:
             return self._as_first_receipt(original)
         self._duplicate = original
         await asyncio.wait(self._copies)
@@ -229,7 +233,9 @@ class HedgedWrite:
         await self._pacing.wait_for_turn(
             self._call, self._node, self._due_at, abandoned, self._attempts.deadline
         )
-        if self._attempts.remaining_s(monotonic()) > max(PROMPT_S, self._pacing.usual_s):
+        now = monotonic()
+        needed_s = max((now - self._due_at) / 2, self._pacing.usual_s)
+        if self._attempts.remaining_s(now) > needed_s:
             self._give_up_original()
         else:
             self._pacing.budget.refund(1)
@@ -266,23 +272,25 @@ class HedgedWrite:
                 self._win(response, has_helped=True)
         elif not _is_duplicate(response):
             self._win(response, has_helped=True)
-        elif self._has_sequence:
+        elif self._owns_duplicates:
             self._win(self._as_first_receipt(response), has_helped=False)
         else:
             self._duplicate = response
 
     @property
-    def _has_sequence(self) -> bool:
+    def _owns_duplicates(self) -> bool:
         """True if a duplicate can only be this call's own, whereas any program may reuse a key."""
-        return wire.IDEMPOTENCY_KEY_HEADER not in self._call.headers
+        return self._call.hedge != "keyed_write"
 
     def _as_first_receipt(self, duplicate: HttpResponse) -> HttpResponse:
         """Return the receipt that this attempt would have got without its copies."""
         if self._attempts.unanswered:
             return duplicate  # an earlier attempt may have been applied
-        body = wire.json_body(duplicate.parse_body() | {"duplicate": False})
+        receipt = duplicate.parse_body()
+        for part in (receipt, *receipt.get("appends", ())):
+            part["duplicate"] = False
         headers = {**duplicate.headers, "Content-Type": wire.JSON}
-        return replace(duplicate, headers=headers, body=body)
+        return replace(duplicate, headers=headers, body=wire.json_body(receipt))
 
     def _win(self, response: HttpResponse, *, has_helped: bool) -> None:
         if self._winner is None:

@@ -118,10 +118,11 @@ async def test_commit_is_retried_after_a_lost_response(node, log: AsyncClient) -
         assert (await far.commit_offset("billing", "orders", 2, lease=lease)).offset == 2
 
 
-async def test_refused_commit_after_a_lost_response_is_an_unknown_outcome(
-    node, log: AsyncClient
+@pytest.mark.parametrize("is_applied", [True, False])
+async def test_commit_whose_lease_ends_before_its_retry(
+    node, log: AsyncClient, is_applied: bool
 ) -> None:
-    """The commit was applied, but the lease expired before the retry."""
+    """The lost response is the receipt, or a request for a ticket if the term is unknown."""
     lease = await log.lease("billing", "orders")
     async with (
         LossyProxy(
@@ -129,10 +130,14 @@ async def test_refused_commit_after_a_lost_response_is_an_unknown_outcome(
         ) as proxy,
         AsyncClient([proxy.url]) as far,
     ):
-        with pytest.raises(OutcomeUnknown) as unknown:
-            await far.commit_offset("billing", "orders", 2, lease=lease)
-    assert unknown.value.facts["last_code"] == "lease_lost"
-    assert await log.committed_offset("billing", "orders") == 2
+        if is_applied:
+            far._caller._endpoints.term = node.replica.status.term
+            assert (await far.commit_offset("billing", "orders", 2, lease=lease)).offset == 2
+        else:
+            with pytest.raises(OutcomeUnknown) as unknown:
+                await far.commit_offset("billing", "orders", 2, lease=lease)
+            assert unknown.value.facts["last_code"] == "lease_lost"
+    assert await log.committed_offset("billing", "orders") == (2 if is_applied else None)
 
 
 async def test_a_transaction_that_lost_its_lease_is_refused_for_good(

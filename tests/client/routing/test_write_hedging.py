@@ -21,7 +21,7 @@ from support.waiting import DEADLINE_S, until
 
 NUMBERED = replace(WRITE, hedge="write")
 SEQUENCED = replace(NUMBERED, is_numbered=False)
-KEYED = replace(SEQUENCED, headers={"Idempotency-Key": "k"})
+KEYED = replace(SEQUENCED, hedge="keyed_write")
 FIRST, DUPLICATE = {"duplicate": False}, {"duplicate": True}
 MISSING = refused(404, "unknown_stream")
 SILENT = {"last_seen_ms": 2_000}
@@ -107,6 +107,8 @@ async def test_original_is_no_duplicate_of_its_own_copy(calls: Balanced, call: C
 
 async def test_sequence_needs_no_response_to_the_applied_request(calls: Balanced) -> None:
     assert await calls.call(SEQUENCED, frozen, ok(DUPLICATE)) == FIRST
+    transaction = ok(DUPLICATE | {"appends": [DUPLICATE]})
+    assert await calls.call(SEQUENCED, frozen, transaction) == FIRST | {"appends": [FIRST]}
 
 
 @pytest.mark.parametrize("original", [ok(DUPLICATE), NoResponse(), refused(503, "no_leader")])
@@ -176,6 +178,15 @@ async def test_write_outlasts_a_budget_that_went_to_the_frozen_node(
     monkeypatch.setattr(write_hedging, "OVERDRAFT_S", 0.01)
     unlucky = [frozen] * (1 + hedging.FIRST_COPIES)
     assert await calls.call(KEYED, *unlucky, ok("copy")) == "copy"
+
+
+async def test_numbered_attempts_get_more_time_until_a_slow_one_succeeds(
+    calls: Balanced, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in "OVERDRAFT_S", "DEADLINE_SHARE", "PROMPT_S":
+        monkeypatch.setattr(write_hedging, name, 0)
+    assert await calls.call(NUMBERED, lambda: asyncio.sleep(0.05, ok("slow"))) == "slow"
+    assert len(calls.sent) <= 9
 
 
 async def write_at_once(calls: Balanced, count: int) -> None:
