@@ -182,7 +182,7 @@ class Background:
         self.service.poll(now)
         self.reports.poll(now)
         self.reports.latencies.poll(now, self._jobs)
-        if not self._machine.ready():
+        if not (self._machine.ready() or self._machine.backlog.is_copying_state):
             self.reports.latencies.streams_needed_at = now
         self.handover.poll(now)
         self.memory.poll()

@@ -60,6 +60,8 @@ class DiskBacklog:
         """Number of the rolls that were written, or dropped with their stream."""
         self.has_unwritten_reference = False
         """True if a segment reference is unwritten; it can be resolved only from the files."""
+        self.is_copying_state = False
+        """True while a checkpoint copies the state in steps, so that apply must pause."""
         self.created: list[Stream] = []
         self.deleted: list[int] = []
         """Ids of deleted streams whose files still exist."""
@@ -70,8 +72,8 @@ class DiskBacklog:
         self._unwritten_bytes_max = unwritten_bytes_max
 
     def has_room(self) -> bool:
-        """Return False while the backlog is so large that apply must pause."""
-        if self.unwritten_bytes >= self._unwritten_bytes_max:
+        """Return False while apply must pause: for a large backlog, or for `is_copying_state`."""
+        if self.unwritten_bytes >= self._unwritten_bytes_max or self.is_copying_state:
             return False
         return not (self.compactions and self.has_too_many_runs)  # saves a call for each entry
 

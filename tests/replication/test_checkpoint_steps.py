@@ -48,8 +48,7 @@ class Node:
 
     def checkpoint(self) -> None:
         self.persistence.start_checkpoint()
-        while self.runtime.run_job():
-            pass
+        self.runtime.run_jobs()
 
     def add_long_stream(self) -> None:
         """Create the stream `long` with 60 segments, and take a checkpoint."""
@@ -200,8 +199,7 @@ def test_removals_wait_for_a_hold_that_is_reading_the_previous_checkpoint(
             pass
         pinned = outcome.result()
         assert decode_meta(checkpoint.sections_of(pinned.file, "")).applied_index == index
-    while node.runtime.run_job():
-        pass
+    node.runtime.run_jobs()
     assert node.count_segments() == (5 if is_cancelled else 65)
 
 
@@ -216,4 +214,21 @@ def test_power_loss_between_the_steps_of_a_save_leaves_the_previous_checkpoint(
     node.persistence.start_checkpoint()
     while not node.disk.exists("/data/checkpoint.tmp"):
         assert node.runtime.run_job()
+    assert node.after_power_loss() == {name: [0] for name in node.names}
+
+
+def test_apply_pauses_while_the_streams_are_copied_in_steps(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(checkpoints, "STEP_COPIES", 2)
+    node = Node(5)
+    timers = []
+    monkeypatch.setattr(node.runtime, "call_at", lambda when, step: timers.append(step))
+    node.persistence.start_checkpoint()
+    for _ in range(2):
+        assert not node.machine.ready()
+        timers.pop()()
+    assert node.machine.ready()
+    node.append()
+    node.runtime.run_jobs()
     assert node.after_power_loss() == {name: [0] for name in node.names}

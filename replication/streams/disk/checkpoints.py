@@ -22,7 +22,7 @@ from cute_logger.storage.log.log import LogState
 from ...runtime import clock, memory
 from ...runtime.runtime import WorkerThread
 from ...state.disk_backlog import UnwrittenChanges
-from ...state.sections import Snapshot
+from ...state.sections import Snapshot, StreamCopies
 from ...state.stream import Stream
 from .work_context import WorkContext
 
@@ -42,6 +42,8 @@ STEP_STREAMS = 32
 """Number of streams that one step writes to, or removes files of."""
 SEGMENT_COST = 4
 """Number of streams for which the removal of one of many segments counts: those are large."""
+STEP_COPIES = 5_000
+"""Number of streams whose state a checkpoint copies in one iteration of the event loop."""
 STEP_SECTIONS = 500
 STEP_BYTES = 1 << 20
 """One step encodes up to `STEP_SECTIONS` sections of a checkpoint, or about this many bytes."""
@@ -243,8 +245,21 @@ class Persistence:
             return
         self._checkpointing = True
         self._checkpoint_began = clock.now()
+        self._copy_streams(StreamCopies(self._machine), then)
+
+    def _copy_streams(self, streams: StreamCopies, then: Callable[[], None]) -> None:
+        """Copy the next streams. Apply pauses until the last, but Raft and reads continue."""
+        has_further_step = len(self._machine.streams) - len(streams.rows) > STEP_COPIES
+        self._machine.backlog.is_copying_state = has_further_step
+        if has_further_step:
+            streams.copy(STEP_COPIES)
+            self._jobs.call_at(clock.now(), partial(self._copy_streams, streams, then))
+        else:
+            self._begin_saving(streams, then)
+
+    def _begin_saving(self, streams: StreamCopies, then: Callable[[], None]) -> None:
         self._write_backlog()
-        snapshot = Snapshot(self._machine)
+        snapshot = Snapshot(self._machine, streams)
         deleted, self._machine.backlog.deleted = self._machine.backlog.deleted, []
         steps, index = self._checkpoint_steps(snapshot, deleted), snapshot.meta.applied_index
 

@@ -57,8 +57,8 @@ def _(patch: pytest.MonkeyPatch) -> None:
 def _(patch: pytest.MonkeyPatch) -> None:
     original = Snapshot.__init__
 
-    def init(self: Snapshot, machine: Any) -> None:
-        original(self, machine)
+    def init(self: Snapshot, *args: Any) -> None:
+        original(self, *args)
         self.meta = msgspec.structs.replace(self.meta, members=None, members_index=0)
 
     patch.setattr(Snapshot, "__init__", init)

@@ -43,8 +43,8 @@ def _(patch: pytest.MonkeyPatch) -> None:
 def _(patch: pytest.MonkeyPatch) -> None:
     original = snapshot.Snapshot.__init__
 
-    def init(self: snapshot.Snapshot, machine: snapshot.StateMachine) -> None:
-        original(self, machine)
+    def init(self: snapshot.Snapshot, *args: object) -> None:
+        original(self, *args)
         self._level = FIRST_LEVEL
 
     patch.setattr(snapshot.Snapshot, "__init__", init)
