@@ -541,6 +541,7 @@ async def test_oversized_run_waits_for_all_members_and_stays_out_of_backups(
         patch.setattr(RunWork, "step", lambda work: (0, Outcome.WAITS))
         older.clear()
         await until(lambda: machine.backlog.compactions, "the run to be committed")
+        await until(lambda: not stall_reasons(node), "the finding to end before the pass does")
         await node._checkpoint()
         with pytest.raises(NotReady):
             await node.backups.checkpoint(timeout_s=0.2)

@@ -571,6 +571,7 @@ class Compactor:
         """Return the part of a pass that all members can perform; None if that gains nothing."""
         row = self._blocking_segment(stream, range(plan.end_offset))
         if row is None:
+            self._queue.record_obstacle(stream.id, None)
             return plan
         if row.base_offset > max(plan.cleaned_until, stream.log_start_offset):
             return plan._replace(end_offset=row.base_offset)
@@ -658,7 +659,7 @@ class Compactor:
         self._may_have_pass = True
         report(self._measures, "compaction", plan.name, error)
         if isinstance(plan, Pass):
-            self._queue.record_obstacle(plan.stream_id, describe_error(error))
+            self._queue.record_error(plan.stream_id, describe_error(error))
         else:
             reason = f"a large transaction cannot be copied into it: {describe_error(error)}"
             self._failed_copies[plan.stream_id] = StalledWork("compaction", plan.name, reason)

@@ -32,11 +32,13 @@ class DueStream:
     """Time since which `late_ms` has been above `OVERDUE_S`."""
     late_ms: int = 0
     obstacle: str | None = None
-    """The reason that its last turn achieved nothing."""
+    """The reason that no pass may cover all of the stream."""
+    error: str | None = None
+    """The error of a failed pass, until another one succeeds."""
 
     def stall_reason(self, now: float, active_at: float) -> str | None:
-        if self.obstacle is not None:
-            return self.obstacle
+        if cause := self.obstacle or self.error:
+            return cause
         if self.late_since is not None and now - self.late_since >= GRACE_S:
             return f"it exceeds max.compaction.lag.ms by {approx_duration(self.late_ms)}"
         if (waited_s := now - active_at) >= OVERDUE_S:
@@ -105,9 +107,13 @@ class PassQueue:
     def record_progress(self, stream_id: int, now: float) -> None:
         if (due := self._due.get(stream_id)) is not None:
             due.waiting_since = now
-            due.obstacle = None
+            due.error = None
 
-    def record_obstacle(self, stream_id: int, reason: str) -> None:
+    def record_error(self, stream_id: int, error: str) -> None:
+        if (due := self._due.get(stream_id)) is not None:
+            due.error = error
+
+    def record_obstacle(self, stream_id: int, reason: str | None) -> None:
         if (due := self._due.get(stream_id)) is not None:
             due.obstacle = reason
 
