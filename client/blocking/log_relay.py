@@ -48,7 +48,7 @@ class LogRelay:
         """The record whose handlers are running."""
         self._queue: deque[_Pending] = deque()
         """The waiting records. The first one stays here while it is handled."""
-        self._turn = unpatched_attribute("threading", "Lock")()
+        self._turn: threading.Lock
         """A lock held by the thread that calls the handlers. No thread waits for it."""
         self._handling_thread: int | None = None
         self._has_no_thread = False
@@ -58,6 +58,8 @@ class LogRelay:
 
     def attach(self) -> None:
         """Take the records that the client logs on the current thread."""
+        # Not in `__init__`: programs make deep copies of unused clients.
+        self._turn = unpatched_attribute("threading", "Lock")()
         set_thread_filter(self._filter)
 
     def _filter(self, record: logging.LogRecord) -> bool:
