@@ -415,6 +415,7 @@ class Connections:
 
     async def close(self) -> None:
         self._hedging.close()
+        self._pacing.timer.cancel()
         await self._diagnosis.close()
         await self._direct.close()
         await self._direct_reads.close()

@@ -24,6 +24,7 @@ from .failures import NoResponse, NotSent
 from .hedging import CHECK_S, HEDGE_S, HedgeBudget
 from .http import HttpResponse
 from .retry import Attempts
+from .shared_timer import SharedTimer
 
 UNEXPLAINED_S = 3.0
 """Silence after which an attempt is repeated, once, although the probes show no fault."""
@@ -58,6 +59,7 @@ class WritePacing:
 
     def __init__(self, diagnosis: Diagnosis, may_be_balancer: Callable[[str], bool]) -> None:
         self.budget = HedgeBudget()
+        self.timer = SharedTimer()
         self._diagnosis = diagnosis
         self._may_be_balancer = may_be_balancer
         self._overdrawn_at = float("-inf")
@@ -128,7 +130,7 @@ class WritePacing:
 
 
 class HedgedWrite:
-    """One attempt of a write, with its copies. Until it is overdue, it costs only a timer."""
+    """One attempt of a write, with its copies. Until it is overdue, it starts no task."""
 
     def __init__(
         self, pacing: WritePacing, sender: Sender, call: Call, node: str, attempts: Attempts
@@ -139,8 +141,9 @@ class HedgedWrite:
         self._node = node
         self._attempts = attempts
         self._due_at = self._response_due_at()
-        self._original = asyncio.timeout(None)
-        """The scope of the original request, which expires when that is given up."""
+        self._task: asyncio.Task[object] | None = None
+        self._is_given_up = False
+        """True if this object has cancelled `_task`, to end the original request."""
         self._repeating: asyncio.Task[None] | None = None
         self._copies: list[asyncio.Task[None]] = []
         self._refusals = 0
@@ -153,12 +156,15 @@ class HedgedWrite:
 
     async def run(self) -> HttpResponse:
         """Return the best response. Raises NotSent, NoResponse, ClientUnusable."""
-        delay_s = self._due_at + HEDGE_S - monotonic()
-        timer = asyncio.get_running_loop().call_later(delay_s, self._begin_repeating)
+        task = self._task = asyncio.current_task()
+        assert task is not None
+        cancellations = task.cancelling()
+        self._pacing.timer.add(self._begin_repeating, self._due_at + HEDGE_S)
         try:
-            async with self._original:
-                return await self._send_original()
-        except TimeoutError:
+            return await self._send_original()
+        except asyncio.CancelledError:
+            if not self._is_given_up or task.cancelling() > cancellations + 1:
+                raise
             if self._winner is None:
                 self._attempts.abandoned += 1
                 self._attempts.rounds = 0  # the silence was its backoff
@@ -171,7 +177,9 @@ class HedgedWrite:
             self._attempts.abandoned = 0
             raise
         finally:
-            timer.cancel()
+            self._pacing.timer.remove(self._begin_repeating)
+            if self._is_given_up:
+                task.uncancel()
             if self._repeating is not None:
                 self._repeating.cancel()
             for copy in self._copies:
@@ -299,7 +307,9 @@ class HedgedWrite:
             self._give_up_original()
 
     def _give_up_original(self) -> None:
-        self._original.reschedule(asyncio.get_running_loop().time())
+        assert self._task is not None
+        self._is_given_up = True
+        self._task.cancel()
 
 
 def _is_numbered(call: Call) -> bool:
