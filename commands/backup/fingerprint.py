@@ -35,15 +35,15 @@ class Fingerprint:
             return f"stream {name} differs"
         for expected, got in zip_longest(self._sections, self._section_digests(machine)):
             if got != expected:
-                name, _ = expected or got
-                return f"the checkpoint section {name} differs"
+                tag, _ = expected or got
+                return f"the checkpoint section {_SECTION_NAMES.get(tag, tag)} differs"
         return None
 
-    def _section_digests(self, machine: StateMachine) -> Iterator[tuple[str, bytes]]:
+    def _section_digests(self, machine: StateMachine) -> Iterator[tuple[int | None, bytes]]:
         tokens = machine.tokens
         tokens.load([replace(token, lifetime_ms=None) for token in tokens.dump()])
         for section in Snapshot(machine).sections(self._logs):
-            yield _SECTION_NAMES[tag_of(section)], xxh3_128_digest(section)
+            yield tag_of(section), xxh3_128_digest(section)
 
 
 def _stream_digests(machine: StateMachine) -> set[tuple[int, str, bytes]]:
