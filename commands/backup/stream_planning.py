@@ -17,7 +17,7 @@ from functools import cache, partial
 from itertools import groupby, islice
 
 from cute_logger.client import AsyncClient, CuteError, StreamInfo
-from cute_logger.client.arguments import PATTERN
+from cute_logger.client.protocol.wire import PATTERN
 from cute_logger.replication.model.partitions import base_stream_name, partitions_of
 
 from .archive import Archive

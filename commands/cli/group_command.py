@@ -14,9 +14,9 @@ import click
 
 from ...client import partitions
 from ...client.api.jobs import JobCalls
-from ...client.arguments import PATTERN
 from ...client.errors import CuteError, InvalidRequest, LeaseLost, UnknownGroup
 from ...client.internal import partial_results
+from ...client.protocol.wire import PATTERN
 from ...common.moments import END_MS
 from ..health.diagnosis import group_gap_findings
 from .connect import (

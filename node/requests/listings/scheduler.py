@@ -10,16 +10,13 @@ import asyncio
 from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Iterator
 from contextlib import asynccontextmanager, nullcontext
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import Final, Protocol, TypeAlias
 from weakref import WeakValueDictionary
 
 from cute_logger.replication.runtime import clock
 from cute_logger.replication.runtime.steps import next_step
 
 from .body import ListingBody
-
-if TYPE_CHECKING:
-    from ..context import Budget
 
 DELIVERIES_MAX: Final = 64
 """Number of large listings that are sent at a time; each also fills its connection's buffer."""
@@ -30,6 +27,13 @@ SLOW_S: Final = 60.0
 _RECHECK_S: Final = 0.02
 
 Build: TypeAlias = Callable[[], Awaitable[ListingBody]]
+
+
+class Budget(Protocol):
+    """The node's memory budget for responses."""
+
+    bytes_max: int
+    taken: int
 
 
 class Delivery:
