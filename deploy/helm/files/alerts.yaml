@@ -285,8 +285,18 @@ groups:
           summary: "Open dead letters: {{ $value | humanize }}. `cute doctor` names their streams."
           runbook: docs/runbooks/dead-letters.md
 
+      - alert: CuteMemoryLow
+        expr: max(cute_limit_used{job="cute", limit="memory"} / cute_limit{job="cute"}) >= 0.8
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "The state needs {{ $value | humanizePercentage }} of a node's memory limit. At 100%, new streams, groups and idempotency keys are refused. Add memory, or shrink the largest part as `cute doctor` says."
+          largest: >-
+            {{ range query "topk(1, max by (part) (cute_state_bytes{job='cute'}))" }}{{ .Labels.part }}{{ end }}
+          runbook: docs/runbooks/memory.md
+
       - alert: CuteLimitNear
-        expr: max by (limit) (cute_limit_used{job="cute"} / cute_limit{job="cute"}) >= 0.8
+        expr: max by (limit) (cute_limit_used{job="cute", limit!="memory"} / cute_limit{job="cute"}) >= 0.8
         for: 1m
         labels: { severity: warning }
         annotations:
