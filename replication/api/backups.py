@@ -44,6 +44,8 @@ _VERIFICATIONS: StreamConfig = {"retention.records": 1000, "segment.bytes": 64 <
 """Retention by count, not by age: the newest result must stay, however old it is."""
 _REPORTS_KEPT_MS = 7 * 86_400_000
 PIECE_BYTES = 1 << 20
+_WRAPPED_AT_A_TIME = 2_000
+"""The most headers and bodies of a checkpoint's sections that one job encodes."""
 _RECHECK_S = 0.02
 
 T = TypeVar("T")
@@ -248,8 +250,8 @@ def _as_stored(file: File) -> Iterator[bytes]:
 def _wrapped(file: File, shown_level: int) -> Iterator[bytes]:
     """Yield a checkpoint with envelopes, about `PIECE_BYTES` at a time. Raises Damaged."""
     waiting, sections = bytearray(), checkpoint.sections_of(file, "the checkpoint")
-    for piece in checkpoint.encode(wrap(sections, shown_level)):
-        if len(waiting) >= PIECE_BYTES:
+    for count, piece in enumerate(checkpoint.encode(wrap(sections, shown_level)), 1):
+        if len(waiting) >= PIECE_BYTES or count % _WRAPPED_AT_A_TIME == 0:
             yield bytes(waiting)
             waiting.clear()
         waiting += piece
