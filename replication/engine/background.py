@@ -15,7 +15,8 @@
     handover      leadership leaves a node that hangs, is slow, is drained or is low on space
     lag           how far each member is behind
 
-All components are polled every `PERIOD_S`, and as soon as a job of theirs has ended.
+Most components are polled every `PERIOD_S`, and as soon as a job of theirs has ended. Those that
+are not urgent are polled every `SLOW_PERIOD_S`.
 """
 
 from __future__ import annotations
@@ -59,6 +60,7 @@ from .stream_scan import stream_steps
 logger = logging.getLogger(__name__)
 
 PERIOD_S = 0.02
+SLOW_PERIOD_S = 0.1
 STALL_CHECK_S = 1.0
 STALLED_MAX = 20
 """Number of cases of stalled work that the status lists."""
@@ -100,6 +102,7 @@ class Background:
 
         Negative if this node, or a majority of nodes, is low on disk space.
         """
+        self._slow_poll_at = float("-inf")
         self._tick_at = clock.now() + KEEP_TIME_S
         self.idle_deletions = IdleDeletions(self._machine, clocks)
         self.expiry = Expiry(context, clocks, self.idle_deletions)
@@ -185,16 +188,12 @@ class Background:
         if not (self._machine.ready() or self._machine.backlog.is_copying_state):
             self.reports.latencies.streams_needed_at = now
         self.handover.poll(now)
-        self.memory.poll()
         self._watch_disk()
-        self.handover.leave_if_low_on_space(now)
         # Only with an entry of its own term applied does a leader's state hold all earlier commits.
         is_leading = core.is_leader and self._machine.applied_term == core.term()
         self.idle_deletions.poll(now, is_leading=is_leading)
         if is_leading:
             self.expiry.poll(now)
-            self._propose_tick(now)
-        self.handover.leave_if_drained(now, is_leading=is_leading)
         snapshots.poll()
         if (pinned := snapshots.pinned_index) is not None or self.holds.is_in_use:
             self._limit_retained_copies(now)
@@ -203,14 +202,26 @@ class Background:
         if is_fetching and self.lag.fetched_bytes is None:
             self.reports.poll_soon()  # neighbours wait for this node instead of fetching the same
         self.lag.fetched_bytes = snapshots.fetched_bytes if is_fetching else None
-        self.leftovers.poll(now, is_fetching=is_fetching)
         self.repairs.poll()
         self.compactor.poll(now, is_serving=pinned is not None, is_fetching=is_fetching)
         self.indexer.poll(now, is_synced=core.synced)
         if now >= self._stall_check_at:
             self._publish_stalled_work(now)
+        if now >= self._slow_poll_at:
+            self._poll_slowly(now, is_leading=is_leading, is_fetching=is_fetching)
+        # The index of a snapshot that is being pinned is not known yet, so the whole log stays.
+        self.persistence.poll(0 if snapshots.is_pinning else pinned, is_synced=core.synced)
+
+    def _poll_slowly(self, now: float, *, is_leading: bool, is_fetching: bool) -> None:
+        self._slow_poll_at = now + SLOW_PERIOD_S
+        self.memory.poll()
+        self._forecast.poll()
+        self.handover.leave_if_low_on_space(now)
+        self.handover.leave_if_drained(now, is_leading=is_leading)
+        if is_leading:
+            self._propose_tick(now)
+        self.leftovers.poll(now, is_fetching=is_fetching)
         self.folder_watch.poll(now)
-        self.persistence.poll(snapshots.needs_log_after, is_synced=core.synced)
 
     def receive(self, peer: str, message: Message) -> None:
         """Dispatch a message to its component."""
@@ -272,7 +283,6 @@ class Background:
         """Update the core's disk state, and the room for appends."""
         core = self._core
         self.capacity.poll()
-        self._forecast.poll()
         core.set_disk_state(
             is_short=self.capacity.is_short(),
             is_full=self.capacity.is_full(),

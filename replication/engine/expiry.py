@@ -14,9 +14,12 @@ from ..streams.disk.work_context import WorkContext
 from .clocks import Clocks
 from .idle_deletions import IdleDeletions
 from .key_expiry import KeyExpiry
-from .stream_scan import StreamScan
+from .stream_scan import STREAM_COST, StreamScan
 
 logger = logging.getLogger("cute_logger.replication.engine.background")  # the released name
+
+TRIM_COST = STREAM_COST
+"""Further cost of a stream with retention, whose trim would be proposed, applied and logged."""
 
 
 class Expiry:
@@ -35,6 +38,7 @@ class Expiry:
         self._key_expiry = KeyExpiry(self._machine, context.propose)
         self._scan_at = clock.now() + self._limits.retention_period_s
         self._trims = StreamScan(self._machine, retention.next_expiry, self._rows_of_trim)
+        self._is_scanning = False
         self._in_flight = 0
         """Number of proposed trims, deletions and saved uses without an outcome."""
 
@@ -43,6 +47,11 @@ class Expiry:
         is_new_period = now >= self._scan_at
         if is_new_period:
             self._scan_at = now + self._limits.retention_period_s
+        if is_new_period or self._is_scanning:
+            self._take_steps(is_new_period=is_new_period)
+        self._key_expiry.poll()
+
+    def _take_steps(self, *, is_new_period: bool) -> None:
         may_continue = not self._in_flight
         are_trims_due = may_continue if self._trims.is_in_progress else is_new_period
         if are_trims_due:
@@ -52,7 +61,11 @@ class Expiry:
             self._propose_deletions()
         if (self._key_expiry.is_scanning or is_new_period) and not self._clocks.is_skewed:
             self._key_expiry.scan(self._clocks.log_ms())
-        self._key_expiry.poll()
+        self._is_scanning = (
+            self._trims.is_in_progress
+            or self._idle_deletions.is_scanning
+            or self._key_expiry.is_scanning
+        )
 
     def _propose_trims(self) -> None:
         by_age = not self._clocks.is_skewed
@@ -66,7 +79,8 @@ class Expiry:
     def _rows_of_trim(self, stream: Stream) -> int:
         if not stream.has_retention:
             return 0
-        return len(stream.segments) + self._machine.groups.position_table.count_in(stream.name)
+        position_count = self._machine.groups.position_table.count_in(stream.name)
+        return TRIM_COST + len(stream.segments) + position_count
 
     def _propose_deletions(self) -> None:
         if not self._clocks.is_skewed:

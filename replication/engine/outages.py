@@ -62,7 +62,8 @@ class Outages:
         if now >= self._searched_until:
             self._searched.clear()
             self._searched_until = now + RECHECK_S
-        is_committing = self._is_committing()
+        term = self._core.term()
+        is_committing = self._is_committing(term)
         self._applied_index = self._machine.applied_index
         worked_at = self._core.quorum_heard_at()
         if not is_committing or worked_at <= self._worked_at:
@@ -70,18 +71,18 @@ class Outages:
         is_outage = self._is_outage(worked_at)
         if is_outage:
             self._recent.append(_Outage(self._worked_at, self._worked_s + GRACE_S))
-        if is_outage or self._term != self._core.term():
+        if is_outage or self._term != term:
             self._first_new_lease = self._machine.groups.meta().next_lease
         else:
             self._worked_s += worked_at - self._worked_at
         self._worked_at = worked_at
-        self._term = self._core.term()
+        self._term = term
         while self._recent and self._recent[0].grace_until_s <= self._worked_s:
             self._recent.popleft()
 
-    def _is_committing(self) -> bool:
+    def _is_committing(self, term: int) -> bool:
         """Return whether the log is applied, or apply has advanced since the last poll."""
-        if self._machine.applied_term != self._core.term():
+        if self._machine.applied_term != term:
             return False
         applied_index = self._machine.applied_index
         return applied_index > self._applied_index or applied_index >= self._core.journal.last_index

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from cute_logger.replication.config import Limits
-from cute_logger.replication.engine import idle_deletions, stream_scan
+from cute_logger.replication.engine import expiry, idle_deletions, stream_scan
 from cute_logger.replication.engine.expiry import Expiry
 from cute_logger.replication.runtime import clock
 from cute_logger.replication.state.commands import AcquireLease, CreateStream, DeleteStream
@@ -20,6 +20,7 @@ NAMES = [f"s{number}" for number in range(5 * STEP)]
 
 @pytest.fixture(autouse=True)
 def _short_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(expiry, "TRIM_COST", 0)
     monkeypatch.setattr(stream_scan, "STEP_COST", STEP * stream_scan.STREAM_COST)
 
 

@@ -333,6 +333,8 @@ class Persistence:
         Held segments are left to `holds.py`. It stops when a fetch begins, because that relies on
         the files that it finds here.
         """
+        if len(states) > STEP_COPIES:
+            yield _Step.REMOVING  # the search for trimmed logs takes a step of its own
         for _ in self._stream_files.held.wait_for_beginnings():
             yield _Step.REMOVING
         removals = self._removals(deleted, states)

@@ -61,9 +61,9 @@ class SnapshotExchange:
         return self._source.pinned.index if self._source.pinned is not None else None
 
     @property
-    def needs_log_after(self) -> int | None:
-        """Like `pinned_index`, but 0 while a snapshot's index is not known yet."""
-        return 0 if self._source.is_pinning else self.pinned_index
+    def is_pinning(self) -> bool:
+        """True while the checkpoint of a new snapshot is being read."""
+        return self._source.is_pinning
 
     @property
     def fetching_index(self) -> int | None:
