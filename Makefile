@@ -31,7 +31,7 @@ PEER_LOADS := figures deployed paths calls peers small many
 
 .PHONY: help up test test-core test-slow test-fast test-all lint shellcheck docs site dist load figures \
 	peers-installed screenshots hosts hours model chaos mutations \
-	contract fuzz kafka takeover linearizability properties memory saturation overload limits senders deployment constraints clean
+	contract fuzz kafka takeover linearizability properties memory-limit saturation overload limits senders deployment constraints clean
 
 help:
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-11s %s\n", $$1, $$2 }' Makefile
@@ -127,7 +127,7 @@ peers-installed:
 hours: $(STAMP)
 	$(MODULE) campaigns.hours $(BENCH)
 
-memory: $(STAMP)
+memory-limit: $(STAMP)
 	$(MODULE) campaigns.memory $(BENCH)
 
 saturation: $(STAMP)
