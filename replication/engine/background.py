@@ -106,7 +106,7 @@ class Background:
         self._tick_at = clock.now() + KEEP_TIME_S
         self.idle_deletions = IdleDeletions(self._machine, clocks)
         self.expiry = Expiry(context, clocks, self.idle_deletions)
-        self.inodes = Inodes(context, lambda: self.reports.health_by_node())
+        self.inodes = Inodes(context, lambda node: self.reports.health_of(node))
         self._forecast = Forecast(self._growth_limits)
         self.capacity = Capacity(
             context.files,

@@ -139,11 +139,6 @@ class Reports:
         report = self._heard[node].report if self.is_responsive(node) else None
         return report.health if report is not None and report.health is not None else Health()
 
-    def health_by_node(self) -> dict[str, Health]:
-        """Return the health of this node and of each other member."""
-        nodes = (self._core.node_id, *(each.id for each in self._core.members.newest.members))
-        return {node: self.health_of(node) for node in dict.fromkeys(nodes)}
-
     def memory_limits(self) -> dict[str, MemoryLimit]:
         """Return the last known memory limit of this node and of each member that has one."""
         members = self._core.members.newest

@@ -10,7 +10,7 @@ thresholds have the effects of those for bytes (`capacity.py`), and are shares o
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager
 from functools import partial
@@ -47,11 +47,11 @@ class _Measurement(NamedTuple):
 class Inodes:
     """The inodes of the data disk. Nothing is refused if its file system reports none."""
 
-    def __init__(self, context: WorkContext, reports: Callable[[], Mapping[str, Health]]) -> None:
-        """Create the tracker; `reports` returns the health of each member, this node included."""
+    def __init__(self, context: WorkContext, health_of: Callable[[str], Health]) -> None:
+        """Create the tracker; `health_of` returns the health of a member or of this node."""
         self._context = context
         self._files = context.files if isinstance(context.files, BallastFiles) else None
-        self._reports = reports
+        self._health_of = health_of
         self._measured: _Measurement | None = None
         self._check_at = float("-inf")
         self._is_measuring = False
@@ -130,16 +130,13 @@ class Inodes:
 
         A follower that is already short is passed over: it stops taking entries when it is full.
         """
-        core, reports = self._context.core, self._reports()
-        counts = {
-            node: InodeCounts(each.disk_free_inodes, each.disk_reserve_inodes)
-            for node, each in reports.items()
-            if each.disk_free_inodes is not None and each.disk_reserve_inodes is not None
-        }
+        core = self._context.core
+        nodes = (core.node_id, *(member.id for member in core.members.newest.members))
+        counts = {node: self._counts_of(node) for node in nodes}
         lacking = {
             node: each
             for node, each in counts.items()
-            if each.free - needed + PER_STREAM < each.reserve
+            if each is not None and each.free - needed + PER_STREAM < each.reserve
         }
         voters = core.members.newest.voters().keys()
         if (
@@ -153,5 +150,13 @@ class Inodes:
             )
             raise DiskFull(
                 f"not enough inodes for new streams ({found}): delete unused streams",
-                free_bytes=reports[core.node_id].disk_free_bytes,
+                free_bytes=self._health_of(core.node_id).disk_free_bytes,
             )
+
+    def _counts_of(self, node: str) -> InodeCounts | None:
+        if node == self._context.core.node_id:
+            return self.counts()  # computing its whole health would cost more than a new stream
+        health = self._health_of(node)
+        if health.disk_free_inodes is None or health.disk_reserve_inodes is None:
+            return None
+        return InodeCounts(health.disk_free_inodes, health.disk_reserve_inodes)
