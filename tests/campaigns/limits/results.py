@@ -60,7 +60,8 @@ class Result:
         steps = self.steps.values()
         return {
             "state": self.state,
-            "node, MiB": _largest(mib for step in steps for mib in step.node_mib.values()),
+            "node when filled, MiB": _largest(self.steps["fill"].node_mib.values()),
+            "node at most, MiB": _largest(mib for step in steps for mib in step.node_mib.values()),
             "longest iteration, ms": _largest(
                 ms for step in steps for ms in step.iteration_ms.values()
             ),

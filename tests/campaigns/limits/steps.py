@@ -27,17 +27,19 @@ READY_S = 600
 UI_PATHS = (
     "/v1/cluster",
     "/v1/cluster/members/n1?since=0",
-    "/v1/streams",
+    "/v1/streams?limit=100",
+    "/v1/streams?limit=100&contains=99",
+    "/v1/streams?limit=100&prefer=recent",
     f"/v1/streams/{STREAM}",
     f"/v1/streams/{STREAM}/records?order=desc&limit=100",
     f"/v1/streams/{STREAM}/indexes",
     f"/v1/streams/{STREAM}/hints",
     "/v1/log?streams=*&order=desc&limit=100",
-    "/v1/groups",
-    f"/v1/groups?stream={STREAM}",
+    "/v1/groups?limit=100",
+    f"/v1/groups?streams={STREAM}&limit=100",
     f"/v1/groups/{GROUP}",
     f"/v1/groups/{GROUP}/streams/{STREAM}/jobs",
-    "/v1/indexes",
+    "/v1/indexes?limit=100",
     "/v1/dead-letters",
 )
 _FILLER = "filler"
