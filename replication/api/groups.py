@@ -223,7 +223,6 @@ class Groups:
             queue = self._machine.groups.jobs.find(name, stream)
             if queue is not None and len(queue.open) > DESCRIBED_AT_A_TIME:
                 await next_step()  # counting may visit every open job
-                await self._reads.order.prepare(compile_patterns(stream[1:]))
             self._reads.check_synced()
             position = self._machine.groups.find(name, stream)
             found = self._machine.position_stream(stream)
