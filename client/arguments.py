@@ -22,14 +22,14 @@ def checked_stream(name: object) -> str:
     return _checked_name("stream", name)
 
 
-def checked_patterns(streams: object) -> str:
-    """Return stream names and patterns, from a list or comma-separated, as one sorted string."""
-    given = ",".join(checked_items("streams", streams, str))
+def checked_patterns(names: object, kind: str = "stream") -> str:
+    """Return names and patterns, from a list or comma-separated, as one sorted string."""
+    given = ",".join(checked_items(f"{kind}s", names, str))
     patterns = {each.strip() for each in given.split(",")}
     for each in patterns:
         if not PATTERN.fullmatch(each):
             raise ValueError(
-                f"streams: {each!r} is not a valid stream name or pattern (* is a wildcard)"
+                f"{kind}s: {each!r} is not a valid {kind} name or pattern (* is a wildcard)"
             )
     return ",".join(sorted(patterns))
 

@@ -218,7 +218,7 @@ class GroupCalls(TermCalls):
         query: dict[str, wire.Parameter] = {"uncommitted": 1} if uncommitted else {}
         if stream is not None:
             query["stream"] = checked_stream(stream)
-        text = None if pattern is None else checked_patterns(pattern)
+        text = None if pattern is None else checked_patterns(pattern, "group")
         listed = await self._list_groups(query, {"groups": text}, after, timeout)
         matches = group_matcher(text or "*")
         return [group for group in listed if matches(group.name)]

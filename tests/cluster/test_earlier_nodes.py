@@ -62,6 +62,8 @@ def test_client_decodes_responses_of_released_nodes(log: Client, build: Path) ->
     assert log.produce("s", b"a", key="k").first_offset == 0
     assert [record.value for record in log.read_page("s", limit=1).records] == [b"a"]
     assert "s" in [stream.name for stream in log.streams()]
+    assert [stream.name for stream in log.streams("s*")] == ["s"]
+    assert log.streams("other") == []
 
     assert log.create_index("s", "keys", "key").on == "key"
     assert [index.name for index in log.indexes("s")] == ["keys"]
@@ -89,6 +91,8 @@ def test_client_decodes_responses_of_released_nodes(log: Client, build: Path) ->
     done = log.transact([TxAppend("s", b"b")], [TxCommit("g", "s", 1, lease)])
     assert (done.appends[0].first_offset, done.commits[0].offset) == (1, 1)
     assert [each.offset for group in log.groups() for each in group.streams] == [1]
+    assert [group.name for group in log.groups("g*")] == ["g"]
+    assert log.groups("other") == []
 
     if build != LEVEL_1:  # 0.1.0 has no jobs and no tokens
         with log.work("s", group="w") as worker, next(worker) as job:

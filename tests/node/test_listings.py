@@ -142,6 +142,21 @@ async def test_listings_take_patterns(shop):
         await shop.refused("GET", f"/v1/{path}", "invalid_request")
 
 
+async def test_long_queue_of_jobs_is_listed_without_the_global_order(node, tiny_steps):
+    """Feature levels 4 and 5 have jobs, but refuse any use of the global order."""
+    await node.create("orders")
+    await node.append("orders", "a", "b", "c")
+    await node.call("POST", "/v1/groups/g/streams/orders/jobs", status=200, json={"take": 3})
+    assert positions_of(await node.call("GET", "/v1/groups", status=200)) == {"g": ["orders"]}
+    assert not node.replica.reads.order.is_used
+
+
+async def test_invalid_pattern_of_groups_is_reported_as_such(node):
+    async with AsyncClient(node.config.http_url) as log:
+        with pytest.raises(ValueError, match="not a valid group name"):
+            await log.groups("a b")
+
+
 async def test_limit_keeps_the_first_the_most_recent_or_the_most_lagging(shop):
     await shop.append("stock", "value")
     for query, expected in {
