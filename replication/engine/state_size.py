@@ -6,10 +6,14 @@ Unlike resident memory, it falls as soon as something is removed, and is nearly 
 from __future__ import annotations
 
 import math
+from collections import defaultdict
+from collections.abc import Iterable
 from typing import Final
 
+from ..model.partitions import base_stream_name
 from ..runtime import clock
 from ..state.machine import StateMachine
+from ..state.stream import Stream
 
 STREAM_BYTES: Final = 8_000
 """Cost of a stream that has been written to, with its share of a checkpoint in progress."""
@@ -92,8 +96,16 @@ class StateSize:
         self._segment_count = sum(len(stream.segments) for stream in streams)
         self._index_count = sum(len(stream.indexes) for stream in streams)
         self._job_count = jobs.open_count
-        largest = max(streams, key=lambda stream: stream.keys.size_bytes, default=None)
-        self.largest_key_table = None if largest is None else largest.name
+        self.largest_key_table = _stream_with_most_keys(streams)
         self._scanned_index = self._machine.applied_index
         pause_s = (len(streams) + jobs.queue_count) / _SCANNED_PER_S
         self._scan_at = clock.now() + max(SCAN_S, pause_s)
+
+
+def _stream_with_most_keys(partitions: Iterable[Stream]) -> str | None:
+    """Return a whole stream's name, because a partition has no settings of its own to lower."""
+    key_bytes = defaultdict[str, int](int)
+    for partition in partitions:
+        if partition.keys.count:
+            key_bytes[base_stream_name(partition.name)] += partition.keys.size_bytes
+    return max(key_bytes, key=key_bytes.__getitem__, default=None)
