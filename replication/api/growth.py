@@ -76,6 +76,18 @@ class Growth:
             return None
         return self._memory.refusal(growth)
 
+    def recheck(self, command: Command, refusal: LimitReached) -> LimitReached | None:
+        """Decide on a command that has waited since its `refusal`, and is not a duplicate.
+
+        An append is not written even if there is room by now: later ones may have overtaken it.
+        """
+        if not isinstance(command, AppendBatch) or command.key is None:
+            return self.admit(command)
+        stream = self._machine.streams.get(command.stream)
+        if stream is not None and stream.keys.find(command.key, self._earliest_apply_ms()):
+            return None  # apply reports the conflict
+        return refusal
+
     def _admit_partitions(self, command: CreateStream | AddPartitions) -> LimitReached | None:
         """Check the room even below the limit, since one command can add megabytes."""
         name = command.name

@@ -507,8 +507,8 @@ class Writes:
             elif isinstance(command, Transact) and self._is_generated_retry(command):
                 # In the log, it would make older commands refuse the archive (`replay_markers.py`).
                 pending.guard = self._guard_unless_duplicate(command, lambda: otherwise)
-            elif is_single and self._growth.admit(command) is not None:
-                recheck = partial(self._growth.admit, command)
+            elif is_single and (no_room := self._growth.admit(command)):
+                recheck = partial(self._growth.recheck, command, no_room)
                 pending.guard = self._guard_refusal(command, recheck, otherwise)
         engine.submit(pending)
         return pending

@@ -16,6 +16,7 @@ from cute_logger.node.replica_settings import replica_config
 from cute_logger.node.setting_values import parse_memory_limit
 from cute_logger.replication import errors
 from cute_logger.replication.engine.engine import TICK_S
+from cute_logger.replication.engine.state_size import StateSize
 from cute_logger.replication.runtime.system_memory import system_memory_limit
 from support import door, kafka, otlp
 from support.command import cute
@@ -53,8 +54,8 @@ async def count_admitted(calls: list[Any]) -> int:
     return len(outcomes) - len(failures)
 
 
-async def append_keys(node: Any, numbers: range) -> int:
-    appends = [append_of(b"a", stream="orders", idempotency_key=f"{n:0200}") for n in numbers]
+async def append_keys(node: Any, numbers: range, stream: str = "orders") -> int:
+    appends = [append_of(b"a", stream=stream, idempotency_key=f"{n:0200}") for n in numbers]
     return await count_admitted(
         [node.replica.writes.append(each, timeout_s=60) for each in appends]
     )
@@ -150,6 +151,39 @@ async def test_the_retry_of_an_append_in_flight_is_a_duplicate(node) -> None:
     node.replica.writes.submit_appends([append], lambda *_: None, timeout_s=60)
     set_limit(node, FULL)
     assert (await node.replica.writes.append(append, timeout_s=60)).duplicate
+
+
+async def test_an_overtaken_append_stays_refused_when_room_returns(node) -> None:
+    await node.create("orders")
+    outcomes: dict[int, list[Any]] = {}
+    for number, limit in enumerate((0, FULL, 0)):
+        set_limit(node, limit)
+        append = append_of(b"a", stream="orders", idempotency_key=str(number))
+        node.replica.writes.submit_appends([append], outcomes.__setitem__, timeout_s=60, at=number)
+    await node.until(lambda: len(outcomes) == 3)
+    assert outcomes[2][0].first_offset == 1
+    assert isinstance(outcomes[1][0], errors.LimitReached)
+
+
+async def test_other_records_under_a_key_in_flight_are_a_conflict(node) -> None:
+    await node.create("orders")
+    first = append_of(b"a", stream="orders", idempotency_key="once")
+    second = append_of(b"b", stream="orders", idempotency_key="once")
+    node.replica.writes.submit_appends([first], lambda *_: None, timeout_s=60)
+    set_limit(node, FULL)
+    with pytest.raises(errors.IdempotencyConflict):
+        await node.replica.writes.append(second, timeout_s=60)
+
+
+async def test_the_largest_user_is_a_stream_with_all_its_partitions(node) -> None:
+    await node.create("orders")
+    await node.call("PUT", "/v1/streams/wide", status=201, json={"partitions": 3})
+    await append_keys(node, range(100), "wide@1")
+    await append_keys(node, range(100), "wide@2")
+    await append_keys(node, range(150))
+    size = StateSize(node.replica._engine.machine)
+    size.parts()
+    assert size.largest_key_table == "wide"
 
 
 async def test_existing_work_and_the_remedies_continue(node) -> None:
