@@ -26,15 +26,18 @@ from .steps import READY_S, SETTINGS, Run
 ROOT = Path(__file__).parents[3]
 
 
-async def run(folder: Path, settings: tuple[str, ...], limit: str, fraction: float) -> Result:
-    async with (
-        ProcessCluster.running(folder, *settings) as cluster,
-        aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=READY_S)) as http,
-    ):
-        try:
+async def run(
+    folder: Path, settings: tuple[str, ...], limit: str, fraction: float, *, fills_alone: bool
+) -> Result:
+    cluster = ProcessCluster(folder, 3, settings)
+    if fills_alone:
+        cluster.initial_members = ["n1"]
+    cluster.start(*cluster.initial_members)
+    try:
+        async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=READY_S)) as http:
             return await Run(cluster, http, settings, limit, fraction).run()
-        finally:
-            cluster.kill()  # a graceful stop would write three more checkpoints
+    finally:
+        cluster.kill(*cluster.processes)  # a graceful stop would write three more checkpoints
 
 
 def keep_logs(folder: Path, name: str) -> None:
@@ -54,6 +57,9 @@ def main() -> int:
     parser.add_argument(
         "--patient", action="store_true", help="long election timeouts, for a busy machine"
     )
+    parser.add_argument(
+        "--fill-alone", action="store_true", help="fill one node, then add two: half the CPU time"
+    )
     parser.add_argument("--write", action="store_true", help="replace the table in docs/figures.md")
     options = parser.parse_args()
     if not all(0 < fraction <= 1 for fraction in options.fractions):
@@ -63,7 +69,8 @@ def main() -> int:
     for limit in options.limits:
         for fraction in options.fractions:
             with TemporaryDirectory(prefix="cute-limits-") as folder:
-                results.append(asyncio.run(run(Path(folder), settings, limit, fraction)))
+                cell = run(Path(folder), settings, limit, fraction, fills_alone=options.fill_alone)
+                results.append(asyncio.run(cell))
                 if results[-1].failures():
                     keep_logs(Path(folder), f"{limit}-{fraction:g}")
     failures = [f"FAILED: {failure}" for result in results for failure in result.failures()]

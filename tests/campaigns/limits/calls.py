@@ -18,7 +18,7 @@ from cute_logger.storage.batches.batch import build_batch
 from cute_logger.storage.batches.record import Record, encode_records
 
 TIMEOUT_MS = 60_000
-FRAMES_IN_FLIGHT = 500
+FRAMES_IN_FLIGHT = 1000
 REQUESTS_IN_FLIGHT = 32
 
 

@@ -10,6 +10,7 @@ from contextlib import suppress
 
 import aiohttp
 
+from cute_logger import AsyncClient
 from cute_logger.testing.cluster import ProcessCluster
 
 from .calls import Append, Failure, NodeCalls, packed
@@ -29,7 +30,7 @@ UI_PATHS = (
     "/v1/cluster/members/n1?since=0",
     "/v1/streams?limit=100",
     "/v1/streams?limit=100&contains=99",
-    "/v1/streams?limit=100&prefer=recent",
+    "/v1/streams?limit=500&prefer=recent",
     f"/v1/streams/{STREAM}",
     f"/v1/streams/{STREAM}/records?order=desc&limit=100",
     f"/v1/streams/{STREAM}/indexes",
@@ -72,6 +73,7 @@ class Run:
         for action in (
             self.prepare,
             self.fill,
+            self.add_members,
             self.list,
             self.doctor,
             self.web_ui,
@@ -97,6 +99,15 @@ class Run:
 
     async def fill(self) -> None:
         self._filled = await FILLS[self._limit](await self._leader(), self._fraction)
+
+    async def add_members(self) -> None:
+        """Add the nodes that took no part in the filling, if any."""
+        cluster = self._cluster
+        async with AsyncClient(cluster.url("n1")) as client:
+            for name in sorted(cluster.raft.keys() - cluster.processes.keys()):
+                cluster.start(name)
+                await client.add_member(name, f"127.0.0.1:{cluster.raft[name]}", timeout=READY_S)
+                await cluster.leader(READY_S)
 
     async def list(self) -> None:
         await self._cute("stream", "ls")
