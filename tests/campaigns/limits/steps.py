@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import shutil
 from collections.abc import Sequence
 from contextlib import suppress
 
@@ -148,7 +147,8 @@ class Run:
     async def replace(self) -> None:
         name = await self._follower()
         self._cluster.kill(name)
-        await asyncio.to_thread(shutil.rmtree, self._cluster.data_of(name))
+        # Deleting many files would take longer than the catch-up.
+        self._cluster.data_of(name).rename(self._cluster.folder / "replaced")
         self._cluster.joining.add(name)
         await self._start_with_snapshot(name)
 
