@@ -181,6 +181,10 @@ class Connections:
             return False
         return self._session.accepts_cluster(response.cluster)
 
+    def is_receiving(self, attempts: Attempts) -> bool:
+        """Return whether a response to one of a call's HTTP requests has begun to arrive."""
+        return self._http.is_receiving(attempts)
+
     async def _responds(self, node: str, timeout_s: float) -> bool:
         return await self._send_copy(_PROBE, node, Attempts(monotonic() + timeout_s)) is not None
 

@@ -5,6 +5,7 @@ abandoned for the next one instead: only the response to the highest number ends
 
 A slow cluster is silent too, and must not get more writes for it. So a further request needs a
 silence beyond the recent latency, a diagnosis that allows it, and a share of the budget.
+On a slow link it would take bandwidth from the original, so it also waits for data in transit.
 """
 
 from __future__ import annotations
@@ -32,6 +33,8 @@ UNEXPLAINED_BYTES_MAX = 256 * 1024
 """Largest body of such an attempt. A larger one may still be on its way over a slow link."""
 UPLOAD_BYTES_PER_S = 1024 * 1024
 """Assumed rate at which a body is sent, before its response is due."""
+SLOW_LINK_BYTES_PER_S = 32 * 1024
+"""Rate that the link may have until a write has proved a higher one."""
 LATENCY_FACTOR = 1.5
 """Multiple of the recent latency after which a write counts as silent."""
 DEADLINE_SHARE = 0.15
@@ -49,9 +52,29 @@ class Sender(Protocol):
 
     def is_final(self, response: HttpResponse) -> bool: ...
 
+    def is_receiving(self, attempts: Attempts) -> bool: ...
+
     def send_http(
         self, call: Call, node: str, attempts: Attempts, *, reuses_connection: bool = True
     ) -> Awaitable[HttpResponse]: ...
+
+
+class Uploads:
+    """The bodies of one client's hedged writes, whose progress the network's buffers hide."""
+
+    def __init__(self) -> None:
+        self.bytes_in_flight = 0
+        self._proven_bytes_per_s = 0.0
+
+    def record_success(self, size: int, duration_s: float) -> None:
+        if duration_s > 0:
+            self._proven_bytes_per_s = max(self._proven_bytes_per_s, size / duration_s)
+
+    @property
+    def needed_s(self) -> float:
+        """The time that the link may need for all bodies in flight."""
+        bytes_per_s = max(self._proven_bytes_per_s / LATENCY_FACTOR, SLOW_LINK_BYTES_PER_S)
+        return self.bytes_in_flight / bytes_per_s
 
 
 class WritePacing:
@@ -60,6 +83,7 @@ class WritePacing:
     def __init__(self, diagnosis: Diagnosis, may_be_balancer: Callable[[str], bool]) -> None:
         self.budget = HedgeBudget()
         self.timer = SharedTimer()
+        self.uploads = Uploads()
         self._diagnosis = diagnosis
         self._may_be_balancer = may_be_balancer
         self._overdrawn_at = float("-inf")
@@ -67,7 +91,13 @@ class WritePacing:
         """Longest recent response time of a write; it halves with each later attempt."""
 
     async def wait_for_turn(
-        self, call: Call, node: str, since: float, copies: int, deadline: float
+        self,
+        call: Call,
+        node: str,
+        since: float,
+        copies: int,
+        deadline: float,
+        is_in_transit: Callable[[], bool],
     ) -> None:
         """Wait until a write may be repeated, and pay for that.
 
@@ -75,7 +105,7 @@ class WritePacing:
         request's response is due.
         """
         while True:
-            if self._may_be_balancer(node):
+            if self._may_be_balancer(node) and not is_in_transit():
                 cause = self._diagnosis.poll(node)
                 now = monotonic()
                 is_paid = self.budget.take(now)  # first, since it may forget a silent node
@@ -140,6 +170,7 @@ class HedgedWrite:
         self._call = call
         self._node = node
         self._attempts = attempts
+        self._began = monotonic()
         self._due_at = self._response_due_at()
         self._task: asyncio.Task[object] | None = None
         self._is_given_up = False
@@ -191,13 +222,34 @@ class HedgedWrite:
         """Return the time from which the response to a request that is sent now is due."""
         return monotonic() + self._call.wait_s + len(self._call.body or b"") / UPLOAD_BYTES_PER_S
 
+    def _may_be_in_transit(self) -> bool:
+        """Return whether a slow link can explain the wait."""
+        if self._sender.is_receiving(self._attempts):
+            return True
+        if self._attempts.unanswered:
+            return False  # the write has had its chance to succeed alone
+        return monotonic() - self._began < self._pacing.uploads.needed_s
+
+    async def _send(self, *, reuses_connection: bool) -> HttpResponse:
+        uploads = self._pacing.uploads
+        size = len(self._call.body or b"")
+        sent_at = monotonic()
+        uploads.bytes_in_flight += size
+        try:
+            response = await self._sender.send_http(
+                self._call, self._node, self._attempts, reuses_connection=reuses_connection
+            )
+        finally:
+            uploads.bytes_in_flight -= size
+        if response.status < 300:
+            uploads.record_success(size, monotonic() - sent_at)
+        return response
+
     async def _send_original(self) -> HttpResponse:
         attempts = self._attempts
         abandoned = attempts.abandoned
         # A TCP balancer may have bound the idle connections to the silent node.
-        response = await self._sender.send_http(
-            self._call, self._node, attempts, reuses_connection=not abandoned
-        )
+        response = await self._send(reuses_connection=not abandoned)
         latency_s = monotonic() - self._due_at
         if self._copies:
             response = await self._compare_with_copies(response)
@@ -236,11 +288,13 @@ class HedgedWrite:
         work = self._abandon_when_due() if _is_numbered(self._call) else self._copy_when_due()
         self._repeating = asyncio.create_task(work)
 
-    async def _abandon_when_due(self) -> None:
-        abandoned = self._attempts.abandoned
+    async def _wait_for_turn(self, since: float, copies: int) -> None:
         await self._pacing.wait_for_turn(
-            self._call, self._node, self._due_at, abandoned, self._attempts.deadline
+            self._call, self._node, since, copies, self._attempts.deadline, self._may_be_in_transit
         )
+
+    async def _abandon_when_due(self) -> None:
+        await self._wait_for_turn(self._due_at, self._attempts.abandoned)
         now = monotonic()
         needed_s = max((now - self._due_at) / 2, self._pacing.usual_s)
         if self._attempts.remaining_s(now) > needed_s:
@@ -251,17 +305,13 @@ class HedgedWrite:
     async def _copy_when_due(self) -> None:
         since = self._due_at
         while True:
-            await self._pacing.wait_for_turn(
-                self._call, self._node, since, len(self._copies), self._attempts.deadline
-            )
+            await self._wait_for_turn(since, len(self._copies))
             since = self._response_due_at()
             self._copies.append(asyncio.create_task(self._send_copy()))
 
     async def _send_copy(self) -> None:
         try:
-            response = await self._sender.send_http(
-                self._call, self._node, self._attempts, reuses_connection=False
-            )
+            response = await self._send(reuses_connection=False)
         except (NotSent, ClientUnusable):
             self._refusals += 1
             return

@@ -189,6 +189,42 @@ async def test_numbered_attempts_get_more_time_until_a_slow_one_succeeds(
     assert len(calls.sent) <= 9
 
 
+@pytest.mark.parametrize("call", [NUMBERED, KEYED])
+async def test_write_whose_response_is_arriving_is_not_repeated(
+    calls: Balanced, call: Call
+) -> None:
+    calls.is_receiving = lambda owner: owner is calls.attempts
+    assert await calls.call(call, calls.after(1, ok("slow")), ok("copy")) == "slow"
+
+
+@pytest.fixture
+def upload(monkeypatch: pytest.MonkeyPatch) -> Call:
+    """A write that takes an hour on the slowest link."""
+    monkeypatch.setattr(write_hedging, "SLOW_LINK_BYTES_PER_S", 1)
+    return replace(KEYED, body=bytes(3600))
+
+
+async def test_upload_is_copied_only_once_the_link_has_proved_fast(
+    calls: Balanced, upload: Call
+) -> None:
+    with pytest.raises(UnknownStream):
+        await calls.call(upload, MISSING)  # a refusal may precede the end of the body
+    assert await calls.call(upload, calls.after(1, ok("slow")), ok("copy")) == "slow"
+    assert await calls.call(upload, frozen, ok("copy")) == "copy"
+
+
+async def test_upload_is_copied_after_a_silent_attempt(calls: Balanced, upload: Call) -> None:
+    assert await calls.call(upload, NoResponse(), frozen, ok("copy")) == "copy"
+
+
+async def test_write_waits_for_the_uploads_of_other_calls(calls: Balanced, upload: Call) -> None:
+    other = asyncio.create_task(calls.call(upload, frozen))
+    await until(lambda: calls.sent)
+    assert await calls.call(KEYED, calls.after(1, ok("slow")), ok("copy")) == "slow"
+    other.cancel()
+    assert await calls.call(KEYED, frozen, ok("copy")) == "copy"
+
+
 async def write_at_once(calls: Balanced, count: int) -> None:
     deadline = monotonic() + DEADLINE_S
     await asyncio.gather(*(calls.caller.call(KEYED, Attempts(deadline), str) for _ in range(count)))
