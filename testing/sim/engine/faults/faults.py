@@ -343,7 +343,7 @@ class Faults:
         jump_together = self._rng.random() < ALL_JUMP_SHARE
         if jump_together:
             world.wall_shift_ms += jump_ms
-            world.clocks_went_back |= jump_ms <= -DAY_MS
+            world.highest_shift_ms = max(world.highest_shift_ms, world.wall_shift_ms)
         else:
             for each in wrong:
                 each.wall_offset_ms = 0

@@ -291,12 +291,23 @@ class SimNode(Machine):
         """Return the timestamp that the process gives a command, in ms."""
         assert self.process is not None
         stamp_ms, core = int(self.process.writes.wall_ms()), self.process.engine.core
-        if self._world.clocks_went_back and not self.process.engine.clocks.has_majority:
-            return stamp_ms  # a fast clock may be the one that continues the earlier time
+        if self._continues_earlier_time(stamp_ms) and not self.process.engine.clocks.has_majority:
+            return stamp_ms
         # The only voter leads at once, and knows only its own clock until it hears of the others.
         if core.is_leader and len(core.members.newest.voters()) > 1:
             self._world.checks.check_timestamp(self.id, stamp_ms)
         return stamp_ms
+
+    def _continues_earlier_time(self, stamp_ms: int) -> bool:
+        """Return whether the stamp is nearer than the true time to the time before a step back.
+
+        If all clocks go back by a fast clock's error, two nodes see the same as if that clock was
+        corrected and the other became slow. Only a majority can tell which has happened.
+        """
+        world = self._world
+        step_back_ms = world.highest_shift_ms - world.wall_shift_ms
+        earlier_time_ms = world.wall_ms() + step_back_ms
+        return abs(stamp_ms - earlier_time_ms) < step_back_ms
 
     def enter(self, step: Step, life: int | None = None) -> None:
         """Run `step` inside the node's process, or later if the process is paused.

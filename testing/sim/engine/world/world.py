@@ -40,8 +40,8 @@ class World:
         """
         self.wall_shift_ms = 0
         """The total shift applied to all nodes' wall clocks together, in ms."""
-        self.clocks_went_back = False
-        """True once all wall clocks have been set back together by days."""
+        self.highest_shift_ms = 0
+        """The highest value that `wall_shift_ms` has had."""
         self.clocks_unsure_until = 0.0
         """The virtual time until which nodes may still trust a clock that has jumped."""
         self.clock = NodeClock(0.0, 1.0)
