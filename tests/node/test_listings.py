@@ -95,6 +95,19 @@ async def test_kafka_listings_are_whole(shop, tiny_steps):
     ] == [counts, [], [("stock", 1)]]
 
 
+@pytest.mark.parametrize("version", [1, 7])
+async def test_offsets_of_many_partitions_are_whole(shop, tiny_steps, version):
+    await shop.append("orders@1", "value")
+    partitions = [{"index": index, "leader_epoch": -1, "timestamp": -1} for index in range(200)]
+    topics = [{"name": name, "partitions": partitions} for name in ("orders", "stock")]
+    async with kafka(shop.config.http) as end:
+        together = await end.ask("ListOffsets", version, replica=-1, isolation=0, topics=topics)
+        for topic, listed in zip(topics, together["topics"], strict=True):
+            alone = await end.ask("ListOffsets", version, replica=-1, isolation=0, topics=[topic])
+            assert alone["topics"] == [listed]
+    assert together["topics"][0]["partitions"][1]["offset"] == 1
+
+
 async def test_long_kafka_requests_are_parsed_in_separate_iterations(node, monkeypatch):
     parse_request = kafka_connection.parse_request
     in_iteration = []

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Final
 
 from cute_logger.replication.api.reads import Reads
@@ -13,6 +13,7 @@ from cute_logger.replication.runtime.steps import next_step
 from cute_logger.replication.state.tokens import Role
 
 from ..calls import Call
+from ..listings import Listing
 from ..protocol.errors import to_refusal
 from ..protocol.fields import Values
 
@@ -30,11 +31,19 @@ _FOLLOWER_S: Final = 0.5
 """Time for a follower to catch up, after which the client is better off at the leader."""
 
 
-async def list_offsets(call: Call) -> Values:
+async def list_offsets(call: Call) -> Values | Listing:
     refused = await catch_up_error(call, on_follower=call.version < _EPOCHS_SINCE)
     if refused is not None and call.quirks.repeats_list_offsets:
         call.broker.check_leading()  # closes the connection
+    if _is_listing(call.fields["topics"]):
+        return Listing({"topics": _topic_responses(call, "read", _offset_of, refused)})
     return {"topics": await for_each_partition(call, "read", _offset_of, refused)}
+
+
+def _is_listing(topics: list[Values]) -> bool:
+    """Return whether a request is long, and has no search by time, which would hold the queue."""
+    times = [partition["timestamp"] for topic in topics for partition in topic["partitions"]]
+    return len(times) > _PARTITIONS_PER_STEP and set(times) <= {LATEST, EARLIEST}
 
 
 async def end_of_epoch(call: Call) -> Values:
@@ -64,6 +73,15 @@ async def for_each_partition(
 
     With `refused`, all partitions get that error.
     """
+    return [topic async for topic in _topic_responses(call, role, handle, refused)]
+
+
+async def _topic_responses(
+    call: Call,
+    role: Role,
+    handle: Callable[[Call, str, Values], Awaitable[Values]],
+    refused: Exception | None,
+) -> AsyncIterator[Values]:
     numbers = itertools.count(1)
 
     async def response(topic: str, partition: Values) -> Values:
@@ -79,13 +97,9 @@ async def for_each_partition(
         except Exception as error:
             return entry | {"error": to_refusal(error).number}
 
-    return [
-        {
-            "name": topic["name"],
-            "partitions": [await response(topic["name"], each) for each in topic["partitions"]],
-        }
-        for topic in call.fields["topics"]
-    ]
+    for topic in call.fields["topics"]:
+        partitions = [await response(topic["name"], each) for each in topic["partitions"]]
+        yield {"name": topic["name"], "partitions": partitions}
 
 
 async def catch_up_error(call: Call, *, on_follower: bool = False) -> Exception | None:
