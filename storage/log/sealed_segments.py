@@ -47,6 +47,10 @@ class SealedSegments:
         """Return (base offset, bytes) of each segment."""
         return [(segment.base_offset, segment.size) for segment in self._known]
 
+    def oldest(self) -> SealedSegment | None:
+        """Return the oldest sealed segment, unopened, if there is one."""
+        return self._known[0] if self._known else None
+
     def all_segments(self) -> list[SealedSegment]:
         return self._known.copy()
 

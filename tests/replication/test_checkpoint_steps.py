@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from unittest import mock
 
 import pytest
 from msgspec.structs import replace
@@ -19,6 +20,7 @@ from cute_logger.replication.state.commands import (
 from cute_logger.replication.state.sections import decode_meta
 from cute_logger.replication.streams.disk import checkpoints, holds, stream_files
 from cute_logger.storage.folder import checkpoint
+from cute_logger.storage.log.sealed_segments import SealedSegments
 from cute_logger.storage.segments.names import store_names
 from support.applied import Applied
 from support.in_turn import InTurn
@@ -232,3 +234,14 @@ def test_apply_pauses_while_the_streams_are_copied_in_steps(
     node.append()
     node.runtime.run_jobs()
     assert node.after_power_loss() == {name: [0] for name in node.names}
+
+
+def test_removal_does_not_list_all_segments_for_each_removed_one() -> None:
+    node = Node(1)
+    node.add_long_stream()
+    node.apply([TrimStream("long", 30, 1)])
+    extents = SealedSegments.extents
+    with mock.patch.object(SealedSegments, "extents", autospec=True, side_effect=extents) as spy:
+        node.checkpoint()
+    assert node.count_segments() == 31
+    assert spy.call_count < 10
