@@ -64,15 +64,17 @@ class StorePool(FileSystemWrapper):
         open_max: int,
         sync_threads: int = 1,
         replace_lost: Callable[[str, int], bool] = lambda path, size: False,
+        restore_folder: Callable[[str], None] = lambda folder: None,
     ) -> None:
         """Create the pool; `sync_threads` above 1 requires that `files` is thread-safe.
 
         `replace_lost` gets each store that was deleted while it had no descriptor, as
-        `ReplacesLostFiles` describes.
+        `ReplacesLostFiles` describes. `restore_folder` gets the missing folder of a new file.
         """
         assert open_max >= 2, "one descriptor to write, one to read"
         super().__init__(files)
         self.replace_lost = replace_lost
+        self._restore_folder = restore_folder
         self.deferred_bytes = 0
         """The size of all appends that are only in memory."""
         self.deferred_stores = 0
@@ -104,6 +106,15 @@ class StorePool(FileSystemWrapper):
         return self.deferred_bytes + self.deferred_stores * _BLOCK_SLACK_BYTES
 
     def open(self, path: str, *, create: bool = False) -> File:
+        try:
+            return self._open(path, create=create)
+        except FileNotFoundError:
+            if not create:
+                raise
+        self._restore_folder(posixpath.dirname(path))
+        return self._open(path, create=True)
+
+    def _open(self, path: str, *, create: bool) -> File:
         if not path.endswith(STORE_SUFFIX):
             return self._files.open(path, create=create)
         store = _PooledFile(self, path)

@@ -367,6 +367,33 @@ async def test_append_to_a_deleted_segment_without_a_descriptor_has_it_repaired(
     await repaired(cluster, contents(cluster, follower(cluster, node)))
 
 
+@pytest.mark.parametrize("change", ["roll", "trim", "compaction"])
+async def test_node_survives_a_change_to_a_stream_whose_folder_was_deleted(
+    make_cluster: MakeCluster, change: str
+) -> None:
+    cluster = await filled(make_cluster, dataclasses.replace(ON_READ, compaction_period_s=0.05))
+    node = await restarted_follower(cluster)
+    leader = await cluster.leader()
+    pool = node._engine.recovered.stream_files._files
+    await node.reads.run(lambda: [pool.release(store) for store in pool.open_stores()])
+    folder = stores(cluster, node.id)[0].parent
+    shutil.rmtree(folder)
+    start = 200 if change == "trim" else 0
+    if change == "roll":
+        await cluster.append(b"x" * 15_000)
+    elif change == "trim":
+        await leader.writes.trim("s", start, timeout_s=60)
+    else:
+        settings = {"cleanup.policy": "compact", "segment.bytes": 1 << 20}
+        await leader.writes.alter_stream("s", settings, timeout_s=60)
+        await until(lambda: node.failed.done() or any(folder.glob("*-1.log")), "the compaction")
+    assert not node.failed.done()
+    await node.reads.wait_applied(leader.status.applied_index, timeout_s=60)
+    await node._checkpoint()
+    assert not node.failed.done()
+    assert (await node.reads.record_at("s", start)).value == VALUES[start]
+
+
 async def test_unrepairable_damage_does_not_keep_other_damage_from_repair(
     make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -102,7 +102,11 @@ class StreamFiles:
         self._folder = folder
         self._unpooled_files = files
         self._files = StorePool(
-            files, descriptor_shares().stores, sync_threads(files), self._replace_lost
+            files,
+            descriptor_shares().stores,
+            sync_threads(files),
+            self._replace_lost,
+            self._restore_folder,
         )
         self._logs: dict[int, Log] = {}
         self._empty: set[int] = set()
@@ -277,14 +281,20 @@ class StreamFiles:
 
     # ---- damage
 
+    def _restore_folder(self, folder: str) -> None:
+        """Create a stream's folder again if it was deleted."""
+        self._folder.check_not_moved()
+        restore_folder(self._unpooled_files, self._folder.streams_folder)
+        restore_folder(self._unpooled_files, folder)
+
     def _replace_lost(self, path: str, size: int) -> bool:
         """Fill a deleted segment with zeros, as a start does, so that it is repaired as damage."""
-        self._folder.check_not_moved()
+        folder = posixpath.dirname(path)
+        self._restore_folder(folder)
         logger.error("a segment was deleted: fetching it from another node", extra={"path": path})
-        restore_folder(self._unpooled_files, self._folder.streams_folder)
         create_zeroed(self._unpooled_files, path, size)
         if size and (name := name_in(path)) is not None:
-            stream_id = int(posixpath.basename(posixpath.dirname(path)))
+            stream_id = int(posixpath.basename(folder))
             base = name.base_offset
             damage = DamagedBatch(path, 0, "the file was deleted", base_offset=base, offset=base)
             self.lost_segments.append((stream_id, damage))
@@ -459,6 +469,7 @@ class StreamFiles:
             if name not in needed and _has_left(log, name)
         ]
         yield from self._remove_all_but_last(folder, obsolete)
+        self._restore_folder(folder)
         log.remove_trimmed(checkpointed, kept)
 
     def _stored_segments(self, folder: str) -> list[SegmentName]:
