@@ -334,7 +334,17 @@ class JobQueue:
         self._times = sorted(self._later)
 
     def load(self, rows: Iterable[tuple[int, OpenJob]]) -> None:
-        for offset, job in rows:
+        """Add decoded jobs. They share equal values, as the jobs of one lease did before."""
+        numbers: dict[int, int] = {}
+        members: dict[str, str] = {}
+        for offset, decoded in rows:
+            job = msgspec.structs.replace(
+                decoded,
+                free_at=numbers.setdefault(decoded.free_at, decoded.free_at),
+                lease=numbers.setdefault(decoded.lease, decoded.lease),
+                member=members.setdefault(decoded.member, decoded.member),
+                taken_at=numbers.setdefault(decoded.taken_at, decoded.taken_at),
+            )
             if self._add(offset, job):
                 self._defer(job.free_at, [offset])
 
