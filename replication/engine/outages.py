@@ -26,7 +26,8 @@ RECHECK_S: Final = 0.1
 """Time for which the result of a search through a queue's leases is reused."""
 MARGIN_MS: Final = 250
 """Time by which a command may enter the log later than the check that allowed it."""
-_OUTAGES_MAX: Final = 100
+_OUTAGES_MAX: Final = 5
+"""Number of later outages that end a grace period too: on very slow disks, each commit is one."""
 
 
 class _Outage(NamedTuple):
