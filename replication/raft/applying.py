@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable
 from typing import Any, Protocol
 
 from ...storage.wal.wal import Entry
+from ..runtime import clock
 from .context import RaftContext
 from .fatal import Fatal
 from .members import Config, decode_config
@@ -13,6 +15,8 @@ from .upstream import COMMAND, MEMBERS
 
 APPLY_BYTES = 4 << 20
 """Maximum bytes of entries applied in one iteration of the event loop."""
+APPLY_S = 0.04
+"""Time after which applying pauses until the next iteration: small commands are slow per byte."""
 
 
 class Machine(Protocol):
@@ -48,6 +52,8 @@ class Applier:
         self._members = context.members
         self._machine = machine
         self._on_applied = on_applied
+        self._next_entries = deque[Entry]()
+        """The rest of the last read of the journal. They are committed, so they cannot change."""
         self.applied_index = machine.applied_index
         self.applied_bytes = 0
         """Size of the entries that were applied since the start."""
@@ -66,16 +72,23 @@ class Applier:
         return self.applied_index < min(self._raft.commit_index, self._wal.durable_index)
 
     def apply_committed(self) -> None:
-        """Apply up to `APPLY_BYTES` of the entries that are committed and durable here."""
+        """Apply entries that are committed and durable here, up to `APPLY_BYTES` and `APPLY_S`."""
         limit = min(self._raft.commit_index, self._wal.durable_index)
+        entries = self._next_entries
         budget = APPLY_BYTES
+        pause_at = clock.now() + APPLY_S
         while self.applied_index < limit and budget > 0 and self._machine.ready():
-            entries = self._journal.read(self.applied_index + 1, budget, limit + 1)
-            if entries is None:
+            if not entries:
+                entries += self._journal.read(self.applied_index + 1, budget, limit + 1) or ()
+            if not entries:
                 break
-            for entry in entries:
+            while entries:
+                entry = entries.popleft()
                 self._apply(entry)
                 budget -= len(entry.payload)
+                if entry.index < limit and clock.now() >= pause_at:
+                    self.backlog = True
+                    return
         self.backlog = self.applied_index < limit and budget <= 0
 
     def _apply(self, entry: Entry) -> None:

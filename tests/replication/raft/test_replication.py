@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from operator import itemgetter
+from types import SimpleNamespace
 from typing import Any
 
 import msgspec
 import pytest
 
+from cute_logger.replication.raft import applying
 from cute_logger.replication.raft.core import RaftCore
 from cute_logger.replication.raft.following import Follower
 from cute_logger.replication.raft.gate import Gate
@@ -458,3 +460,20 @@ def test_hung_disk_holds_one_reply_for_all_heartbeats(node: RaftNode) -> None:
     node.flush()
     replies = [(reply.sequence, reply.success) for _, reply in node.take(AppendReply)]
     assert replies == [(49, True), (50, False)]
+
+
+def test_slow_entries_are_applied_over_several_iterations(node: RaftNode, monkeypatch) -> None:
+    node.lead()
+    node.replicate_to("n1")
+    node.replicate_to("n2")
+    indexes = [node.core.propose(b"x", RecordingProposal()) for _ in range(20)]
+    applied = node.machine.indexes
+    applied.clear()
+    clock = SimpleNamespace(now=lambda: len(applied))  # each entry takes a second
+    monkeypatch.setattr(applying, "clock", clock)
+    node.replicate_to("n1")
+    node.replicate_to("n2")
+    assert 0 < len(applied) < len(indexes)
+    while node.core.backlog:
+        node.core.tick()
+    assert applied == indexes
