@@ -109,7 +109,12 @@ def test_resent_request_is_read_once_for_each_peer(source, replaced, queued) -> 
 def test_waiting_for_the_disk_is_not_idleness(source, replaced, queued, monkeypatch) -> None:
     snapshots, pinned, now = source.source, source.source.pinned, [0.0]
     monkeypatch.setattr(clock, "now", lambda: now[0])
-    monkeypatch.setattr(Holds, "begin", lambda self, hold_id: pinned)
+
+    def begin(self: Holds, hold_id: str):
+        yield from ()
+        return pinned
+
+    monkeypatch.setattr(Holds, "begin", begin)
     monkeypatch.setattr(Holds, "__contains__", lambda self, hold_id: True)
     snapshots.pinned = None
     for step in (snapshots.pin, partial(snapshots.serve, "n2", READ, source.answers.append)):
@@ -123,3 +128,19 @@ def test_waiting_for_the_disk_is_not_idleness(source, replaced, queued, monkeypa
     snapshots.poll()
     assert snapshots.pinned is None
     queued.pop()()
+
+
+@pytest.mark.parametrize(("size", "streams"), [(460 << 20, 60), (10 << 20, 50_000)])
+def test_large_snapshot_stays_pinned_while_it_is_loaded(source, monkeypatch, size, streams) -> None:
+    snapshots, now, renewals = source.source, [100.0], []
+    monkeypatch.setattr(clock, "now", lambda: now[0])
+    monkeypatch.setattr(StreamFiles, "count", streams)
+    monkeypatch.setattr(Holds, "__contains__", lambda self, hold_id: True)
+    monkeypatch.setattr(Holds, "renew", lambda self, hold_id: renewals.append(now[0]))
+    snapshots.pinned = PinnedCheckpoint(INDEX, 1, size, snapshots.pinned.file)
+    snapshots.poll()
+    assert snapshots.pinned is not None
+    now[0] = 200.0
+    snapshots.poll()
+    assert snapshots.pinned is None
+    assert renewals == [100.0]

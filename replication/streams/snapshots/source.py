@@ -30,7 +30,10 @@ from ..disk.stream_files import StreamFiles
 logger = logging.getLogger("cute_logger.replication.snapshots.source")  # the released name
 
 IDLE_S = 30.0
-"""Time without a read after which a pinned snapshot is released."""
+"""Time without a read after which a pinned snapshot is released, besides the time to load it."""
+LOADED_BYTES_PER_S = 4 << 20
+LOADED_STREAMS_PER_S = 500
+"""Low estimates of the rates at which a follower loads a checkpoint and opens its streams."""
 PIECE_BYTES_MAX = 4 << 20
 _SCAN_BYTES = 1 << 20
 _SOUND_S = 10.0
@@ -65,6 +68,10 @@ class SegmentSource:
         self.holds = stream_files.held
         self._sound_until: dict[str, float] = {}
         """The time until which the last scan of a segment is trusted, by path."""
+
+    @property
+    def stream_count(self) -> int:
+        return self._stream_files.count
 
     def read(self, stream_id: int, name: SegmentName, position: int, length: int) -> SegmentBytes:
         """Return verified bytes of a segment; None if it is gone, or ends there."""
@@ -144,11 +151,19 @@ class SnapshotSource:
             self._on_damaged()
 
     def poll(self) -> None:
-        """Release the snapshot if it has not been read for `IDLE_S`, or its hold has ended."""
+        """Release the snapshot if no follower seems to need it, or its hold has ended."""
         if any(request.index != NO_SNAPSHOT for _, request in self._reading):
             self._read_at = clock.now()
-        if self.pinned and (clock.now() - self._read_at > IDLE_S or SNAPSHOT not in self._holds):
+        if self.pinned is None:
+            return
+        # A follower is disconnected while it loads the snapshot, and then needs the log after it.
+        load_s = self.pinned.size // LOADED_BYTES_PER_S
+        load_s += self._segments.stream_count // LOADED_STREAMS_PER_S
+        idle_s = clock.now() - self._read_at
+        if idle_s > IDLE_S + load_s or SNAPSHOT not in self._holds:
             self.release()
+        elif idle_s > IDLE_S:
+            self._holds.renew(SNAPSHOT)
 
     def release(self) -> None:
         if self.pinned is not None:
