@@ -80,6 +80,6 @@ def _group_refusal(part: CommitOffset | DoneJobs) -> TransactionUndone:
 def _refusal(cause: str, **facts: str) -> TransactionUndone:
     return TransactionUndone(
         f"the transaction with this Idempotency-Key was applied earlier, but {cause};"
-        " use a new key to apply all of its parts again",
+        " use a new key, and omit the parts that still stand, or they are applied twice",
         **facts,
     )
