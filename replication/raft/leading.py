@@ -133,8 +133,12 @@ class Leadership:
             reads.check(self.tracker.count_replied, self._roster.is_quorum)
         if self._has_automatic_change:
             self._append_automatic_change()
-        if self.transfer.target is not None:
+        if self.transfer.target is not None and not self._is_applying_proposals():
             self.transfer.advance()
+
+    def _is_applying_proposals(self) -> bool:
+        """Return whether the next iteration may yield results, which stepping down would lose."""
+        return self._applier.backlog and bool(self.proposals)
 
     # ---- members
 

@@ -22,6 +22,7 @@ from cute_logger.replication.raft.messages import (
     AppendReply,
     CommitNotice,
     Message,
+    TimeoutNow,
     pack_entries,
 )
 from cute_logger.replication.raft.upstream import COMMAND, MEMBERS, NOOP, SyncObjAdapter
@@ -477,3 +478,18 @@ def test_slow_entries_are_applied_over_several_iterations(node: RaftNode, monkey
     while node.core.backlog:
         node.core.tick()
     assert applied == indexes
+
+
+def test_transfer_waits_for_the_results_of_slow_entries(node: RaftNode, monkeypatch) -> None:
+    node.lead()
+    node.replicate_to("n1", "n2")
+    proposal = RecordingProposal()
+    for _ in range(20):
+        node.core.propose(b"x", proposal)
+    monkeypatch.setattr(applying, "APPLY_S", 0)
+    assert node.core.transfer_leadership("n2", extra_s=600)
+    node.replicate_to("n1", "n2")
+    while not node.take(TimeoutNow):
+        assert node.core.backlog
+        node.core.tick()
+    assert proposal.outcomes == ["applied"] * 20
