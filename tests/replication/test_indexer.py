@@ -9,7 +9,9 @@ from random import Random
 
 import pytest
 
-from cute_logger.replication.state.commands import CreateStream, DeleteStream
+from cute_logger.replication.runtime import clock
+from cute_logger.replication.state.commands import CreateIndex, CreateStream, DeleteStream
+from cute_logger.replication.streams.indexes import indexer
 from cute_logger.replication.streams.indexes.files import KEY
 from cute_logger.replication.streams.indexes.tree_content import (
     CHECK_PAUSE_S,
@@ -19,10 +21,11 @@ from cute_logger.replication.streams.indexes.tree_content import (
 )
 from cute_logger.replication.streams.search.terms import SearchRequest
 from cute_logger.storage.batches.record import Record
+from cute_logger.storage.errors import DamagedBatch
 from cute_logger.storage.indexes.tree_entries import entry
 from cute_logger.storage.indexes.value_tree import NoRoom, ValueIndex
 from cute_logger.storage.indexes.values import encode, text_value
-from support.indexed import Indexed
+from support.indexed import Indexed, NoDamages
 
 ONE = SearchRequest(eq=b"k1")
 
@@ -274,3 +277,33 @@ def test_index_that_keeps_failing_is_reported_as_stalled(
     assert (stalled.stream, stalled.reason) == ("s", "i: RecursionError: too deep")
     node.settle()
     assert not list(node.indexer.stalled_work())
+
+
+def test_damaged_stream_pauses_only_its_own_index(
+    node: Indexed, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node.applied.machine.cache.resize(0)
+    node.applied(CreateStream("damaged", {}, 1), CreateIndex("damaged", "i", "btree", "key", 1))
+    node.applied.append(b"v", stream="damaged")
+    fill(node, 20)
+    damaged, read, reports = node.applied.machine.streams["damaged"], node.files.read, []
+
+    def read_unless_damaged(stream_id: int, offset: int, bytes_max: int):
+        if stream_id == damaged.id:
+            raise DamagedBatch("0.log", 0, "wrong checksum", base_offset=0, offset=offset)
+        return read(stream_id, offset, bytes_max)
+
+    monkeypatch.setattr(clock, "now", lambda: node.now)
+    monkeypatch.setattr(indexer, "AGAIN_S", 1000)
+    monkeypatch.setattr(node.files, "read", read_unless_damaged)
+    monkeypatch.setattr(NoDamages, "report", lambda self, stream_id, _: reports.append(stream_id))
+    node.settle()
+    node.define("i", "btree", "key")
+    node.settle()
+    assert reports == [damaged.id]
+    assert node.indexer.describe("s", "i", node.stream.indexes["i"]).lag == 0
+
+    monkeypatch.setattr(node.files, "read", read)
+    node.now += indexer.AGAIN_S
+    node.settle()
+    assert node.indexer.describe("damaged", "i", damaged.indexes["i"]).state == "ready"

@@ -394,10 +394,13 @@ async def test_node_survives_a_change_to_a_stream_whose_folder_was_deleted(
     assert (await node.reads.record_at("s", start)).value == VALUES[start]
 
 
+@pytest.mark.parametrize(
+    ("setting", "value"), [("PENDING_MAX", 2), ("AGAIN_S", 0)], ids=["full table", "always due"]
+)
 async def test_unrepairable_damage_does_not_keep_other_damage_from_repair(
-    make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
+    make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch, setting: str, value: int
 ) -> None:
-    monkeypatch.setattr(repair, "PENDING_MAX", 2)
+    monkeypatch.setattr(repair, setting, value)
     cluster = await filled(make_cluster, ON_READ)
     node, paths = cluster.running["n1"], stores(cluster, "n1")
     for number in (0, 1):
