@@ -55,24 +55,23 @@ def urls(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[str, ...]]:
 def test_every_call_is_answered_or_refused(
     urls: tuple[str, ...], options: dict, release: str
 ) -> None:
-    def calls(log: Client) -> list:
-        return [
-            lambda: log.read("s", **options)[0].offset,
-            lambda: next(log.read_iter("s", order="desc", **options)).offset,
-            lambda: next(log.tail("s", **options)).offset,
-            lambda: log.read_log("s*", **options)[0].offset,
-            lambda: next(log.tail_log("s*", **options)).offset,
-            lambda: log.query("s", **options).records[0].offset,
-            lambda: next(log.search("s", "k", eq="a", **options)).offset,
-            lambda: log.count("s", by="n", **options).entries[0].value,
-        ]
-
+    calls = [
+        lambda log: log.read("s", **options)[0].offset,
+        lambda log: next(log.read_iter("s", order="desc", **options)).offset,
+        lambda log: next(log.tail("s", **options)).offset,
+        lambda log: log.read_log("s*", **options)[0].offset,
+        lambda log: next(log.tail_log("s*", **options)).offset,
+        lambda log: log.query("s", **options).records[0].offset,
+        lambda log: next(log.search("s", "k", eq="a", **options)).offset,
+        lambda log: log.count("s", by="n", **options).entries[0].value,
+    ]
     before_release = urls[0] if release == "0.8.0" else urls[2]
-    with Client(before_release) as old, Client(urls[1]) as new:
-        assert {call() for call in calls(new)} == {4}
-        for call in calls(old):
+    for call in calls:
+        # New clients: one that has learnt the other nodes may move to another release.
+        with Client(before_release) as old, Client(urls[1]) as new:
+            assert call(new) == 4
             with pytest.raises(InvalidRequest) as refused:
-                call()
+                call(old)
             assert f"nodes of {release}" in refused.value.__notes__[0]
 
 
