@@ -19,6 +19,7 @@ from support.builds import RELEASE_0_10, command_of, variables_of
 from support.command import cute, cute_here
 from support.extent import extent
 from support.processes import PATIENT
+from support.runbooks import Runbook
 from support.waiting import DEADLINE_S, until
 
 from .test_marked_archives import restore, restored_values
@@ -95,6 +96,8 @@ async def test_oversized_segment_is_compacted_after_the_upgrade_and_survives_a_r
             await fill(client, "newer")
             await client.alter_stream("orders", COMPACT_NOW)
             await until(is_reported)
+            diagnosis = await Runbook("stalled-work", nodes).do(code=1)
+            assert "upgrade or start n3" in " ".join(diagnosis.split())
             assert not await has_only(nodes.url("n1"), "orders", b"erased")
 
             # n3 is upgraded, but misses the compaction, and gets its entry after the rollback.
