@@ -106,17 +106,19 @@ class PackedKeys(Generic[Result]):
         """Log time of the oldest row; 0 if there is none."""
         self.size_bytes = 0
         """Counted memory. It differs slightly between nodes, so apply must not depend on it."""
-        self._total = SizeTotal()
+        self._total: SizeTotal | None = None
 
     def count_in(self, total: SizeTotal) -> None:
         """Move this queue's size to `total`, and keep it up to date there."""
-        self._total.size_bytes -= self.size_bytes
+        if self._total is not None:
+            self._total.size_bytes -= self.size_bytes
         self._total = total
         total.size_bytes += self.size_bytes
 
     def _count_bytes(self, change: int) -> None:
         self.size_bytes += change
-        self._total.size_bytes += change
+        if self._total is not None:
+            self._total.size_bytes += change
 
     def _allocate(self) -> None:
         """Create the storage, which exists only while there are rows: most streams have none."""

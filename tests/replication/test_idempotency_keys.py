@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import tracemalloc
 from collections.abc import Callable
 from random import Random
@@ -32,6 +33,7 @@ def retained_bytes(make: Callable[[], object]) -> int:
     tracemalloc.start()
     try:
         _kept = make()
+        gc.collect()  # empties the interpreter's free lists, whose size depends on earlier tests
         return tracemalloc.get_traced_memory()[0]
     finally:
         tracemalloc.stop()
