@@ -210,6 +210,7 @@ class DataFolder:
             self._files.remove(path)
 
     def _update_mark(self, **fields: object) -> None:
+        self.check_not_moved()
         self._mark = msgspec.structs.replace(self._mark, **fields)
         _write_mark(self._files, self.path, self._mark)
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from cute_logger.storage.errors import Damaged, FolderLocked, WrongFormat
+from cute_logger.storage.errors import Damaged, FolderLocked, StorageError, WrongFormat
 from cute_logger.storage.folder.data_folder import DataFolder, set_aside
 from cute_logger.storage.folder.node_mark import NodeMark, decode_mark, encode_mark
 
@@ -178,6 +178,17 @@ def grown(path: Path, text: str) -> str:
 
 def names(path: Path) -> list[str]:
     return sorted(each.name for each in path.iterdir())
+
+
+@pytest.mark.parametrize("change", [DataFolder.keep_cluster_id, DataFolder.overrule])
+def test_disk_id_is_not_written_to_a_replacement_of_the_folder(tmp_path: Path, change) -> None:
+    path = tmp_path / "data"
+    with DataFolder.open(str(path), "a") as folder:
+        path.rename(tmp_path / "original")
+        path.mkdir()
+        with pytest.raises(StorageError, match="unmounted or moved"):
+            change(folder, "c" * 32)
+    assert names(path) == []
 
 
 class TestSetAside:
