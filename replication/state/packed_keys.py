@@ -108,12 +108,13 @@ class PackedKeys(Generic[Result]):
         """Counted memory. It differs slightly between nodes, so apply must not depend on it."""
         self._total: SizeTotal | None = None
 
-    def count_in(self, total: SizeTotal) -> None:
-        """Move this queue's size to `total`, and keep it up to date there."""
+    def count_in(self, total: SizeTotal | None) -> None:
+        """Move this queue's size to `total`, if any, and keep it up to date there."""
         if self._total is not None:
             self._total.size_bytes -= self.size_bytes
         self._total = total
-        total.size_bytes += self.size_bytes
+        if total is not None:
+            total.size_bytes += self.size_bytes
 
     def _count_bytes(self, change: int) -> None:
         self.size_bytes += change
@@ -185,8 +186,10 @@ class PackedKeys(Generic[Result]):
         self._count_bytes(len(row) + ROW_BYTES)
         if len(self._times) % BLOCK_ROWS:
             self._blocks[-1] += row
-        else:
+        elif self._blocks:
             self._blocks.append(row)
+        else:
+            self._blocks = [row]  # `append` would reserve room that most queues never use
         if len(slots) < _SLOTS_PER_ROW * self.count:
             slots *= 2
         hashed, position = hash(key) & _MASK, (self._base + len(links)) & _MASK

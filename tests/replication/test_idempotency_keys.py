@@ -30,13 +30,16 @@ def filled(count: int, entries_max: int = 100_000) -> KeyTable:
 
 
 def retained_bytes(make: Callable[[], object]) -> int:
+    """Count only the state's and this file's allocations: other threads are traced too."""
+    sources = [tracemalloc.Filter(True, path) for path in ("*/replication/state/*", __file__)]
     tracemalloc.start()
     try:
         _kept = make()
         gc.collect()  # empties the interpreter's free lists, whose size depends on earlier tests
-        return tracemalloc.get_traced_memory()[0]
+        snapshot = tracemalloc.take_snapshot()
     finally:
         tracemalloc.stop()
+    return sum(trace.size for trace in snapshot.filter_traces(sources).traces)
 
 
 @pytest.mark.parametrize("seed", seeds(6))
@@ -115,7 +118,7 @@ def test_snapshot_is_independent_of_blocks_and_later_appends(
 
 @pytest.mark.parametrize(("count", "kept"), [(100, 100), (2_800, 2_800), (6_000, 2_100)])
 def test_key_of_36_characters_takes_under_140_bytes(count: int, kept: int) -> None:
-    assert retained_bytes(lambda: filled(count, kept)) < 140 * kept
+    assert 36 * kept < retained_bytes(lambda: filled(count, kept)) < 140 * kept
 
 
 @pytest.mark.parametrize(("left", "bytes_max"), [(0, 250), (1, 750), (3, 1_000)])
