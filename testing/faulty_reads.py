@@ -84,11 +84,11 @@ def _awaits_index(request: Request, query: LevelQuery) -> bool:
 
 
 def _note_read(fault: RequestFault, request: Request, query: LevelQuery) -> None:
-    subject: str | Patterns | None = request.names.get("stream")
+    subject: str | Patterns | None = request.match_info.get("stream")
     if isinstance(query, LogQuery):
         subject = query.patterns
-    elif "group" in request.names:
-        subject = GROUP_PREFIX + request.names["group"]
+    elif "group" in request.match_info:
+        subject = GROUP_PREFIX + request.match_info["group"]
     if not _is_withheld(fault, subject):
         return
     waits = _awaits_index(request, query)

@@ -22,27 +22,17 @@ from .responses import problem_response
 SAVED_BYTES_MAX: Final = 2 * KiB
 """Largest response that is saved. A call with a larger one is executed for each attempt."""
 
-_ROUTES_WITH_STREAM_ID: Final = {
-    ("DELETE", "/v1/streams/{stream}"),
-    ("POST", "/v1/streams/{stream}/trim"),
-}
-
 
 async def serve_attempt(
-    request: Request,
-    query: WriteQuery,
-    handler: LeaderHandler[web.StreamResponse],
-    *,
-    saves_response: bool,
+    request: Request, query: WriteQuery, handler: LeaderHandler[web.StreamResponse]
 ) -> web.StreamResponse:
     """Like `serve_on_leader`, but `handler` changes nothing if the attempt is late."""
     try:
         attempt = Attempt.parse(request.headers[ATTEMPT_HEADER])
     except ValueError as error:
         raise invalid(ATTEMPT_HEADER, str(error)) from None
-    execution = _Execution(attempt, handler, saves_response=saves_response)
-    takes_id = (request.method, request.address) in _ROUTES_WITH_STREAM_ID
-    has_read_id = takes_id and IF_STREAM_ID_HEADER in request.headers
+    execution = _Execution(attempt, handler)
+    has_read_id = request.traits.takes_stream_id and IF_STREAM_ID_HEADER in request.headers
     if has_read_id:
         request.caller.refund_request()
     response = await serve_on_leader(request, query, execution.run)
@@ -54,12 +44,9 @@ async def serve_attempt(
 class _Execution:
     """One received attempt. `run` is called again if the leader was not ready at first."""
 
-    def __init__(
-        self, attempt: Attempt, handler: LeaderHandler[web.StreamResponse], *, saves_response: bool
-    ) -> None:
+    def __init__(self, attempt: Attempt, handler: LeaderHandler[web.StreamResponse]) -> None:
         self._attempt = attempt
         self._handler = handler
-        self._saves_response = saves_response
         self._permit = Permit(attempt.ticket.term)
 
     async def run(self, request: Request, query: WriteQuery) -> web.StreamResponse:
@@ -70,7 +57,7 @@ class _Execution:
             # A deposed leader must not send the caller back to an earlier term.
             await replica.reads.confirm_leader(timeout_s=query.timeout_ms / 1000)
         replica.writes.check_leader()
-        calls = request.calls
+        calls = request.server.calls
         if not calls.covers(attempt.ticket, replica.status.term):
             ticket = str(calls.ticket(replica.status.term))
             detail = f"missing or stale ticket: send this attempt again with {ticket}"
@@ -105,7 +92,7 @@ class _Execution:
         if call.response is not None:
             return _repeat(call.response)
         response = await self._handler(request, query)
-        if self._saves_response:
+        if request.traits.saves_response:
             call.response = _saved(response)
         return response
 

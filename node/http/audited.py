@@ -103,7 +103,7 @@ async def refuse_and_audit(request: Request, problem: Problem) -> web.StreamResp
         and context.audit.should_record(request.caller.name, _rate_limit_key(request, problem.code))
     ):
         with contextlib.suppress(NotConnected, ResponseLost):
-            return await request.forwarder.send(
+            return await request.server.forwarder.send(
                 request, status.leader_http, status.term, _REFUSAL_S
             )
     raise problem

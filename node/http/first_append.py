@@ -38,7 +38,7 @@ async def create_missing(
             _, is_new = await writes.create_stream(stream, config, timeout_s=timeout_s)
         return web.Response(status=201 if is_new else 200)
 
-    named = {} if "stream" in request.names else {"stream": stream}
+    named = {} if "stream" in request.match_info else {"stream": stream}
     response = await handle_with_audit(
         request, {"create": 1, **named}, create, (201,), noted_first=False
     )

@@ -32,8 +32,8 @@ _PRODUCER_FIELD: Final = slice(60, 68)
 def enter_admission(request: Request, kind: Kind, size: int, body: bytes = b"") -> None:
     """Ask for a write's turn. `body` is empty if it is compressed."""
     write = request.write
-    if "stream" in request.names:
-        write.stream = request.names["stream"]
+    if "stream" in request.match_info:
+        write.stream = request.match_info["stream"]
     elif found := _STREAM.search(_edges_of(body)):
         name = found[1].decode()
         if request.caller.may("write", stream=name):
@@ -45,7 +45,7 @@ def enter_admission(request: Request, kind: Kind, size: int, body: bytes = b"") 
 def order_of(request: Request, body: bytes) -> tuple[str | None, int] | None:
     """Return the stream and producer whose order a write has to keep, if it has a producer."""
     producer = producer_of_body(request, body)
-    return None if producer is None else (request.names.get("stream"), producer)
+    return None if producer is None else (request.match_info.get("stream"), producer)
 
 
 def producer_of_body(request: Request, body: bytes) -> int | None:

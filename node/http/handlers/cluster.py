@@ -57,8 +57,8 @@ class Removed(msgspec.Struct):
 
 async def get_cluster(request: Request, query: StatusQuery) -> web.Response:
     """Describe the cluster, as this node sees it."""
-    await request.probe_pacing.pace(request.slot)
-    status = await request.status_rounds.status_for(request.caller)
+    await request.server.probe_pacing.pace(request.slot)
+    status = await request.server.status_rounds.status_for(request.caller)
     if query.probe:
         request.context.live_replica().probe.send()
     return send_encoded(request, bytes(encode_part(request, status)))
@@ -124,7 +124,7 @@ async def remove_member(request: Request, query: WriteQuery) -> web.Response:
 
     The leader transfers leadership before it removes itself.
     """
-    node = request.names["member"]
+    node = request.match_info["member"]
     replica = request.context.live_replica()
     await replica.members.remove(node, timeout_s=query.timeout_ms / 1000)
     return respond(request, Removed(node))
@@ -142,6 +142,6 @@ async def undrain_member(request: Request, query: WriteQuery) -> web.Response:
 
 async def _set_drained(request: Request, query: WriteQuery, *, is_drained: bool) -> web.Response:
     leader = await request.context.live_replica().members.drain(
-        request.names["member"], is_drained=is_drained, timeout_s=query.timeout_ms / 1000
+        request.match_info["member"], is_drained=is_drained, timeout_s=query.timeout_ms / 1000
     )
     return respond(request, Leader(leader))

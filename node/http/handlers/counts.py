@@ -110,7 +110,7 @@ async def count_records(request: Request, query: CountQuery) -> web.StreamRespon
     Each page scans a part of one snapshot of the stream; the client adds the pages up. The
     response is always JSON.
     """
-    name, context = request.names["stream"], request.context
+    name, context = request.match_info["stream"], request.context
     wanted, step_ms = parse_filter(query), _parse_step_ms(query.step)
     by = None if query.by is UNSET else check_field_name("by", query.by)
     number, cursor = position_of(query, query.cursor or None)

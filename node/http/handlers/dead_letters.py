@@ -157,7 +157,7 @@ async def count_letters(request: Request, query: LevelQuery) -> web.StreamRespon
 
 async def list_letters(request: Request, query: LetterQuery) -> web.Response:
     """List the dead letters of a stream, by default the open ones."""
-    name, context, caller = request.names["stream"], request.context, request.caller
+    name, context, caller = request.match_info["stream"], request.context, request.caller
     await wait_for_consistency(request, query)
     await stream_or_catch_up(context, name, query.stream_id)
     replica = context.live_replica()
@@ -202,7 +202,7 @@ async def resend(request: Request, query: WriteQuery, body: ResendBody) -> web.R
     receipt = await resend_dead_letter(
         request.context,
         request.caller,
-        request.names["stream"],
+        request.match_info["stream"],
         body.offset,
         query.timeout_ms / 1000,
         stream_id=body.stream_id,
@@ -218,7 +218,7 @@ async def dismiss(request: Request, query: WriteQuery, body: DismissBody) -> web
     """
     offsets, index = await dismiss_dead_letters(
         request.context.live_replica(),
-        request.names["stream"],
+        request.match_info["stream"],
         body.offsets,
         query.timeout_ms / 1000,
         stream_id=body.stream_id,

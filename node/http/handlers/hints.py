@@ -39,7 +39,7 @@ async def get_hints(request: Request, query: HintQuery) -> web.Response:
     """Get hints for a filter that may be mistyped, from its syntax and the newest records."""
     context, groups = request.context, field_filter(query.where, UNSET)
     await wait_for_consistency(request, query)
-    info = await stream_or_catch_up(context, request.names["stream"], query.stream_id)
+    info = await stream_or_catch_up(context, request.match_info["stream"], query.stream_id)
     newest = ReadQuery(order="desc", limit=SAMPLE_RECORDS, max_bytes=SAMPLE_BYTES)
     page = await read_page_descending(context, request.caller, info, newest)
     page.budget.release()

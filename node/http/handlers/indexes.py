@@ -102,7 +102,7 @@ async def get_index(request: Request, query: LevelQuery) -> web.Response:
 
 async def list_indexes(request: Request, query: LevelQuery) -> web.Response:
     """List a stream's secondary indexes on this node."""
-    stream = request.names["stream"]
+    stream = request.match_info["stream"]
     await wait_for_consistency(request, query)
     context = request.context
     await stream_or_catch_up(context, stream)
@@ -136,4 +136,4 @@ async def list_all_indexes(request: Request, query: ListingQuery) -> web.StreamR
 
 
 def _stream_and_index(request: Request) -> tuple[str, str]:
-    return request.names["stream"], request.names["index"]
+    return request.match_info["stream"], request.match_info["index"]

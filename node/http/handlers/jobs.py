@@ -150,7 +150,7 @@ async def work_jobs(request: Request, query: WriteQuery, body: WorkBody) -> web.
     header `cute-not-before` is not delivered before that time, in ms since the Unix epoch. Every
     report is safe to retry.
     """
-    group, stream = request.names["group"], request.names["stream"]
+    group, stream = request.match_info["group"], request.match_info["stream"]
     context, timeout_s = request.context, query.timeout_ms / 1000
     caller = request.caller
     member = caller.name if isinstance(body.member, UnsetType) else body.member
@@ -237,7 +237,7 @@ async def list_jobs(request: Request, query: OpenQuery) -> web.StreamResponse:
     These are the records that workers have reached and not finished: taken, delayed, or blocked by
     an earlier record with the same key.
     """
-    group, stream = request.names["group"], request.names["stream"]
+    group, stream = request.match_info["group"], request.match_info["stream"]
     await wait_for_consistency(request, query)
     context = request.context
     await stream_or_catch_up(context, stream, query.stream_id)

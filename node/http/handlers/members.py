@@ -44,11 +44,11 @@ async def get_member(request: Request, query: MemberQuery) -> web.Response:
 
     Any node accepts this request, and forwards it to the named node.
     """
-    context, member = request.context, request.names["member"]
+    context, member = request.context, request.match_info["member"]
     cluster = assessed_status(context, request.caller)
     if member != context.config.id:
         return await _query_member(request, member, cluster)
-    samples = request.history.since(query.since)
+    samples = request.server.history.since(query.since)
     # Log lines may name any stream, group or token.
     events = LAST_LINES.since(query.since) if request.caller.may("admin") else []
     return respond(request, MemberView(member, cluster, samples, events))
@@ -62,6 +62,6 @@ async def _query_member(request: Request, member: str, cluster: ClusterStatus) -
     if url is None or FORWARDED in request.headers:
         raise Problem("not_ready", f"no contact with {member}")
     try:
-        return await request.forwarder.send(request, url, cluster.term, TIMEOUT_S)
+        return await request.server.forwarder.send(request, url, cluster.term, TIMEOUT_S)
     except (NotConnected, ResponseLost) as error:
         raise Problem("not_ready", f"{member} does not respond") from error

@@ -70,7 +70,7 @@ async def get_openapi(request: Request) -> web.Response:
 
 async def get_file(request: Request) -> web.Response:
     """Serve `/page/{file}`."""
-    return await _respond(request, request.names["file"])
+    return await _respond(request, request.match_info["file"])
 
 
 async def _respond(request: Request, name: str) -> web.Response:

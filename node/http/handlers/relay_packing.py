@@ -44,7 +44,7 @@ async def _pack(
     request: Request, query: AppendQuery, converted: Outgoing | None
 ) -> RelayedAppend | None:
     context = request.context
-    stream = request.names.get("stream") or request.write.stream or ""
+    stream = request.match_info.get("stream") or request.write.stream or ""
     raw = (request.body or b"") if converted is None else converted.body
     if len(raw) > APPEND_BYTES_MAX or not context.stream_config(stream):
         return None

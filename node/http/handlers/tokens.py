@@ -143,5 +143,5 @@ def _describe(token: Token) -> TokenInfo:
 async def revoke_token(request: Request, query: WriteQuery) -> web.Response:
     """Revoke a token; within a second no node accepts it."""
     tokens = request.context.live_replica().tokens
-    await tokens.revoke(request.names["token"], timeout_s=query.timeout_ms / 1000)
+    await tokens.revoke(request.match_info["token"], timeout_s=query.timeout_ms / 1000)
     return web.Response(status=204)

@@ -22,7 +22,7 @@ from cute_logger.replication.model.types import Receipt
 from ...config import LOG_BYTES_MAX
 from ...requests.admission.thresholds import TINY_BYTES
 from ...requests.names import STREAM_NAME, checked_name
-from ...requests.problems import Problem, invalid
+from ...requests.problems import invalid, to_problem
 from ...requests.queries import AppendQuery, WriteQuery
 from ...requests.reads.freshness import catch_up_before_refusing
 from ..bodies import body_too_large, check_headers, wait_for_body
@@ -47,11 +47,14 @@ def _given_stream(request: Request) -> tuple[str, str]:
     return "Cute-Stream", request.headers.get("Cute-Stream", STREAM)
 
 
-def count_refusal(request: Request, problem: Problem) -> None:
+def count_refusal(request: Request, error: Exception, failure: web.Response) -> web.Response:
+    """Count a refused request for its stream, and return its response unchanged."""
     assert request.address is not None
     name = _given_stream(request)[1]
     stream = name if STREAM_NAME.fullmatch(name) else STREAM
+    problem = to_problem(error, writes=True)
     request.context.log_tally.count_refusal(request.address, stream, problem)
+    return failure
 
 
 async def store_logs(

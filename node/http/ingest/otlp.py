@@ -18,7 +18,7 @@ from ..bodies import JSON
 from ..request import Request
 from .batches import Packer
 from .lines import load_clock
-from .log_requests import store_logs
+from .log_requests import count_refusal, store_logs
 from .otlp_lines import convert
 from .otlp_messages import protobuf_field
 from .spool import Bytes
@@ -87,6 +87,12 @@ def _success_response(request: Request, rejected: int, warning: str) -> web.Resp
     encoded = protobuf_field(1, protobuf_field(1, rejected) + protobuf_field(2, warning.encode()))
     fields = {"rejectedLogRecords": str(rejected), "errorMessage": warning}
     return _response(request, encoded, {"partialSuccess": fields})
+
+
+def refuse_export(request: Request, error: Exception, failure: web.Response) -> web.Response:
+    """Count a refused export, and return its response in OTLP's format."""
+    count_refusal(request, error, failure)
+    return to_otlp_status(request, failure)
 
 
 def to_otlp_status(request: Request, failure: web.Response) -> web.Response:

@@ -55,7 +55,7 @@ class _Envelope(msgspec.Struct, forbid_unknown_fields=True):
 
 async def append_plain(request: Request, query: AppendQuery, kind: str) -> web.StreamResponse:
     """Append a record for each line or element of a body whose media type is `kind`."""
-    stream = request.names["stream"]
+    stream = request.match_info["stream"]
     batches = (await pack(request, stream, partial(convert, kind, query))).batches
     if len(batches) == 1 and request.context.live_replica().status.is_leader:
         packed = msgspec.structs.replace(query, key_field=UNSET, time_field=UNSET)
