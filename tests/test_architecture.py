@@ -90,6 +90,7 @@ def test_each_where_do_i_change_row_names_one_file() -> None:
         assert len(FILE.findall(row)) == 1, row
 
 
+@pytest.mark.pages
 @pytest.mark.parametrize("page", REFERENCE, ids=lambda page: str(page.relative_to(ROOT)))
 def test_generated_reference_is_current(page: Path) -> None:
     """Each setting, metric, error and command is described only where it is defined."""

@@ -12,6 +12,8 @@ import pytest
 
 from support.suites import TESTS
 
+pytestmark = pytest.mark.slow
+
 ISOLATED = {"PYTHONPATH": str(TESTS), "PYTEST_ADDOPTS": "", "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
 CONFTEST = """
 from support.costs import Costs

@@ -11,6 +11,8 @@ import pytest
 
 from tools.editor_stubs import write_stubs
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[1]
 PROGRAM = """
 from typing import assert_type

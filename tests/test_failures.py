@@ -6,7 +6,11 @@ import os
 import subprocess
 import sys
 
+import pytest
+
 from support.suites import TESTS
+
+pytestmark = pytest.mark.slow
 
 ISOLATED = {"PYTHONPATH": str(TESTS), "PYTEST_ADDOPTS": "", "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
 FAILING = r"""

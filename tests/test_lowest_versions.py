@@ -23,6 +23,10 @@ from packaging.version import Version
 from support.package_indexes import pip_settings
 from support.ports import free_ports
 
+pytestmark = [pytest.mark.slow]
+if sys.version_info < (3, 12):  # only the oldest Python has wheels of every lower bound
+    pytestmark.append(pytest.mark.interpreter)
+
 ROOT = Path(__file__).parents[1]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 DEVELOPMENT_EXTRAS = {

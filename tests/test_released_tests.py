@@ -34,6 +34,8 @@ import pytest
 from support.extent import extent
 from support.tar import extract
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[1]
 BUILDS = ROOT / "tests/builds"
 ARCHIVE = BUILDS / "tests-0.10.0.tar.xz"

@@ -12,6 +12,8 @@ import pytest
 
 from support.suites import TESTS
 
+pytestmark = pytest.mark.slow
+
 PROPERTY = """
 import os
 from hypothesis import given, strategies as st

@@ -15,6 +15,8 @@ from markdown_it import MarkdownIt
 from tools import site
 from tools.reference.pages import PAGES
 
+pytestmark = pytest.mark.pages
+
 VERSION = re.compile(
     r"(?<!aiokafka )(?<![\d.])0\.\d+\.0\b|feature\s+level(?:\]\(\S+\))?\s+\d", re.IGNORECASE
 )

@@ -1,48 +1,60 @@
-"""The lists that divide the tests between `make test` and `make test-slow` are current."""
+"""Markers and folders divide the tests between the suites, and leave none out."""
 
 from __future__ import annotations
 
 import re
 from itertools import chain
+from pathlib import Path
+
+import pytest
 
 from support.suites import (
-    COSTLY,
-    INTERPRETER,
+    CORE_FOLDER,
+    MARKERS,
     PARTS,
-    QUICK,
-    QUICK_CORE,
-    SLOW,
+    SLOW_FOLDERS,
     TESTS,
+    collecting_suites,
     has_tests_in_suite,
-    is_in_suite,
+    suites_of,
 )
 
 
-def exists(entry: str) -> bool:
-    name, _, function = entry.partition("::")
-    path = TESTS / name
-    return path.exists() and (not function or f"def {function}(" in path.read_text())
-
-
 def test_listed_paths_exist() -> None:
-    """After a rename, a slow file would join `make test` unnoticed, or a quick one leave it."""
-    listed = chain(SLOW, QUICK, COSTLY, QUICK_CORE, INTERPRETER, *PARTS.values())
-    assert [entry for entry in listed if not exists(entry)] == []
+    """After a rename, a slow folder would join `make test` unnoticed."""
+    listed = chain(SLOW_FOLDERS, [CORE_FOLDER], *PARTS.values())
+    assert [name for name in listed if not (TESTS / name).exists()] == []
 
 
-def test_every_test_runs_in_one_suite_and_in_one_part_of_ci() -> None:
+@pytest.mark.parametrize("marker", [*MARKERS, "interpreter", "seeded"])
+def test_every_test_runs_in_one_suite_and_in_one_part_of_ci(marker: str) -> None:
+    """`conftest.py` checks that each of a test's suites also collects its file."""
     divisions = [
-        ("quick", "slow"),
-        ("quick", "pages", "slow-rest"),
-        ("quick-core", "quick-rest", "core", *PARTS),
+        {"quick", "slow"},
+        {"quick", "pages", "slow-rest"},
+        {"quick-core", "quick-rest", "pages", "core", *PARTS},
     ]
     for file in TESTS.rglob("test_*.py"):
-        functions = re.findall(r"def (test_\w+)", file.read_text())
         for division in divisions:
-            collecting = [suite for suite in division if has_tests_in_suite(file, suite)]
-            for function in functions:
-                running = [suite for suite in collecting if is_in_suite(file, suite, function)]
-                assert len(running) == 1, f"{file}::{function}"
+            assert len(suites_of(file, [marker]) & division) == 1, file
+
+
+@pytest.mark.parametrize(
+    ("source", "expected"),
+    [
+        ("", {"quick"}),
+        ("@MARK.slow", {"quick", "slow"}),
+        ("pytestmark = MARK.slow", {"slow"}),
+        ("pytestmark = [\n    MARK.interpreter,\n    MARK.slow,\n]", {"slow", "interpreter"}),
+        ("pytestmark = MARK.slow\n\n@MARK.quick", {"quick", "slow"}),
+    ],
+)
+def test_file_is_imported_only_by_its_suites(
+    source: str, expected: set[str], tmp_path: Path
+) -> None:
+    file = tmp_path / "test_marked.py"
+    file.write_text(source.replace("MARK", "pytest.mark"))
+    assert collecting_suites.__wrapped__(file) & {"quick", "slow", "interpreter"} == expected
 
 
 def test_no_quick_test_is_skipped_for_a_missing_package() -> None:

@@ -13,6 +13,8 @@ from support.surface.builds import facts_of
 from support.surface.released import breaks, corrected
 from tools.reference.modules import PUBLIC_MODULES
 
+pytestmark = pytest.mark.pages
+
 ROOT = Path(__file__).parents[1]
 CORRECTED = "tests/surface/corrected.txt"
 

@@ -26,6 +26,8 @@ from cute_logger.storage import Record as StoredLike
 from cute_logger.storage import build_batch, encode_records
 from cute_logger.storage.batches.codec import CODECS, compress
 
+pytestmark = pytest.mark.slow
+
 EVERYTHING = Cut(0, 2**63, None, 1 << 30)
 RECORDS = st.lists(
     st.builds(

@@ -16,6 +16,8 @@ from cute_logger.client import (
 )
 from support.scripted_node import Plays, ScriptedNode
 
+pytestmark = pytest.mark.interpreter
+
 
 @asynccontextmanager
 async def producing(url: str, **settings: Any) -> AsyncIterator[BatchingProducer]:

@@ -13,6 +13,8 @@ from cute_logger.testing import CuteCluster
 from support.scripted_node import Plays, ScriptedNode
 from support.waiting import DEADLINE_S
 
+pytestmark = [pytest.mark.slow, pytest.mark.interpreter]
+
 HOUR_S = 3600
 
 

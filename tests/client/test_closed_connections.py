@@ -17,7 +17,10 @@ from cute_logger.client.transport.framed import FramedConnection
 from cute_logger.client.transport.http import HttpConnection
 from cute_logger.common import frames
 
-pytestmark = pytest.mark.skipif(not hasattr(select, "POLLRDHUP"), reason="needs POLLRDHUP")
+pytestmark = [
+    pytest.mark.interpreter,
+    pytest.mark.skipif(not hasattr(select, "POLLRDHUP"), reason="needs POLLRDHUP"),
+]
 
 
 def close_unnoticed(peer: socket.socket, connection: FramedConnection | HttpConnection) -> None:

@@ -26,6 +26,8 @@ from cute_logger.client import (
 from cute_logger.client.producer import unchecked_failures
 from support.scripted_node import Plays, ScriptedNode
 
+pytestmark = [pytest.mark.slow, pytest.mark.interpreter]
+
 NOBODY = "http://127.0.0.1:9"
 MISSING = Plays.refuse(404, "unknown_stream")
 forks_with_threads = pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")

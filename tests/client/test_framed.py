@@ -22,7 +22,7 @@ from support.door import APPEND, DoorEnd, ScriptedDoor, problem, receipt
 from support.door import Frame as Came
 from support.ports import free_ports
 
-pytestmark = pytest.mark.usefixtures("frames_at_once")
+pytestmark = [pytest.mark.interpreter, pytest.mark.usefixtures("frames_at_once")]
 
 APPEND_TO_ORDERS = FramedAppend("orders")
 

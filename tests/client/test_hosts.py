@@ -21,6 +21,8 @@ from cute_logger.testing import CuteCluster
 from support.scripted_node import ScriptedNode
 from support.waiting import DEADLINE_S, until_blocking
 
+pytestmark = [pytest.mark.slow, pytest.mark.interpreter]
+
 PRELUDE = """
 import asyncio, ctypes, logging, multiprocessing, os, signal, sys, threading, time
 from cute_logger import AsyncClient, Client, ClientUnusable, CuteError, LogHandler

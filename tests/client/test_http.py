@@ -20,6 +20,8 @@ from cute_logger.client.transport.http import HttpPool, HttpResponse
 from cute_logger.client.transport.trust import load_ca_context
 from support.certificates import certified, files_of
 
+pytestmark = pytest.mark.interpreter
+
 HEAD = b"HTTP/1.1 200 OK\r\ncute-node: n1\r\n"
 Serve = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 

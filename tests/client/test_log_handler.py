@@ -203,6 +203,7 @@ if child:
 """
 
 
+@pytest.mark.slow
 def test_forking_script_with_a_root_handler_flushes_all_records(
     cute_cluster: CuteCluster,
 ) -> None:

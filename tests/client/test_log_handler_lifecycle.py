@@ -28,6 +28,8 @@ from cute_logger.testing import CuteCluster
 from support.extent import sampled
 from support.waiting import DEADLINE_S, until_blocking
 
+pytestmark = [pytest.mark.slow, pytest.mark.interpreter]
+
 Attach = Callable[..., tuple[logging.Logger, LogHandler]]
 
 

@@ -26,7 +26,11 @@ from support.extent import sampled
 from support.scripted_node import Plays, ScriptedNode
 from support.waiting import until_blocking
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs fork and /proc")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.interpreter,
+    pytest.mark.skipif(sys.platform != "linux", reason="needs fork and /proc"),
+]
 
 
 @pytest.fixture(scope="module")

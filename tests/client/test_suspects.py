@@ -22,6 +22,8 @@ from cute_logger.replication.state.commands import OfferJobs, WorkJobs
 from support.extent import extent
 from support.group_feed import GroupFeed
 
+pytestmark = pytest.mark.slow
+
 JOBS = 25
 TTL_MS = 30_000
 

@@ -14,6 +14,8 @@ from cute_logger.client import (
 )
 from support.scripted_node import Plays, ScriptedNode
 
+pytestmark = pytest.mark.interpreter
+
 
 def test_a_script_produces_and_reads(remote: ScriptedNode) -> None:
     with Client([remote.url]) as log:

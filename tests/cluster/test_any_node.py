@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
+
 from cute_logger.testing.cluster import ProcessCluster
 from support.processes import http
 
 
+@pytest.mark.quick_core
 async def test_write_to_each_node_read_from_each_node(shared_cluster: ProcessCluster) -> None:
     await shared_cluster.leader()
     status, _, _ = await http("PUT", f"{shared_cluster.url('n1')}/v1/streams/orders", json={})
@@ -48,6 +51,7 @@ async def test_follower_refuses_only_what_does_not_exist_on_the_leader(
             assert problem["high_watermark"] == 1
 
 
+@pytest.mark.quick
 async def test_a_follower_redirects_when_asked(shared_cluster: ProcessCluster) -> None:
     leader = await shared_cluster.leader()
     follower = next(name for name in shared_cluster.http if name != leader)

@@ -10,6 +10,8 @@ import shutil
 import signal
 from collections.abc import AsyncIterator
 
+import pytest
+
 from cute_logger.client import AsyncClient
 from cute_logger.testing.cluster import ProcessCluster
 from support.command import cute, start_cute
@@ -49,6 +51,7 @@ async def served_alike(cluster: ProcessCluster) -> list[bytes | None]:
                 return served[0]
 
 
+@pytest.mark.quick_core
 async def test_killing_the_leader_under_load(cluster: ProcessCluster) -> None:
     await cluster.leader()
     async with load_on(cluster) as history:

@@ -10,6 +10,7 @@ from typing import Any
 
 import aiokafka
 import confluent_kafka
+import pytest
 
 from cute_logger.testing import CuteCluster
 from support.waiting import DEADLINE_S
@@ -38,6 +39,7 @@ def copies(cluster: CuteCluster) -> list[bytes | None]:
     return [each.value for each in cluster.client().read("copies", consistency="linearizable")]
 
 
+@pytest.mark.quick
 def test_confluent_kafka_survives_failover(cute_cluster: CuteCluster) -> None:
     at, assigned = {"bootstrap.servers": nodes_of(cute_cluster), "log_level": 0}, []
     consumer = confluent_kafka.Consumer(

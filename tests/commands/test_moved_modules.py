@@ -13,6 +13,8 @@ from cute_logger import commands
 from cute_logger.commands import ship
 from cute_logger.common.compat import paths
 
+pytestmark = pytest.mark.slow
+
 BENCH = ("case", "histogram", "loads", "results", "runner", "target", "worker")
 MOVED = {
     "certs.authority": "certs.authority",

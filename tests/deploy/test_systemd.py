@@ -11,6 +11,9 @@ import pytest
 from support.machines import ROOT, Machine
 from support.waiting import until
 
+# These tests boot this machine's own system, so they run only on its version of Python.
+pytestmark = pytest.mark.interpreter
+
 UNITS = sorted((ROOT / "deploy/systemd").iterdir())
 SETTINGS = """
 id = "n1"

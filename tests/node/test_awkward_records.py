@@ -40,6 +40,8 @@ from support.kafka import kafka, of, one
 
 from .conftest import Node
 
+pytestmark = pytest.mark.slow
+
 JOBS = "/v1/groups/g/streams/{}/jobs"
 NESTED_LIST = [("tags", "x"), ("tags", "x"), (HEADER_LIST, '[["tags",null],["tags","x"]]')]
 """Header pairs whose lossy mapping looks like a stored header list."""

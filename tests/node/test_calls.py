@@ -23,6 +23,8 @@ from cute_logger.replication.model.types import Append
 from cute_logger.replication.runtime import clock
 from cute_logger.storage.batches.record import Record, encode_records
 
+pytestmark = [pytest.mark.slow, pytest.mark.interpreter]
+
 ALONE_MAX = 230
 TOGETHER_MAX = 40
 """Call limit on a single node, including its engine's iterations but not calls within asyncio."""

@@ -44,7 +44,7 @@ from .conftest import Node, node_config, serving
 from .kafka.test_any_request import some
 from .kafka.test_connection import fetched
 
-pytestmark = pytest.mark.seeded
+pytestmark = [pytest.mark.slow, pytest.mark.interpreter, pytest.mark.seeded]
 
 ROUNDS = extent(25, 200)
 CLIENTS = 8

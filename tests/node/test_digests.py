@@ -30,6 +30,8 @@ from support.command import cute_here
 from .kafka.test_appends_as_records import NONSENSE, append
 from .test_header_list import FROM_KAFKA, PAIRS
 
+pytestmark = pytest.mark.slow
+
 PAGE = (Path(__file__).parents[2] / "docs/reference/digests.md").read_text()
 NOW = 1_767_225_600_000
 RECORDS = [Record(b"v%d" % n, b"k", {"a": "1", "b": "2"}, NOW - 5) for n in range(1000)]

@@ -12,6 +12,8 @@ from cute_logger.node import event_loop
 from cute_logger.node.event_loop import StallStats, new_event_loop, stall_stats
 from cute_logger.node.http.handlers.metrics import _event_loop_metrics
 
+pytestmark = pytest.mark.interpreter
+
 
 class Clocks:
     cpu_s = elapsed_s = 0.0

@@ -21,6 +21,8 @@ from support.certificates import HOST, settings_of
 from support.command import cute_here
 from support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 DAY_S = 86_400
 ROOT = "r" * 40
 

@@ -22,6 +22,8 @@ from support.waiting import until
 
 from .conftest import Node, leading, node_config, serving
 
+pytestmark = pytest.mark.slow
+
 
 class NameServer:
     """A stand-in for the system's resolver, with one answer for all names."""

@@ -17,6 +17,8 @@ from .conftest import DEADLINE_S
 from .kafka.test_follower_reads import cut_off
 from .test_unfit_nodes import LINES, RECORDS
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(autouse=True)
 def short_lag(monkeypatch) -> None:

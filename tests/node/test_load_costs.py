@@ -15,6 +15,8 @@ from cute_logger.common.contains import contains_filter
 from cute_logger.replication.runtime import mapped_reads
 from cute_logger.replication.streams.search import record_loader, scan
 
+pytestmark = pytest.mark.slow
+
 EVENTS = 20
 CONDITION_CALLS_MAX = 110
 """Maximum number of Python calls for the leader to check a condition on a new tag."""

@@ -23,6 +23,8 @@ from support.applied import lower
 from support.command import cute
 from support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 async def log(node):

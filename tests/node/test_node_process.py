@@ -18,6 +18,8 @@ from cute_logger import AsyncClient
 from support.command import cute
 from support.ports import free_ports
 
+pytestmark = [pytest.mark.slow, pytest.mark.interpreter]
+
 DEADLINE_S = 60.0
 COMMAND = "from cute_logger.commands.cli.node_command import node; node()"
 

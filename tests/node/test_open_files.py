@@ -16,6 +16,8 @@ from support.ports import free_ports
 
 from .test_node_process import DEADLINE_S, ended, process
 
+pytestmark = pytest.mark.slow
+
 LIMIT = 256
 STREAMS = [f"s{number}" for number in range(LIMIT + 20)]
 INDEXED = STREAMS[1 : LIMIT // 3 + 10]

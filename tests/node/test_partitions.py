@@ -16,6 +16,8 @@ from cute_logger.node.stream_settings import complete_stream_config
 from cute_logger.replication.levels import NEWEST_LEVEL
 from support.command import cute, cute_here, start_cute
 
+pytestmark = pytest.mark.slow
+
 NAMES = ["clicks", "clicks@1", "clicks@2"]
 
 

@@ -16,6 +16,8 @@ from cute_logger.node.setting_values import parse_path
 from cute_logger.replication.levels import NEWEST_LEVEL
 from support.command import cute_here
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 async def log(node, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[AsyncClient]:

@@ -17,6 +17,8 @@ from cute_logger.client import (
     UnknownStream,
 )
 
+pytestmark = pytest.mark.slow
+
 STREAM = "/v1/streams/orders"
 RECORDS = f"{STREAM}/records"
 POSITION = "/v1/groups/billing/streams/orders/offset"

@@ -31,6 +31,8 @@ from support.waiting import DEADLINE_S, until
 
 from .conftest import node_config
 
+pytestmark = pytest.mark.interpreter
+
 Start = Callable[..., Awaitable[Any]]
 
 
@@ -347,6 +349,7 @@ async def test_stalled_handshakes_are_evicted(start_node, folder, monkeypatch) -
         writer.transport.abort()
 
 
+@pytest.mark.slow
 async def test_burst_of_handshakes_uses_the_free_connection_slots(
     node, folder, monkeypatch
 ) -> None:

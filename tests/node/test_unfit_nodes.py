@@ -35,6 +35,8 @@ from support.waiting import until
 from .conftest import DEADLINE_S, Node
 from .kafka.test_follower_reads import cut_off
 
+pytestmark = pytest.mark.slow
+
 RECORDS = "/v1/streams/s/records"
 LINES = {"Accept": "application/x-ndjson"}
 

@@ -21,6 +21,8 @@ from support.doctor import ignoring_latency
 from support.replicas import Cluster, MakeCluster
 from support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 def doctor(node: Replica) -> tuple[str, list[str]]:
     """Return the verdict, and the reasons of the findings and notes."""

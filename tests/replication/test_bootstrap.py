@@ -13,6 +13,8 @@ from cute_logger.storage.inspection.stopped_folder import StoppedFolder
 from support.replicas import FAST, Cluster, MakeCluster
 from support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 async def restart_without_disks(
     cluster: Cluster, *lost: str, starting: tuple[str, ...] = ()

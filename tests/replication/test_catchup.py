@@ -18,6 +18,8 @@ from cute_logger.replication.streams.snapshots import catchup, source
 from support.replicas import FAST, Cluster, MakeCluster, kafka_append_of
 from support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 SHORT_LOG = Limits(
     wal_segment_bytes=32 << 10,
     wal_cache_bytes=8 << 10,

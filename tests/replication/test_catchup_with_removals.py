@@ -20,6 +20,8 @@ from support.waiting import until
 
 from .test_catchup import SHORT_LOG, all_equal, fill, log_is_given_up, stop
 
+pytestmark = pytest.mark.slow
+
 
 @dataclass
 class Fetch:

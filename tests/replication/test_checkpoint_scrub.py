@@ -15,6 +15,8 @@ from cute_logger.storage.folder import checkpoint
 from support.replicas import MakeCluster
 from support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 SECTIONS = [b"one" * 100, b"two" * 200, b"three"]
 
 

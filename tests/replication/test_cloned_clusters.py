@@ -11,6 +11,8 @@ from support.ports import free_ports
 from support.replicas import FAST, Cluster, MakeCluster
 from support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 def copy_of(cluster: Cluster, folder: Path) -> Cluster:
     """Return a cluster with a copy of the current folders, at other addresses."""

@@ -44,6 +44,8 @@ from support.applied import Applied
 from support.replicas import Cluster, MakeCluster, append_of, kafka_append_of
 from support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 FAST = Limits(
     retention_period_s=0.05,
     checkpoint_after_trim_s=0.05,
@@ -291,6 +293,7 @@ async def until_compacted(cluster: Cluster, tmp_path: Path) -> None:
     await until(done, "the same few files on all nodes")
 
 
+@pytest.mark.quick
 async def test_all_replicas_compact_identically_and_survive_a_restart(
     make_cluster: MakeCluster, tmp_path: Path
 ) -> None:

@@ -13,6 +13,8 @@ from cute_logger.storage.errors import Damaged
 from support.replicas import Cluster, MakeCluster
 from support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 VALUES = [b"%06d" % number * 40 for number in range(200)]
 LIMITS = Limits(wal_segment_bytes=32 << 10, checkpoint_s=3600.0, wal_retain_bytes=0)
 

@@ -24,6 +24,8 @@ from cute_logger.storage.wal import segment
 from support.replicas import Cluster, MakeCluster
 from support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 VALUES = [b"%d" % number * 1_000 for number in range(10)]
 SMALL_SEGMENTS = Limits(wal_segment_bytes=4_096, checkpoint_s=3_600)
 Loss = Callable[[list[Path]], None]

@@ -17,6 +17,8 @@ from support.ports import free_ports
 from support.replicas import Cluster, MakeCluster
 from support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(autouse=True)
 def admit_strangers_soon(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -10,6 +10,8 @@ from cute_logger.replication.errors import ConditionFailed, NoLeader, RecordTooL
 from cute_logger.replication.model.types import NoRecord, Receipt
 from support.replicas import MakeCluster, append_of
 
+pytestmark = pytest.mark.slow
+
 
 async def test_responses_without_a_log_entry_need_a_majority(
     make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch

@@ -25,6 +25,8 @@ from cute_logger.storage.folder import checkpoint
 from support.replicas import Cluster, MakeCluster, append_of, kafka_append_of
 from support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 RESERVE = 1 << 20
 ROOMY = 1 << 40
 

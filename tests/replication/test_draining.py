@@ -11,6 +11,8 @@ from cute_logger.replication.runtime import clock
 from support.replicas import DEADLINE_S, FAST, MakeCluster
 from support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 async def test_drained_leader_steps_down_and_is_not_reelected(
     make_cluster: MakeCluster,

@@ -60,6 +60,8 @@ from support.extent import beyond_sample
 
 from .test_replay_markers import History, checkpoint_of
 
+pytestmark = pytest.mark.slow
+
 HOUR_MS = 3_600_000
 APPLY = Path(__file__).parents[1] / "builds" / "apply.py"
 STREAMS, GROUPS, KEYS = ("s", "t", "u"), ("g", "h"), ("a", "b", "c", "d", "e")

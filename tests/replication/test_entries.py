@@ -23,6 +23,8 @@ from cute_logger.replication.state.sections import Snapshot, restore
 from cute_logger.storage.log.log import LogState
 from support.applied import Applied
 
+pytestmark = pytest.mark.quick_core
+
 
 def pack(value: Any) -> bytes:
     return msgspec.msgpack.encode(value)

@@ -26,6 +26,8 @@ from cute_logger.replication.state.commands import (
 from cute_logger.replication.state.groups import describe
 from support.applied import Applied
 
+pytestmark = pytest.mark.quick_core
+
 FIRST = 1_000
 NOW = 1_735_689_600_000 + FIRST * 1000
 """A time at which streams get the epoch `FIRST`."""

@@ -20,6 +20,8 @@ from cute_logger.replication.streams.snapshots.source_choice import (
 from support.replicas import Cluster, MakeCluster, append_of
 from support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 MIB = 1 << 20
 
 

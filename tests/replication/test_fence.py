@@ -35,6 +35,8 @@ from support.ports import free_ports
 from support.replicas import Cluster, MakeCluster, append_of
 from support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 TAKEN_OVER = Succession("old", "new", "n4", "disk of n4", 10, 1)
 
 

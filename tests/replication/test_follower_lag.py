@@ -16,6 +16,8 @@ from cute_logger.replication.runtime import clock
 from support.replicas import Cluster, MakeCluster
 from support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 SMALL_LOG = Limits(wal_segment_bytes=1 << 16, wal_retain_bytes=1 << 16, checkpoint_bytes=1 << 16)
 
 

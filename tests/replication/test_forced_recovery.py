@@ -19,6 +19,8 @@ from cute_logger.storage.inspection.stopped_folder import StoppedFolder
 from support.replicas import FAST, Cluster, MakeCluster, kafka_append_of
 from support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 def look_at(cluster: Cluster, name: str) -> Survey:
     with StoppedFolder.open(str(cluster.folder_of(name))) as folder:

@@ -24,6 +24,8 @@ from cute_logger.storage.folder.data_folder import BALLAST_NAME
 from support.replicas import PATIENT, Cluster, append_of
 from support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 MiB = 1 << 20
 LIMITS = Limits(
     disk_reserve_bytes=64 * MiB,

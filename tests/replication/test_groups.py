@@ -23,6 +23,8 @@ from cute_logger.replication.state.commands import (
 from support.applied import lower
 from support.group_feed import GroupFeed, saved
 
+pytestmark = pytest.mark.quick_core
+
 
 @pytest.fixture
 def feed() -> GroupFeed:

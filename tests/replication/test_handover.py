@@ -22,6 +22,8 @@ from cute_logger.replication.model.metrics import Counters
 from cute_logger.replication.raft.messages import Reach
 from cute_logger.replication.runtime import clock
 
+pytestmark = pytest.mark.slow
+
 STEP_S = 0.05
 FAST_S = 0.001
 

@@ -15,6 +15,8 @@ from cute_logger.replication.state.idempotency_keys import AppendRecord, KeyTabl
 from support.group_feed import GroupFeed, log_states_of, saved
 from support.seeds import seeds
 
+pytestmark = pytest.mark.slow
+
 NOW = 1_800_000_000_000
 
 

@@ -20,6 +20,8 @@ from support.certificates import HOST, certified, files_of, sign
 from support.ports import free_ports
 from support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 class Inbox:
     def __init__(self) -> None:

@@ -28,6 +28,8 @@ from cute_logger.storage.indexes.value_tree import BadIndex, ValueIndex
 from support.builds import LEVEL_6, command_of
 from support.indexed import Indexed
 
+pytestmark = pytest.mark.slow
+
 MIB = 1 << 20
 DAY_MS = 24 * 3600 * 1000
 SECRET = "gone@example.org"

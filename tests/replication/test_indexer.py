@@ -27,6 +27,8 @@ from cute_logger.storage.indexes.value_tree import NoRoom, ValueIndex
 from cute_logger.storage.indexes.values import encode, text_value
 from support.indexed import Indexed, NoDamages
 
+pytestmark = pytest.mark.slow
+
 ONE = SearchRequest(eq=b"k1")
 
 

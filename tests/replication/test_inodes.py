@@ -31,6 +31,8 @@ from support.waiting import until
 
 from .test_full_disks import run
 
+pytestmark = pytest.mark.slow
+
 LIMITS = Limits(disk_reserve_bytes=1 << 20, checkpoint_after_trim_s=0.05)
 BODY = encode_records([Record(bytes(9000))])
 Start = Callable[..., Awaitable[Cluster]]

@@ -36,6 +36,8 @@ from support.applied import lag_max, lower
 from support.extent import extent
 from support.group_feed import GroupFeed, saved
 
+pytestmark = pytest.mark.slow
+
 RECORDS = 10
 
 

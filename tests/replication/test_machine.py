@@ -46,6 +46,8 @@ from support.applied import Applied
 from support.mutations import admission  # noqa: F401
 from support.mutations.registry import MUTATIONS
 
+pytestmark = pytest.mark.quick_core
+
 HOUR_MS = 3_600_000
 
 

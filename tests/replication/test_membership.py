@@ -25,6 +25,8 @@ from support.ports import free_ports
 from support.replicas import FAST, PATIENT, Cluster, MakeCluster
 from support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 async def add(cluster: Cluster, name: str, role: str = "voter", timeout_s: float = 10) -> None:
     """Add a member, retrying if the leader changes; a retry waits for the change already begun."""

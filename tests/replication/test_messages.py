@@ -20,6 +20,8 @@ from cute_logger.replication.raft.messages import (
 )
 from cute_logger.storage.wal.wal import Entry
 
+pytestmark = pytest.mark.quick_core
+
 
 def decoded(body: bytes) -> Message:
     return decode_message(memoryview(body), xxhash.xxh3_64_intdigest(body))

@@ -32,6 +32,8 @@ from cute_logger.replication.state.kafka.open_transactions import REFUSED_MAX
 from support.applied import lower
 from support.group_feed import GroupFeed, saved
 
+pytestmark = pytest.mark.quick_core
+
 TIMEOUT_MS = 5_000
 LARGE = [bytes(50)] * 40
 

@@ -17,6 +17,8 @@ from support.group_feed import GroupFeed, saved
 
 from .test_open_transactions import TIMEOUT_MS, Till
 
+pytestmark = pytest.mark.quick_core
+
 MOST = 4
 
 

@@ -27,6 +27,8 @@ from support.extent import extent
 from support.indexed import Indexed
 from support.seeds import seeds
 
+pytestmark = pytest.mark.slow
+
 LONG = "x" * 500
 TAGS = ("a", "b", "c", 'd"ä', LONG + "1", LONG + "2")
 INDEXES = {"type": "header:type", "tag": "header:tags[]", "word": "value:/words/*"}

@@ -29,6 +29,8 @@ from support.certificates import certified
 from support.replicas import FAST, Cluster, MakeCluster
 from support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 FUTURE = 10**9
 """A term and index that no node has reached."""
 QUESTIONS = (

@@ -24,6 +24,8 @@ from cute_logger.storage.segments.names import SegmentName
 from support.replicas import Cluster, MakeCluster, append_of, kafka_append_of
 from support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 ON_READ = Limits(cache_bytes=1 << 10, scrub_bytes_per_s=0)
 """Limits with which reads go to the disk, and background scrubbing is off."""
 SCRUBBED = dataclasses.replace(ON_READ, scrub_bytes_per_s=64 << 20, scrub_pause_s=0.05)

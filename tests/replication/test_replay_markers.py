@@ -52,6 +52,8 @@ from support.extent import extent
 from support.replicas import MakeCluster
 from support.waiting import DEADLINE_S, until
 
+pytestmark = pytest.mark.slow
+
 DAY_MS = 86_400_000
 STREAMS = ("s", "t")
 MEMBERS = ("m" * 100, "n" * 100)

@@ -33,6 +33,8 @@ from cute_logger.replication.streams.disk import checkpoints
 from support.replicas import FAST, Cluster, MakeCluster, append_of
 from support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 SMALL = Limits(
     wal_segment_bytes=32 << 10,
     wal_cache_bytes=8 << 10,
@@ -41,6 +43,7 @@ SMALL = Limits(
 )
 
 
+@pytest.mark.quick
 async def test_an_append_is_on_every_node_at_its_offset(make_cluster: MakeCluster) -> None:
     cluster = await make_cluster()
     await cluster.append(b"a", b"b")
@@ -68,6 +71,7 @@ async def test_a_single_node_is_a_cluster(make_cluster: MakeCluster) -> None:
     assert await cluster.values("n1") == [b"a"]
 
 
+@pytest.mark.quick
 async def test_new_leader_continues_where_the_old_one_stopped(make_cluster: MakeCluster) -> None:
     cluster = await make_cluster()
     old = await cluster.leader()
@@ -107,6 +111,7 @@ async def test_data_survives_a_full_cluster_restart(make_cluster: MakeCluster) -
         assert await cluster.values(name) == [*values, b"last"]
 
 
+@pytest.mark.quick
 async def test_a_node_that_was_away_catches_up_from_disk(make_cluster: MakeCluster) -> None:
     cluster = await make_cluster(limits=SMALL)
     leader = await cluster.leader()
@@ -136,6 +141,7 @@ async def test_concurrent_appends_are_atomic_and_in_one_order(make_cluster: Make
         assert tuple(values[receipt.first_offset : receipt.last_offset + 1]) == pair
 
 
+@pytest.mark.quick
 async def test_without_a_majority_nothing_is_acknowledged(make_cluster: MakeCluster) -> None:
     cluster = await make_cluster(timing=FAST)
     await cluster.append(b"a")

@@ -19,6 +19,8 @@ from cute_logger.replication.state.stream import Stream
 from support.replicas import Cluster, MakeCluster
 from support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 FAST = Limits(retention_period_s=0.05, checkpoint_after_trim_s=0.05, cache_bytes=2000)
 VALUE = bytes(1000)
 
@@ -119,6 +121,7 @@ async def until_freed(cluster: Cluster, tmp_path: Path, segments: int) -> None:
     await until(freed, "the same few files on all nodes")
 
 
+@pytest.mark.quick
 async def test_retention_by_count_trims_all_replicas_alike_and_frees_their_disks(
     make_cluster: MakeCluster, tmp_path: Path
 ) -> None:

@@ -11,6 +11,8 @@ from cute_logger.replication.raft.fatal import CommitConflict
 from support.replicas import MakeCluster
 from support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("was_stopped", [True, False], ids=["stopped", "cut off"])
 async def test_node_with_the_only_copy_exits_and_keeps_it(

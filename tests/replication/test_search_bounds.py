@@ -25,6 +25,8 @@ from cute_logger.storage.indexes import values
 from support.indexed import Indexed, drive
 from support.kafka_batches import PACKED, forged, kafka_batch
 
+pytestmark = pytest.mark.slow
+
 MIB = 1 << 20
 
 

@@ -17,6 +17,8 @@ from cute_logger.storage.batches.record import Record
 from support.indexed import Indexed
 from support.kafka_batches import PACKED, forged, kafka_batch
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def node(tmp_path: Path) -> Iterator[Indexed]:

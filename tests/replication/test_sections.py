@@ -22,6 +22,8 @@ from cute_logger.replication.state.sections import (
 from cute_logger.storage.log.log import LogState
 from support.applied import Applied
 
+pytestmark = pytest.mark.quick_core
+
 META = [1, 9, 2, 1_000, "c", 3, 5, None, 0]
 SEGMENTS = [[0, 5, 500, 1, 2], [5, 9, 400, 3, 4]]
 LOG = [3, 9, [[0, 500], [5, 400]]]

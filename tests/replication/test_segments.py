@@ -21,6 +21,8 @@ from cute_logger.replication.state.stream import Stream
 from cute_logger.storage.log.log import LogState
 from support.applied import Applied
 
+pytestmark = pytest.mark.quick_core
+
 VALUE = bytes(100)
 HOUR_MS = 3_600_000
 

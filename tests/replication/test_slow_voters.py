@@ -14,6 +14,8 @@ from cute_logger.storage.wal.flush import WalWriter
 from support.replicas import DEADLINE_S, FAST, MakeCluster
 from support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 def slow_down(node, seconds: float, patch: pytest.MonkeyPatch) -> None:
     write, thread = WalWriter.write, node._runtime._threads[WorkerThread.WAL]._thread

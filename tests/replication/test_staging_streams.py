@@ -39,6 +39,8 @@ from support.guards import ManualJobs, watch_of
 
 from .test_open_transactions import LARGE, TIMEOUT_MS, Till
 
+pytestmark = pytest.mark.quick_core
+
 COUNT = len(LARGE)
 
 

@@ -13,6 +13,8 @@ import pytest
 from cute_logger.common.tls.protocol import RECORD_BYTES, TlsProtocol, connect
 from support.certificates import certified, files_of
 
+pytestmark = pytest.mark.interpreter
+
 Contexts: TypeAlias = tuple[ssl.SSLContext, ssl.SSLContext]
 
 

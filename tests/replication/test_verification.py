@@ -20,6 +20,8 @@ from cute_logger.storage.inspection.wal_scan import LocatedFrame, WalScan
 from cute_logger.storage.wal.frame import FRAME_HEADER_SIZE
 from support.data_folders import contents, copied, facts_of, flip
 
+pytestmark = pytest.mark.slow
+
 STEP = 211
 SEALED = "streams/0000000002/00000000000000000112"
 ACTIVE = "streams/0000000002/00000000000000000222"

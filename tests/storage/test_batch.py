@@ -21,6 +21,8 @@ from cute_logger.storage.batches.record import (
 )
 from cute_logger.storage.errors import CorruptBatch, IncompleteBatch
 
+pytestmark = pytest.mark.quick_core
+
 BODY = encode_records([Record(b"v", b"k")])
 CHAIN = bytes(range(16))
 BYTES = bytes.fromhex(

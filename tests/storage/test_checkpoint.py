@@ -11,6 +11,8 @@ from cute_logger.storage.folder import checkpoint
 
 from .memory_files import MemoryFiles, PowerLost, keep_all, keep_nothing
 
+pytestmark = pytest.mark.quick_core
+
 OLD = [b"old", b"", bytes(1000)]
 NEW = [b"new state", bytes(range(256)) * 20]
 

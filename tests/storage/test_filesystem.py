@@ -12,6 +12,8 @@ from cute_logger.storage import filesystem
 from cute_logger.storage.errors import FolderLocked
 from cute_logger.storage.filesystem import OS_FILES
 
+pytestmark = pytest.mark.quick_core
+
 
 def test_a_file_reads_back_what_was_written_where_it_was_written(tmp_path: Path) -> None:
     file = OS_FILES.open(f"{tmp_path}/a", create=True)

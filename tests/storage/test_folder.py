@@ -12,6 +12,8 @@ from cute_logger.storage.folder.node_mark import NodeMark, decode_mark, encode_m
 
 from .memory_files import MemoryFiles, PowerLost, keep_all, keep_nothing
 
+pytestmark = pytest.mark.quick_core
+
 HOLD = """
 import sys
 from cute_logger.storage.folder.data_folder import DataFolder

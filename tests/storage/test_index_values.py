@@ -35,6 +35,8 @@ from cute_logger.storage.indexes.values import (
 from support import awkward
 from support.extent import extent
 
+pytestmark = [pytest.mark.slow, pytest.mark.interpreter]
+
 
 def record(value: bytes | None, key: bytes | None = None, **headers: str) -> StoredRecord:
     return StoredRecord(0, 0, key, value, headers)

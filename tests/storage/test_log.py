@@ -31,6 +31,8 @@ from cute_logger.storage.log.idle_segments import IdleSegments
 from cute_logger.storage.segments.store import SYNC_BYTES
 from support.extent import extent
 
+pytestmark = pytest.mark.quick_core
+
 SMALL = LogConfig(segment_bytes_max=1000, index_interval_bytes=200)
 ALL = 10**9
 
@@ -472,6 +474,7 @@ def test_a_failed_sync_poisons_the_log(tmp_path: Path) -> None:
             log.sync()
 
 
+@pytest.mark.slow
 def test_opening_a_log_of_many_segments_reads_only_its_end(tmp_path: Path) -> None:
     with Log.open(str(tmp_path), SMALL) as log:
         log.append(batches(0, 3000))
@@ -498,6 +501,7 @@ def test_a_read_takes_little_more_from_the_disk_than_it_returns(tmp_path: Path) 
         assert disk.bytes_read <= 10**6 + 3 * 4096
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("body_size", [104, 5000])
 def test_read_result_takes_little_more_memory_than_its_bytes(
     tmp_path: Path, body_size: int

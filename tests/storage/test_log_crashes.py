@@ -35,6 +35,8 @@ from cute_logger.storage import (
 from cute_logger.storage.filesystem import Buffer, File, OsFileSystem
 from cute_logger.storage.log.verify import VerifyCursor, verify
 
+pytestmark = pytest.mark.quick_core
+
 CONFIG = LogConfig(segment_bytes_max=900, index_interval_bytes=150)
 ALL = 10**9
 FAR = 10**12

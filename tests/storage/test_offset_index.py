@@ -15,6 +15,8 @@ from cute_logger.storage.segments.offset_index import (
     OffsetIndex,
 )
 
+pytestmark = pytest.mark.quick_core
+
 STORE_SIZE = 10**9
 INTERVAL = 100
 

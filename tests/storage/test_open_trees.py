@@ -14,6 +14,8 @@ from cute_logger.storage.indexes.open_trees import OpenTrees
 from cute_logger.storage.indexes.tree_entries import entry
 from cute_logger.storage.indexes.value_tree import BadIndex, ValueIndex
 
+pytestmark = pytest.mark.slow
+
 VALUE = b"\5v\0\0"
 
 

@@ -12,6 +12,8 @@ import pytest
 from cute_logger.storage import OS_FILES, FolderLocked
 from cute_logger.storage.inspection.read_only import READ_ONLY_FILES
 
+pytestmark = pytest.mark.quick_core
+
 FORBIDDEN: dict[str, Callable[[str], object]] = {
     "create": lambda path: READ_ONLY_FILES.open(path + "/new", create=True),
     "write": lambda path: READ_ONLY_FILES.open(path + "/file").write_at(0, [b"x"]),

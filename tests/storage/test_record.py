@@ -14,6 +14,8 @@ from cute_logger.storage.batches.record import (
 )
 from cute_logger.storage.errors import CorruptBatch
 
+pytestmark = pytest.mark.quick_core
+
 ALL_FIELDS = Record(value=b"v", key=b"k", headers={"h": "é"}, timestamp=1000)
 ALL_FIELDS_BODY = bytes.fromhex("91 94 c4016b c40176 81a168a2c3a9 cd03e8")
 

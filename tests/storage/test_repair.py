@@ -26,6 +26,8 @@ from cute_logger.storage.filesystem import Buffer, File, OsFileSystem
 from cute_logger.storage.log.verify import VerifyCursor, verify
 from support.seeds import seeds
 
+pytestmark = pytest.mark.slow
+
 CONFIG = LogConfig(segment_bytes_max=10_000, index_interval_bytes=1000)
 COUNT = 220
 ALL = 10**9

@@ -17,6 +17,8 @@ from cute_logger.storage.filesystem import OS_FILES
 from cute_logger.storage.segments.names import SegmentName
 from cute_logger.storage.segments.segment import Segment
 
+pytestmark = pytest.mark.quick_core
+
 BASE = 1000
 INTERVAL = 400
 COUNT = 200

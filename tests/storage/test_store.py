@@ -11,6 +11,8 @@ from cute_logger.storage.errors import CorruptBatch, IncompleteBatch
 from cute_logger.storage.filesystem import OS_FILES
 from cute_logger.storage.segments.store import Store
 
+pytestmark = pytest.mark.quick_core
+
 
 def batches(*body_sizes: int) -> list[Batch]:
     return [

@@ -15,6 +15,8 @@ from cute_logger.storage.indexes.tree_entries import TreeResult, entry
 from cute_logger.storage.indexes.value_tree import BadIndex, Origin, ValueIndex
 from support.growing_index import check
 
+pytestmark = pytest.mark.quick_core
+
 ALL = range(10**9)
 
 

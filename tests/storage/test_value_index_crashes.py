@@ -21,6 +21,8 @@ from cute_logger.storage.indexes.value_tree import ValueIndex
 from support import growing_index, tracing
 from support.growing_index import BACKFILLED, LIVE, check, grow, open_index
 
+pytestmark = pytest.mark.slow
+
 ENDS = (*BACKFILLED, *LIVE)
 CALLS = "lseek,pwrite64,writev,fdatasync,unlink"
 

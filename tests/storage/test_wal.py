@@ -15,6 +15,8 @@ from cute_logger.storage.wal.wal import Entry, Wal
 from .memory_files import MemoryFiles
 from .wals import append, flush
 
+pytestmark = pytest.mark.quick_core
+
 
 @pytest.fixture
 def folder(tmp_path: Path) -> str:

@@ -12,6 +12,8 @@ from cute_logger.storage.wal.wal import Entry, Wal
 
 from .wals import flush
 
+pytestmark = pytest.mark.slow
+
 CACHE_NOTHING = 1
 
 

@@ -20,6 +20,8 @@ from cute_logger.storage.wal.frame import (
     read_seed,
 )
 
+pytestmark = pytest.mark.quick_core
+
 SEED = 0x11223344
 
 ENTRY_FRAME = bytes.fromhex(

@@ -15,6 +15,8 @@ from cute_logger.storage.wal.frame import FrameKind
 
 from .wals import flush
 
+pytestmark = pytest.mark.quick_core
+
 
 def written(folder: Path) -> None:
     """Write a log with every kind of content: entries, votes, truncations,

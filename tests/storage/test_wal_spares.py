@@ -20,6 +20,8 @@ from . import wals
 from .memory_files import MemoryFile, MemoryFiles, PowerLost, keep_all, keep_nothing
 from .wals import flush
 
+pytestmark = pytest.mark.quick_core
+
 FOLDER = "data/wal"
 append = partial(wals.append, size=100)
 

@@ -21,6 +21,8 @@ from cute_logger.testing import CuteCluster
 from support.ports import is_free
 from support.waiting import DEADLINE_S, until_blocking
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[CuteCluster]:

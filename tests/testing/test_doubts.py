@@ -18,7 +18,7 @@ from cute_logger.testing import CuteCluster, background_work
 from cute_logger.testing.request_fault import COMMIT, RequestFault
 from support.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.cute_unchecked
+pytestmark = [pytest.mark.slow, pytest.mark.cute_unchecked]
 
 
 @pytest.fixture

@@ -20,6 +20,8 @@ from cute_logger.testing.drill.page import render_page
 from cute_logger.testing.drill.workload import parse_workload
 from support.command import cute, start_cute
 
+pytestmark = pytest.mark.slow
+
 WORKLOADS = """
 import json, os, sys
 from cute_logger import Client, TxAppend

@@ -14,6 +14,8 @@ from cute_logger.testing import CuteCluster
 from cute_logger.testing.cluster import _write_certificates
 from support.scenarios import DOCS, blocks
 
+pytestmark = pytest.mark.slow
+
 PAGE = (DOCS / "failover-tests.md").read_text()
 FLASK = """
 from flask import Flask, request

@@ -24,6 +24,8 @@ from cute_logger.testing import CuteCluster, Program
 from support.extent import sampled
 from support.waiting import DEADLINE_S, until_blocking
 
+pytestmark = pytest.mark.slow
+
 TIMEOUT_S = 1.0
 LOSSES = pytest.mark.parametrize(("fault", "copies"), [("lose_responses", 1), ("lose_appends", 0)])
 

@@ -16,7 +16,10 @@ UWSGI = shutil.which(os.environ.get("UWSGI") or f"uwsgi_python3{sys.version_info
 RECOMMENDED = "--enable-threads --lazy-apps"
 FORK_HOOKS = "--enable-threads --py-call-uwsgi-fork-hooks"
 
-pytestmark = pytest.mark.skipif(UWSGI is None, reason="needs a uWSGI for this version of Python")
+pytestmark = [
+    pytest.mark.interpreter,
+    pytest.mark.skipif(UWSGI is None, reason="needs a uWSGI for this version of Python"),
+]
 
 
 def serve(host, options: str) -> None:

@@ -13,6 +13,8 @@ from cute_logger import Client
 from cute_logger.client.eventsourcing import Factory
 from cute_logger.testing import CuteCluster
 
+pytestmark = pytest.mark.quick
+
 
 class Counter(Aggregate):
     def __init__(self) -> None:

@@ -38,6 +38,8 @@ from support.waiting import until
 
 from ...node.conftest import DEADLINE_S
 
+pytestmark = [pytest.mark.slow, pytest.mark.interpreter]
+
 ROOT = "the-root-token"
 in_thread = asyncio.to_thread
 

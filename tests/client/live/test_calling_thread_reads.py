@@ -38,6 +38,8 @@ from ...node.conftest import DEADLINE_S
 from . import test_calling_thread
 from .test_calling_thread import ROOT, Setup, in_thread, interrupted_at
 
+pytestmark = [pytest.mark.slow, pytest.mark.interpreter]
+
 unstarted = test_calling_thread.unstarted
 setup = test_calling_thread.setup
 impatient = test_calling_thread.impatient

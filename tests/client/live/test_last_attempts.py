@@ -14,6 +14,8 @@ from cute_logger.client import AsyncClient, Client
 from cute_logger.client.work import turns
 from support.waiting import DEADLINE_S, until
 
+pytestmark = pytest.mark.slow
+
 LAST: dict[str, Any] = {"group": "g", "attempts": 2, "dead_letters": "dead"}
 A_WHILE_S = 0.2
 

@@ -17,6 +17,8 @@ from cute_logger.client.work import worker as worker_module
 from cute_logger.client.work.exchange import Exchange
 from support.waiting import DEADLINE_S, until
 
+pytestmark = pytest.mark.slow
+
 HISTORIES = [(attempts, failures) for attempts in (1, 2, 3) for failures in range(attempts)]
 """Each limit of attempts, with each number of exceptions before the first lost lease."""
 

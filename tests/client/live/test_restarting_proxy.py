@@ -24,6 +24,8 @@ from support.waiting import DEADLINE_S, until
 
 from ...node.conftest import Node
 
+pytestmark = pytest.mark.slow
+
 RECORDS = 20
 
 

@@ -39,6 +39,8 @@ from support.ports import free_ports
 
 from ...node.conftest import DEADLINE_S, Node
 
+pytestmark = pytest.mark.slow
+
 RECEIPT_KEYS = ["home", "/home", "x/../home", "users/7", ".", "..", "%2F", "a?b#c", "a+b;c", "a\\b"]
 KEYS = [*map(str.encode, [*RECEIPT_KEYS, "a b", "é", "a\n", "/" * 4000]), b"\0\0\0\7", b"\xff"]
 

@@ -24,8 +24,9 @@ from support.extent import extent
 from support.waiting import DEADLINE_S, until
 
 pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.interpreter,
     pytest.mark.filterwarnings("ignore:coroutine .* was never awaited"),
-    # An interrupt in the constructor of asyncio's loop leaves its finalizer half an object.
     pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning"),
 ]
 

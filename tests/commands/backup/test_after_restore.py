@@ -23,6 +23,8 @@ from support.data_folders import copy_running
 from ...node.conftest import leading, node_config
 from .test_archive import Site, moment, open_site, site  # noqa: F401
 
+pytestmark = pytest.mark.slow
+
 HOUR_MS = 3_600_000
 JOBS = "/v1/groups/g/streams/jobs/jobs"
 

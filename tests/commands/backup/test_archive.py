@@ -45,6 +45,8 @@ from support.waiting import until
 
 from ...node.conftest import Node, leading, node_config
 
+pytestmark = pytest.mark.slow
+
 SHORT_LOG = {"wal_retain_bytes": 0, "wal_segment_bytes": 1 << 20, "checkpoint_bytes": 1 << 20}
 
 

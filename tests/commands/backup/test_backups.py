@@ -56,6 +56,7 @@ def test_backup_folder_is_shown_as_an_absolute_path(tmp_path, url) -> None:
     assert parse_location(url.format(tmp_path)).url == str(tmp_path)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("url", "wanted"),
     [

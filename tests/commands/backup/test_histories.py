@@ -20,6 +20,8 @@ from support.waiting import until
 
 from .test_archive import Site, moment, open_site, site  # noqa: F401
 
+pytestmark = pytest.mark.slow
+
 # ruff: noqa: F811
 
 YEAR_MS = 365 * 86_400_000

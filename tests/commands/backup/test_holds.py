@@ -24,6 +24,8 @@ from support.waiting import until
 
 from ...node.conftest import Node
 
+pytestmark = pytest.mark.slow
+
 VALUE = Random(0).randbytes(9000).hex()
 COMPACT = {"cleanup.policy": "compact", "max.compaction.lag.ms": 1}
 

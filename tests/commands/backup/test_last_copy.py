@@ -19,6 +19,8 @@ from .test_archive import SHORT_LOG, Site, open_site, site  # noqa: F401
 from .test_histories import append, roll_back, save_disk
 from .test_location_faults import refuse_reads
 
+pytestmark = pytest.mark.slow
+
 # ruff: noqa: F811
 
 

@@ -24,6 +24,8 @@ from support.waiting import until
 
 from .test_archive import Site, open_site, site  # noqa: F401
 
+pytestmark = pytest.mark.slow
+
 # ruff: noqa: F811
 
 ORDERS = 12

@@ -51,6 +51,8 @@ from support.extent import beyond_sample
 from support.processes import http
 from support.waiting import DEADLINE_S, until
 
+pytestmark = pytest.mark.slow
+
 FAILURE = {"name": "b", "url": "/b", "index": 1, "is_sound": False}
 
 

@@ -29,6 +29,8 @@ from support.extent import sampled, sampled_without
 
 from ...node.conftest import leading, node_config
 
+pytestmark = pytest.mark.slow
+
 NEWEST = [*BUILDS][-1]
 KEEP_ALL = "--keep=36500d"
 each_release = pytest.mark.parametrize("version", sampled_without(BUILDS, "0.5.0", "0.9.0"))

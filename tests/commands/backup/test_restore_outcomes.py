@@ -26,6 +26,8 @@ from support.waiting import until
 from .test_archive import Site, add_entry, moment, open_site, values_of  # noqa: F401
 from .test_histories import roll_back, save_disk
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 async def site(open_site: Callable, monkeypatch: pytest.MonkeyPatch) -> Site:  # noqa: F811

@@ -20,6 +20,8 @@ from support.dead_letters import fail_jobs, states
 
 from ...node.conftest import Node, leading, node_config
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 async def client(node: Node):

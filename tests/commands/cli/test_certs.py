@@ -6,6 +6,8 @@ import os
 import stat
 from pathlib import Path
 
+import pytest
+
 from cute_logger.commands.certs.authority import write_files
 from cute_logger.common.tls.certificates import Certificates
 from support.certificates import certified, files_of, settings_of
@@ -88,6 +90,7 @@ async def test_wrong_names_and_a_lost_key_are_refused(tmp_path) -> None:
     assert "ca-key.pem" in done.stderr
 
 
+@pytest.mark.slow
 async def test_node_check_validates_certificates(tmp_path) -> None:
     certified(tmp_path / "certs", "n1", "n2", days=20, is_old=True)
     http, raft = free_ports(2)

@@ -10,6 +10,8 @@ import pytest
 from support.command import CUTE, cute, start_cute
 from support.scripted_node import Plays, ScriptedNode
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(
     "arguments",

@@ -11,6 +11,8 @@ from cute_logger.client import AsyncClient, Record
 from cute_logger.commands.cli.transfer.fields import FieldExtractor
 from support.command import cute, cute_here
 
+pytestmark = pytest.mark.slow
+
 NOON = 1_769_860_800_000
 FIELDS = ("--key-field", "id", "--time-field", "at")
 

@@ -14,6 +14,8 @@ from cute_logger.commands.cli.global_order import log as order_log
 from cute_logger.commands.cli.read_command import FORMATS
 from support.command import cute_here, start_cute
 
+pytestmark = pytest.mark.slow
+
 
 async def written(url: str) -> list[int]:
     """Write 1 to 5 into two streams, and return the Raft indexes of the three entries."""

@@ -10,6 +10,8 @@ import signal
 from functools import partial
 from pathlib import Path
 
+import pytest
+
 from cute_logger.client import AsyncClient
 from cute_logger.testing.cluster import ProcessCluster
 from support.command import cute, cute_here, start_cute
@@ -133,6 +135,7 @@ async def test_info_says_which_partition_it_shows_and_sums_all(url: str) -> None
     assert (await cute_here("stream", "rm", "s", "--server", url)).code == 0
 
 
+@pytest.mark.slow
 async def test_leader_kill_during_produce_loses_and_duplicates_no_lines(tmp_path: Path) -> None:
     async with ProcessCluster.running(tmp_path) as nodes, AsyncClient(nodes.urls) as log:
         leader = await nodes.leader()

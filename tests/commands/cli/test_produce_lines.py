@@ -13,6 +13,8 @@ import pytest
 from support.command import CUTE, cute, cute_here
 from support.scripted_node import Plays, ScriptedNode
 
+pytestmark = pytest.mark.slow
+
 
 async def test_every_line_is_a_record(node: ScriptedNode) -> None:
     done = await cute("produce", "s", "--server", node.url, stdin=b"a\r\n\n\xff\x00\nlast")

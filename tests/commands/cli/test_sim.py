@@ -2,7 +2,11 @@ from __future__ import annotations
 
 import json
 
+import pytest
+
 from support.command import cute
+
+pytestmark = pytest.mark.slow
 
 
 async def test_seeds_are_counted_by_mode() -> None:

@@ -17,6 +17,8 @@ from support import command
 from support.command import cute, start_cute
 from support.up import free_port_range, running_up
 
+pytestmark = pytest.mark.slow
+
 
 async def test_up_prints_urls_and_one_ready_line_once_every_node_is_ready(tmp_path: Path) -> None:
     async with running_up(tmp_path, nodes=3) as up, aiohttp.ClientSession() as http:

@@ -28,6 +28,8 @@ from support.waiting import until
 from ...node.conftest import Node, leading, node_config
 from .conftest import DAY_MS, OLD_MS, Site
 
+pytestmark = pytest.mark.slow
+
 
 class Killed(BaseException):
     pass

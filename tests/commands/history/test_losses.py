@@ -28,6 +28,8 @@ from .conftest import DAY_MS, OLD_MS, Site
 from .test_copy import Killed, kill, numbered
 from .test_import import values
 
+pytestmark = pytest.mark.slow
+
 NOW_MS = int(time.time() * 1000)
 COMMITS = "_history/commits/logs/0"
 

@@ -19,6 +19,8 @@ from support.waiting import until
 from .conftest import Site
 from .test_import import ODD, contents
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(("protocol", "topic"), [("classic", "logs"), ("consumer", "^l.gs$")])
 async def test_kafka_group_without_a_commit_holds_back_only_its_topics(

@@ -13,6 +13,8 @@ from cute_logger.client import AsyncClient, Gap
 
 from .conftest import DAY_MS, OLD_MS, Site
 
+pytestmark = pytest.mark.slow
+
 OLD = {"from_time": OLD_MS, "to_time": OLD_MS + 1}
 NEW = {"from_time": OLD_MS + DAY_MS + 1}
 ITEM = [("key", "k")]

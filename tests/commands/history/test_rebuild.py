@@ -25,6 +25,8 @@ from support.waiting import until
 from ...node.conftest import leading, node_config
 from .conftest import DAY_MS, OLD_MS, Site
 
+pytestmark = pytest.mark.slow
+
 COMPACTED = {
     "cleanup.policy": "compact,delete",
     "min.compaction.lag.ms": DAY_MS,

@@ -26,6 +26,8 @@ from support.waiting import until
 from ...node.conftest import leading, node_config
 from .conftest import DAY_MS, OLD_MS, Site
 
+pytestmark = pytest.mark.slow
+
 HEADERS = [[], [("type", "a")], [("type", "b"), ("type", "a")], [("type", b"\xff"), ("x", None)]]
 
 

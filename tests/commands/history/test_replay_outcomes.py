@@ -26,6 +26,8 @@ from ...node.conftest import leading, node_config
 from .conftest import DAY_MS, OLD_MS, Site
 from .test_replay import printed, text_of
 
+pytestmark = pytest.mark.slow
+
 CONSUMER = """
 import sys
 from cute_logger.history import HistoryClient

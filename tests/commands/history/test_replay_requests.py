@@ -27,6 +27,8 @@ from support.waiting import DEADLINE_S, until
 
 from .conftest import OLD_MS
 
+pytestmark = pytest.mark.slow
+
 HOURS = 60
 TIMES = [OLD_MS + offset // 2 * HOUR_MS for offset in range(2 * HOURS)]
 

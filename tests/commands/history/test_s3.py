@@ -18,6 +18,8 @@ from support.command import start_cute
 from ..backup.test_object_storage import DENIED, Guarded, storage  # noqa: F401
 from .conftest import Site
 
+pytestmark = pytest.mark.slow
+
 s3fs = pytest.importorskip("s3fs")
 
 

@@ -16,6 +16,8 @@ from support.waiting import until
 from ...node.conftest import leading, node_config
 from .conftest import DAY_MS, Site
 
+pytestmark = pytest.mark.slow
+
 
 async def test_trim_stops_at_the_first_young_record(site: Site) -> None:
     await site.append(*"ab")

@@ -27,6 +27,8 @@ from support.ports import free_ports
 from support.seeds import seeds
 from support.waiting import DEADLINE_S, until_blocking
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def start(cute_cluster) -> Iterator:

@@ -291,6 +291,7 @@ def in_greenlet(step):
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("code", "levels"),
     [

@@ -18,7 +18,10 @@ from support.journal_files import WRITER, JournalFiles
 from support.log_files import messages, numbered
 from support.waiting import DEADLINE_S, until_blocking
 
-pytestmark = pytest.mark.skipif(not WRITER, reason="needs systemd-journal-remote")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(not WRITER, reason="needs systemd-journal-remote"),
+]
 
 TRACEBACK = [
     "Traceback (most recent call last):",

@@ -26,7 +26,10 @@ from support.log_files import messages, numbered
 from support.seeds import seeds
 from support.waiting import DEADLINE_S, until_blocking
 
-pytestmark = pytest.mark.skipif(not WRITER, reason="needs systemd-journal-remote")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(not WRITER, reason="needs systemd-journal-remote"),
+]
 
 TRACEBACK = ["Traceback (most recent call last):", '  File "a.py", line 7, in pay', "KeyError: 7"]
 CONTAINER = {"_TRANSPORT": "journal", "CONTAINER_ID": "3f9a0c1b7d2e", "PRIORITY": 3}

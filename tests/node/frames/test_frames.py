@@ -27,6 +27,8 @@ from support.door import (
     frame,
 )
 
+pytestmark = pytest.mark.interpreter
+
 KIB, MIB = 1024, 1024 * 1024
 
 
@@ -339,6 +341,7 @@ async def _flood(end: DoorEnd, request_bytes: int) -> None:
         await end.writer.drain()
 
 
+@pytest.mark.slow
 async def test_client_that_reads_no_responses_is_paused_and_disconnected(node, monkeypatch) -> None:
     monkeypatch.setattr(binary_connection, "WATCH_S", 0.5)
     async with door(node.config.http) as end:

@@ -15,6 +15,8 @@ from cute_logger.client import AsyncClient, Gap
 from cute_logger.client.protocol.batches import Cut, decode_batches
 from support.door import HELLO, PROBLEM, DoorEnd, Frame, append, batch, door, frame
 
+pytestmark = pytest.mark.interpreter
+
 FOLLOW, PAGE, CREDIT, UNFOLLOW = 5, 6, 7, 8
 
 
@@ -273,6 +275,7 @@ async def test_tail_reports_a_gap(node) -> None:
             assert (await anext(records)).value == b"b"
 
 
+@pytest.mark.slow
 async def test_large_page_is_buffered_only_within_the_response_budget(node) -> None:
     await node.create("orders", **{"max.message.bytes": 15 << 20})
     async with AsyncExitStack() as stack:

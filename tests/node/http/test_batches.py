@@ -19,6 +19,8 @@ from cute_logger.storage import Batch, Record, build_batch, encode_records, pars
 from cute_logger.storage.batches.codec import CODECS, compress
 from cute_logger.storage.batches.compression import zstd
 
+pytestmark = pytest.mark.slow
+
 RECORDS = "/v1/streams/orders/records"
 BATCH = "application/vnd.cute.batch"
 RAW = {"Content-Type": BATCH}

@@ -11,6 +11,8 @@ from cute_logger.node.config_sources import load_config
 from support.browser import chromium, missing
 from tools.reference.words import OF_BATCHES, REQUEST_HEADERS, RESPONSE_HEADERS
 
+pytestmark = pytest.mark.slow
+
 LEADER = "/v1/cluster/leader"
 
 

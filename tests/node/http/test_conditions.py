@@ -11,6 +11,8 @@ import pytest
 from cute_logger.replication.state import machine
 from cute_logger.replication.state.commands import AppendBatch, Transact
 
+pytestmark = pytest.mark.slow
+
 RECORDS = "/v1/streams/orders/records"
 INDEX = "/v1/streams/orders/indexes/user"
 

@@ -6,6 +6,8 @@ import io
 
 import pytest
 
+pytestmark = [pytest.mark.slow, pytest.mark.interpreter]
+
 JSON, LINES, MSGPACK = "application/json", "application/x-ndjson", "application/msgpack"
 RECORDS = "/v1/streams/s/records"
 DEPTHS = [400, 900, 1_400, 3_000, 9_000, 20_000, 70_000, 150_000, 400_000]

@@ -10,6 +10,8 @@ import pytest
 
 from support.seeds import seeds
 
+pytestmark = pytest.mark.slow
+
 RECORDS = "/v1/streams/orders/records"
 
 

@@ -15,6 +15,8 @@ import pytest
 
 from cute_logger.node.requests.reads.pages import Page
 
+pytestmark = pytest.mark.slow
+
 STREAM = "/v1/streams/orders"
 RECORDS = f"{STREAM}/records"
 SSE = "text/event-stream"
@@ -125,6 +127,7 @@ async def idle(node) -> None:
     assert node.context.responses.taken == 0
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("accept", [SSE, LINES])
 async def test_event_stream_sends_existing_and_new_records(orders, accept) -> None:
     await orders.append("orders", "a", "b")
@@ -193,6 +196,7 @@ async def test_a_stream_has_no_limit_of_its_own(orders) -> None:
         assert offsets(await events.rest()) == list(range(12_000))
 
 
+@pytest.mark.quick
 async def test_event_stream_resumes_after_the_last_event_id(orders) -> None:
     await orders.append("orders", *"abcd")
     seen = {"Last-Event-ID": "1"}
@@ -397,6 +401,7 @@ async def test_old_http_gets_a_stream_that_ends_with_the_connection(orders) -> N
     assert [json.loads(line)["event"] for line in body.splitlines()] == ["heartbeat", "record"]
 
 
+@pytest.mark.quick
 async def test_every_node_streams_what_was_written_anywhere(cluster) -> None:
     leader, follower, _ = cluster
     await leader.create("orders")

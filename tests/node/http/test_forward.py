@@ -6,8 +6,11 @@ import json
 from contextlib import closing
 
 import msgspec
+import pytest
 
 from cute_logger.node.http.relay.messages import PREAMBLE
+
+pytestmark = pytest.mark.slow
 
 RECORDS = "/v1/streams/orders/records"
 ONE = {"records": [{"value": "a"}]}
@@ -66,6 +69,7 @@ async def test_leader_refusal_is_relayed_unchanged(cluster) -> None:
     assert problem["field"] == "records"
 
 
+@pytest.mark.quick
 async def test_any_node_accepts_every_write(cluster) -> None:
     _, follower, _ = cluster
     await follower.create("orders")

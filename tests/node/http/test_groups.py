@@ -8,6 +8,8 @@ import pytest
 from cute_logger.node.requests.admission import held_leases
 from cute_logger.replication.state.positions import Position
 
+pytestmark = pytest.mark.slow
+
 GROUP = "/v1/groups/billing"
 OFFSET = f"{GROUP}/streams/orders/offset"
 LEASE = f"{GROUP}/streams/orders/lease"

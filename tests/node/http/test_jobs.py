@@ -16,6 +16,8 @@ from cute_logger.replication.model.types import Append, LeasedJobs, WorkerReques
 from cute_logger.storage.batches.record import Record, encode_records
 from cute_logger.storage.filesystem import OS_FILES
 
+pytestmark = pytest.mark.slow
+
 JOBS = "/v1/groups/mailers/streams/jobs/jobs"
 
 

@@ -16,6 +16,8 @@ from cute_logger.replication.api import status
 from support import kafka
 from support.applied import lower
 
+pytestmark = pytest.mark.slow
+
 RECORDS = "/v1/streams/orders/records"
 KIB = 1024
 MIB = 1024 * KIB

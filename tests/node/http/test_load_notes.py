@@ -22,6 +22,8 @@ from cute_logger.replication.api.alarms import alerts
 from support.command import cute_here
 from support.waiting import DEADLINE_S, until
 
+pytestmark = pytest.mark.slow
+
 ROOT = "r" * 40
 ADMIN = {"Authorization": f"Bearer {ROOT}"}
 KIB = 1024

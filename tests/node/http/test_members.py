@@ -13,6 +13,8 @@ from cute_logger.node.config import ConfigError
 from cute_logger.node.config_sources import load_config
 from support.ports import free_ports
 
+pytestmark = pytest.mark.slow
+
 MEMBERS = "/v1/cluster/members"
 
 

@@ -329,6 +329,7 @@ async def test_two_nodes_in_one_process_have_separate_metrics(cluster) -> None:
     assert (await scrape(second)).get("cute_http_requests_total", **route) is None
 
 
+@pytest.mark.pages
 async def test_the_reference_has_every_metric(start_node) -> None:
     node: Any = await start_node(checkpoint_period=50)
     await node.create("orders")

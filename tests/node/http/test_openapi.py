@@ -5,11 +5,14 @@ from __future__ import annotations
 import json
 import re
 
+import pytest
 from jsonschema import Draft202012Validator, validate
 from openapi_spec_validator import OpenAPIV31SpecValidator
 
 from tools.reference.pages import DOCS, ROOT
 from tools.reference.words import REQUEST_HEADERS
+
+pytestmark = pytest.mark.slow
 
 DOCUMENT = json.loads((DOCS / "openapi.json").read_text())
 OF_HTTP = re.compile(

@@ -96,6 +96,7 @@ async def test_msgpack_carries_raw_bytes_both_ways(orders) -> None:
     assert [r["value"] for r in page["records"]] == [b"\x00\x01", None]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("body", "field"),
     [

@@ -16,6 +16,8 @@ from cute_logger.node.requests.admission.turns import Flow
 from support.waiting import DEADLINE_S, until
 from support.write_routes import Encoded, Sender, encode, post
 
+pytestmark = pytest.mark.slow
+
 RECORDS = "/v1/streams/orders/records"
 ONE = {"records": [{"value": "a"}]}
 LARGER = "x" * 10_000

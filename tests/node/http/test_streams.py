@@ -112,6 +112,7 @@ async def test_create_with_a_different_config_returns_stream_exists(node) -> Non
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", NAMES_REFUSED)
 @pytest.mark.parametrize(
     ("method", "tail"), [("PUT", ""), ("GET", ""), ("DELETE", ""), ("GET", "/records")]

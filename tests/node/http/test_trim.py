@@ -9,6 +9,8 @@ import pytest
 
 from cute_logger.client import AsyncClient, BeyondHighWatermark, Client, Gap, OffsetTrimmed
 
+pytestmark = pytest.mark.slow
+
 STREAM = "/v1/streams/orders"
 RECORDS = f"{STREAM}/records"
 TRIM = f"{STREAM}/trim"

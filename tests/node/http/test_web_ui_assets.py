@@ -10,6 +10,8 @@ import pytest
 
 from support.runbooks import PAGES
 
+pytestmark = pytest.mark.slow
+
 LINKS = re.compile(r'(?:href|src)="([^"]+)"')
 IMPORTS = re.compile(r'from "([^"]+)"')
 

@@ -9,10 +9,14 @@ import random
 import uuid
 from typing import Any
 
+import pytest
+
 from cute_logger.node.kafka.handlers import membership
 from cute_logger.node.kafka.protocol.fields import KINDS, Array, Structure
 from cute_logger.node.kafka.protocol.messages import Message
 from support.kafka import BY_NAME, batch, kafka
+
+pytestmark = pytest.mark.slow
 
 NUMBERS = {"bool": 1, "int8": 7, "int16": 15, "int32": 31, "int64": 63}
 TEXTS = ("orders", "orders", "billing", "", "_audit", "a/b", "é" * 200, "compact", "-5")

@@ -34,6 +34,8 @@ from cute_logger.storage.batches.kafka_batch import kafka_parts
 from support.kafka import kafka, of, one
 from support.kafka_batches import PACKED, forged, kafka_batch
 
+pytestmark = pytest.mark.slow
+
 RECORDS = "/v1/streams/orders/records"
 KEYED = kafka_batch([(1, b"a", b"apples", []), (2, b"b", b"pears", [])])
 NONSENSE = forged(KEYED, records=b"nonsense" * 3)

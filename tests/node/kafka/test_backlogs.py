@@ -23,6 +23,8 @@ from cute_logger.storage.batches.batch import BATCH_HEADER_SIZE
 from support.certificates import certified, settings_of
 from support.kafka import KafkaEnd, batch, kafka, of, one
 
+pytestmark = pytest.mark.slow
+
 RECORDS = 1000
 VALUE_BYTES = 4000
 FETCH_BYTES = 300 * KiB

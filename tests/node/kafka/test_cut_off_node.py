@@ -31,6 +31,8 @@ from support.waiting import DEADLINE_S, until, until_blocking
 from ..conftest import Node, node_config, serving
 from .test_follower_reads import cut_off as drop_traffic_to
 
+pytestmark = pytest.mark.slow
+
 CLIENTS = 8
 """Clients of each kind: a new one connects to a random broker, and may miss the cut-off node."""
 TOPIC = {"topics": [{"name": "s"}], "may_create": False}

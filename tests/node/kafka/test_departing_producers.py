@@ -20,6 +20,8 @@ from support.waiting import until
 
 from .test_connection import fetched
 
+pytestmark = [pytest.mark.slow, pytest.mark.interpreter]
+
 
 def produce(*values: bytes, acks: int = 0, topic: str = "orders") -> bytes:
     """Return one request, with a batch for each value."""

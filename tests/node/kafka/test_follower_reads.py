@@ -21,6 +21,8 @@ from support.kafka import DEADLINE_S, KafkaEnd, kafka, of, one
 
 from .test_transactions import numbers, registered
 
+pytestmark = pytest.mark.slow
+
 OUT_OF_RANGE, NOT_LEADER, INVALID_REPLICATION_FACTOR, FENCED_LEADER_EPOCH = 1, 6, 38, 74
 
 

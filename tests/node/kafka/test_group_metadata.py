@@ -18,6 +18,8 @@ from support.command import cute_here
 from support.kafka import KafkaEnd, kafka, of, one, raise_level
 from support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 ILLEGAL_GENERATION, UNKNOWN_MEMBER, REBALANCE_IN_PROGRESS = 22, 25, 27
 NON_EMPTY_GROUP, FENCED_INSTANCE, SUBSCRIBED = 68, 82, 86
 

@@ -12,6 +12,8 @@ import pytest
 from cute_logger.testing import CuteCluster
 from support.tar import extract
 
+pytestmark = pytest.mark.slow
+
 SOURCE = "kafka-python==3.0.12"
 BROKER = "3.8"
 """The Kafka version that the tests assume for our nodes."""

@@ -31,6 +31,8 @@ from support.data_folders import flip
 
 from ..conftest import leading, node_config
 
+pytestmark = pytest.mark.slow
+
 COUNT = 60
 LONG_AGO_MS = 1_700_000_000_000
 VALUES = [f"{number:04}" + 500 * "x" for number in range(COUNT)]

@@ -14,6 +14,8 @@ from kafka import KafkaProducer
 from cute_logger.node.kafka import late_requests
 from support.kafka import KafkaEnd, batch, kafka, of, one
 
+pytestmark = pytest.mark.slow
+
 NOT_LEADER, NOT_COORDINATOR = 6, 16
 Connect = Callable[[Any], Awaitable[KafkaEnd]]
 

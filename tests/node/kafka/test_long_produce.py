@@ -14,6 +14,8 @@ from cute_logger.node.kafka.protocol.fields import MEMBERS_MAX, MalformedRequest
 from cute_logger.node.kafka.receive_buffer import ReceiveBuffer
 from support.kafka import BY_NAME, batch, kafka, of
 
+pytestmark = pytest.mark.slow
+
 KiB, MiB = 1 << 10, 1 << 20
 UNKNOWN_TOPIC, TOO_LARGE, INVALID_RECORD = 3, 10, 87
 

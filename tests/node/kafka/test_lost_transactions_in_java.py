@@ -26,6 +26,8 @@ from .test_transactions import (
     registered,
 )
 
+pytestmark = pytest.mark.slow
+
 JAVA = "apache-kafka-java"
 INVALID_EPOCH, FENCED = 47, 90
 LOST = [UNKNOWN_PRODUCER, ABORTABLE, UNKNOWN_PRODUCER, UNKNOWN_MEMBER]

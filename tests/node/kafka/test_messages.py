@@ -19,6 +19,8 @@ from cute_logger.node.kafka.protocol.fields import (
 )
 from cute_logger.node.kafka.protocol.messages import API_VERSIONS, MESSAGES, Message
 
+pytestmark = pytest.mark.slow
+
 _MODULES = (admin, consumer, metadata, producer, sasl)
 CASES = [
     pytest.param(message, version, id=f"{message.name}-{version}")

@@ -19,6 +19,8 @@ from cute_logger.replication.state.kafka import open_transactions
 from support.applied import lower
 from support.kafka import KafkaEnd, batch, kafka, of, one
 
+pytestmark = pytest.mark.slow
+
 TILL = {"transactional_id": "till"}
 INVALID_MAPPING, INVALID_RECORD = 49, 87
 MiB = 1 << 20

@@ -19,6 +19,8 @@ from cute_logger.replication.model.epochs import FirstEpochs
 from support.command import cute_here
 from support.kafka import kafka, of, one, raise_level
 
+pytestmark = pytest.mark.slow
+
 DEADLINE_S = 60.0
 FENCED_LEADER_EPOCH = 74
 

@@ -22,6 +22,8 @@ from .test_consumer_protocol import create, settle
 from .test_group_metadata import Reader, gather
 from .test_transactions import INVALID_MAPPING, error_of, holder_of, position, registered
 
+pytestmark = pytest.mark.slow
+
 COMMITTED = 0, 1, (1, 0)
 LOST = INVALID_MAPPING, 0, (-1, 0)
 """The error of the commit, the end of the changelog, and the group's offset with its error."""

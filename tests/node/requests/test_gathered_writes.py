@@ -23,6 +23,8 @@ from support.certificates import HOST, certified, files_of
 from support.seeds import seeds
 from support.waiting import until
 
+pytestmark = pytest.mark.interpreter
+
 LARGE = [b"head", Random(0).randbytes(BYTES_MIN), b"", memoryview(b"tail")]
 
 

@@ -15,6 +15,8 @@ from cute_logger.testing.sim.campaign import rerun_to_confirm
 from cute_logger.testing.sim.plan import Outcome, Plan, Verdict
 from support.scenarios import assert_pass, play_cases, said
 
+pytestmark = pytest.mark.interpreter
+
 CASES = Path(__file__).with_name("cases.py")
 Outcomes = dict[str, Outcome]
 

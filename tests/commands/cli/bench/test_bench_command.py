@@ -4,8 +4,12 @@ from __future__ import annotations
 
 import json
 
+import pytest
+
 from cute_logger.client import AsyncClient
 from support.command import cute
+
+pytestmark = pytest.mark.slow
 
 
 async def test_a_cluster_is_measured_and_left_as_it_was(url: str) -> None:

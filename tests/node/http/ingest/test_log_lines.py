@@ -32,6 +32,8 @@ from support.extent import extent
 from support.otlp import COMPRESSORS, JSON, PROTOBUF, export, line
 from support.seeds import seeds
 
+pytestmark = pytest.mark.slow
+
 PATH, OTLP = "/v1/logs/lines", "/v1/logs"
 TEXT, LINES, FORM = "text/plain", "application/x-ndjson", "application/x-www-form-urlencoded"
 KIB, MIB = 1 << 10, 1 << 20
@@ -151,6 +153,7 @@ SENDERS = {
 }
 
 
+@pytest.mark.quick
 async def test_the_usual_senders_need_no_options(node) -> None:
     body = json_lines(*(sent for sent, _ in SENDERS.values()))
     assert counts(await post(node, body)) == {"stored": len(SENDERS)}
@@ -161,6 +164,7 @@ async def test_the_usual_senders_need_no_options(node) -> None:
         assert (record.timestamp, record.headers) == (MS, headers), name
 
 
+@pytest.mark.quick
 async def test_both_routes_write_the_same_record(node) -> None:
     fields = {"time": MS, "level": "err", "logger": "cart", "service": "shop", "message": "m"}
     await post(node, json_lines(fields))
@@ -389,6 +393,7 @@ async def test_a_large_or_deep_line_that_fits_is_stored_whole(node) -> None:
     assert (await post(node, b"\n".join(deep)))["stored"] == len(deep)
 
 
+@pytest.mark.quick
 async def test_a_retry_with_an_idempotency_key_is_a_duplicate(node) -> None:
     for _ in range(2):
         await post(node, b'text\n{"time": 0}', Idempotency_Key="k")

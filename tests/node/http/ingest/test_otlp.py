@@ -226,6 +226,7 @@ def wrapped(records: bytes, resource: bytes = b"") -> bytes:
     return protobuf_field(1, protobuf_field(1, resource) + protobuf_field(2, records))
 
 
+@pytest.mark.slow
 async def test_bad_requests_are_refused_in_bounded_memory_and_store_nothing(node) -> None:
     nested = b""
     for _ in range(200):

@@ -13,6 +13,8 @@ from cute_logger.node.http.ingest import otlp_lines, otlp_numbers
 from cute_logger.node.http.ingest.batches import Packer
 from support.otlp import JSON, PROTOBUF, any_value, export, line, pairs
 
+pytestmark = pytest.mark.slow
+
 NANOS = 1_769_860_800_000_000_000
 NOON = "2026-01-31T12:00:00Z"
 both = pytest.mark.parametrize("kind", [PROTOBUF, JSON])

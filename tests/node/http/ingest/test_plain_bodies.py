@@ -16,6 +16,8 @@ from cute_logger.node.http.ingest import batches
 from cute_logger.node.requests.problems import Problem
 from support.otlp import COMPRESSORS
 
+pytestmark = pytest.mark.slow
+
 PATH = "/v1/streams/logs/records"
 TEXT, LINES, JSON = "text/plain", "application/x-ndjson", "application/json"
 MIB = 1 << 20

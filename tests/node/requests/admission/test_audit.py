@@ -20,6 +20,8 @@ from cute_logger.node.requests.admission.access import Access
 
 from .test_access import WAYS
 
+pytestmark = pytest.mark.slow
+
 ROOT = "the-root-token"
 HOST = "127.0.0.9"
 """A client address that differs from every node's."""

@@ -11,6 +11,8 @@ import pytest
 
 from cute_logger.node.requests.admission.fair_queue import IMPATIENT_S, FairQueue
 
+pytestmark = pytest.mark.slow
+
 SERVICE_S = 0.1
 
 

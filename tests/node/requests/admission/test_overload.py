@@ -17,6 +17,8 @@ from cute_logger.node.requests.admission.turns import Flow
 from support import door
 from support.write_routes import LEADER_ONLY, ROUTES, Encoded, Sender, encode, post
 
+pytestmark = pytest.mark.slow
+
 BULK = [str(number).ljust(10_000, "x") for number in range(60)]
 RECORDS = "/v1/streams/bulk/records"
 

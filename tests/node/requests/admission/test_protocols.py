@@ -27,6 +27,8 @@ from support import door, kafka
 from support.waiting import DEADLINE_S, until
 from support.write_routes import Encoded, Sender, encode, post
 
+pytestmark = pytest.mark.slow
+
 ROOT = "root-token-" + "x" * 32
 RECORDS = "/v1/streams/orders/records"
 TINY, LARGER = "x" * 1000, "x" * 10_000

@@ -13,6 +13,8 @@ from cute_logger.node.config_sources import load_config
 from cute_logger.node.requests.admission.access import root_tokens
 from support.command import cute
 
+pytestmark = pytest.mark.slow
+
 FLAGS = {"id": "n1", "data": "/tmp/n1", "cluster": "n1=127.0.0.1:9101"}
 CONFIG = load_config(FLAGS, {})
 

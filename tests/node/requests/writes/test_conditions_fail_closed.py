@@ -30,6 +30,8 @@ from cute_logger.storage.batches.codec import CODEC_KAFKA
 from cute_logger.storage.batches.record import Record, encode_records
 from support.kafka_batches import PACKED, forged, kafka_batch
 
+pytestmark = pytest.mark.slow
+
 KINDS = [Unchanged("k", -1), NoMatch("by-key", "k", -1), NoMatch.any({"by-key": "k"})]
 
 

@@ -20,6 +20,8 @@ from cute_logger.storage import build_batch
 from cute_logger.storage.batches.record import decode_rows, encode_rows, row_size
 from cute_logger.storage.errors import CorruptBatch
 
+pytestmark = pytest.mark.slow
+
 
 def plainly(body: bytes) -> BatchSummary | None:
     """The reference: decode, re-encode, compare, and inspect each record. None means refused."""

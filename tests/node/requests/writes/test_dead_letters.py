@@ -34,6 +34,8 @@ from support.waiting import DEADLINE_S, until
 
 from ...conftest import leading, node_config
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 async def node(start_node: Any, monkeypatch: pytest.MonkeyPatch) -> Any:

@@ -26,6 +26,8 @@ from cute_logger.storage.batches.codec import CODEC_KAFKA, CODEC_ZSTD, compress
 from cute_logger.storage.batches.kafka import build_kafka_batch
 from cute_logger.storage.batches.record import Record, encode_records
 
+pytestmark = pytest.mark.slow
+
 WAIT_S = 60
 
 

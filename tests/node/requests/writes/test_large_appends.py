@@ -18,6 +18,8 @@ from cute_logger.client import (
     TxAppend,
 )
 
+pytestmark = pytest.mark.slow
+
 MIB = 1 << 20
 
 

@@ -32,6 +32,8 @@ from support.applied import Applied
 from support.extent import extent
 from support.kafka import kafka, of, one
 
+pytestmark = pytest.mark.slow
+
 MiB = 1 << 20
 LARGE = {"max.message.bytes": 16 * MiB}
 DEADLINE_S = 60.0

@@ -17,6 +17,8 @@ from cute_logger.replication.state.jobs.removed import RECENT_MAX, RECENT_S, Rem
 
 from ...conftest import leading, node_config
 
+pytestmark = pytest.mark.slow
+
 JOBS = "/v1/groups/g/streams/jobs/jobs"
 LATER = {"cute-not-before": "2999-01-01T00:00:00Z"}
 COMPACTED = {"cleanup.policy": "compact", "min.cleanable.dirty.ratio": "0.01"}

@@ -31,6 +31,8 @@ from support.kafka_batches import PACKED, kafka_batch
 
 from ...conftest import Node
 
+pytestmark = pytest.mark.slow
+
 RECORDS = "/v1/streams/s/records"
 
 
