@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from ...storage.batches.codec import CODEC_KAFKA
 from .. import levels
+from ..engine.batcher import OnOutcome
 from ..engine.clocks import Clocks
 from ..engine.engine import Engine
 from ..engine.guards import AppendCondition
@@ -115,6 +116,10 @@ class Groups:
 
     def position_count(self, name: str) -> int:
         return self._machine.groups.position_table.groups().get(name, 0)
+
+    def stream_count(self) -> int:
+        """Return the number of streams in which any group has a position."""
+        return len(self._machine.groups.position_table.streams())
 
     async def all(
         self,
@@ -268,18 +273,40 @@ class Groups:
 
     # ---- writes, on the leader
 
-    async def commit_offset(
-        self, commit: OffsetCommit, committer: Committer | None = None, *, timeout_s: float
-    ) -> CommitReceipt:
+    async def commit_offset(self, commit: OffsetCommit, *, timeout_s: float) -> CommitReceipt:
         """Commit a group's offset; idempotent.
 
         Raises UnknownStream, LeaseLost, ConditionFailed (moving backward under a lease),
-        BeyondHighWatermark, StreamReplaced (also for a leader epoch of other records);
-        StaleMember for a `committer`, which is checked from feature level 6 on.
+        BeyondHighWatermark, StreamReplaced (also for a leader epoch of other records).
         """
-        command = replace(self.build_commit_command(commit), committer=committer)
+        command = self.build_commit_command(commit)
         receipt = cast("CommitReceipt", await self._writes.call(command, timeout_s))
         return await self._with_lag(receipt)
+
+    def submit_commit(
+        self,
+        commit: OffsetCommit,
+        committer: Committer | None,
+        on_outcome: OnOutcome,
+        *,
+        timeout_s: float,
+    ) -> bool:
+        """Queue a Kafka client's commit, or raise its refusal; `on_outcome` gets the outcome later.
+
+        The errors are those of `commit_offset`, and StaleMember for a `committer`.
+
+        Returns whether it keeps its place in the queue. Later commands may overtake a commit that
+        waits for a second check of the memory for its group.
+        """
+        command: CommitOffset | ForgetOffset
+        if commit.offset < 0 and not self.stores_negative_offsets:
+            check_kafka_level(self._machine)
+            command = ForgetOffset(commit.group, commit.stream, self._writes.wall_ms())
+        else:
+            command = replace(self.build_commit_command(commit), committer=committer)
+        size = len(commit.group) + len(commit.stream) + len(commit.metadata)
+        pending = self._writes.submit_with_timeout(command, size, on_outcome, timeout_s)
+        return pending.guard is None
 
     async def _with_lag(self, receipt: CommitReceipt) -> CommitReceipt:
         if not is_global_order(receipt.stream):

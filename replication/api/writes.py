@@ -370,6 +370,19 @@ class Writes:
             raise outcome
         return outcome
 
+    def submit_with_timeout(
+        self, command: Command, body_bytes: int, on_outcome: OnOutcome, timeout_s: float
+    ) -> PendingCommand:
+        """Like `submit`, but the outcome is an error once `timeout_s` has passed."""
+
+        def on_resolved(outcome: Any) -> None:
+            del self._deadlines[pending]
+            on_outcome(outcome)
+
+        pending = self.submit(command, body_bytes, on_resolved)
+        self._track_deadline(clock.now() + timeout_s, pending)
+        return pending
+
     async def wait_for_log(self, timeout_s: float) -> None:
         """Wait until the entries that are in this leader's log now have been applied."""
         index = self._engine.core.journal.last_index

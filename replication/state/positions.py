@@ -106,7 +106,7 @@ class PositionTable:
         """Return the number of positions by group."""
         return self._counts
 
-    def streams(self) -> Iterable[str]:
+    def streams(self) -> Collection[str]:
         return self._streams.keys()
 
     def find(self, group: str, stream: str) -> Position | None:

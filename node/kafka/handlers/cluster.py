@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterable
-from itertools import accumulate
+from itertools import accumulate, compress
 from typing import Final
 
 from cute_logger.replication.errors import LimitReached, NoLeader, NotLeader, OutcomeUnknown
@@ -30,6 +30,7 @@ from ..protocol.errors import (
 )
 from ..protocol.fields import Values
 from ..protocol.messages import MESSAGES, METADATA
+from ..shared_writes import Target, write_together
 from .relay import forward_to_leader
 
 _INTERNAL: Final = (*SYSTEMS, "__consumer_offsets", "__share_group_state", "__transaction_state")
@@ -176,19 +177,31 @@ def _visible_partitions(call: Call, topic: Values) -> int:
 
 async def _create_topics(call: Call, names: list[str]) -> dict[str, int]:
     """Create topics with the default settings; return the error of each that was not created."""
-    broker, created = call.broker, list[str]()
-    error = NONE
-    try:
-        for name in names:
+    broker = call.broker
+    failures: list[Exception] = []
+
+    async def create(name: str) -> bool:
+        if failures:
+            return False
+        try:
             config = complete_stream_config({})
             await broker.topics.create(name, broker.partition_count, config, call.timeout_s)
-            created.append(name)
-    except (NoLeader, NotLeader, OutcomeUnknown):
-        error = LEADER_NOT_AVAILABLE
-    except LimitReached:
-        error = POLICY_VIOLATION
+        except Exception as error:
+            failures.append(error)
+            return False
+        return True
+
+    results = await write_together(names, create, lambda name: Target(name, broker.partition_count))
+    created = list(compress(names, results))
     await audit_creation(call, created)
-    return dict.fromkeys(names[len(created) :], error)
+    if not failures:
+        return {}
+    uncreated = set(names).difference(created)
+    if isinstance(failures[0], NoLeader | NotLeader | OutcomeUnknown):
+        return dict.fromkeys(uncreated, LEADER_NOT_AVAILABLE)
+    if isinstance(failures[0], LimitReached):
+        return dict.fromkeys(uncreated, POLICY_VIOLATION)
+    raise failures[0]
 
 
 def _missing_topics(call: Call, names: list[str | None]) -> list[str]:

@@ -17,14 +17,24 @@ from ..groups.coordinator import AnyGroup
 from ..groups.group import EMPTY, STABLE, SYNCING
 from ..groups.member import classic_metadata
 from ..listings import Listing, describe_each
-from ..protocol.errors import COORDINATOR_NOT_AVAILABLE, NONE, Refusal, group_refusal_of
+from ..protocol.errors import (
+    COORDINATOR_LOAD_IN_PROGRESS,
+    COORDINATOR_NOT_AVAILABLE,
+    NONE,
+    Refusal,
+    group_refusal_of,
+)
 from ..protocol.fields import Values
+from ..shared_writes import Target, write_together
 from .consumer_groups import describe_member
 
 _SEVERAL_SINCE = 4
 """First version of FindCoordinator that asks for several groups."""
 _GROUPS_PER_STEP = 1_000
 _DEAD = "Dead"
+_CONFIRM_S = 1.0
+_STREAMS_PER_PARTITION = 200
+"""Number of streams that a group's deletion searches in the time of a change to one partition."""
 
 
 async def find_coordinator(call: Call) -> Values:
@@ -47,7 +57,16 @@ async def find_coordinator(call: Call) -> Values:
 
 
 async def list_groups(call: Call) -> Values | Listing:
-    """List the groups that have members or committed offsets; only the leader lists any."""
+    """List the groups that have members or committed offsets; only the leader lists any.
+
+    Clients join the lists of all nodes, so a follower's empty list needs a confirmed leader.
+    """
+    if not call.broker.is_leading:
+        try:
+            await call.broker.context.live_replica().reads.confirm_leader(timeout_s=_CONFIRM_S)
+        except ReplicationError:
+            return {"error": COORDINATOR_LOAD_IN_PROGRESS}
+        await call.broker.wait_caught_up()  # this node may have been elected meanwhile
     if not call.broker.is_leading:
         return {}
     try:
@@ -128,12 +147,12 @@ def _as_classic(call: Call, member: Consumer) -> Values:
 
 
 async def delete_groups(call: Call) -> Values:
-    return {
-        "groups": [
-            {"group": name, "error": await _delete_group(call, name)}
-            for name in call.fields["groups"]
-        ]
-    }
+    async def delete(name: str) -> Values:
+        return {"group": name, "error": await _delete_group(call, name)}
+
+    cost = call.broker.context.live_replica().groups.stream_count() // _STREAMS_PER_PARTITION
+    names = call.fields["groups"]
+    return {"groups": await write_together(names, delete, lambda name: Target(name, cost))}
 
 
 async def _delete_group(call: Call, name: str) -> int:

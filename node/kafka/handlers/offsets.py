@@ -16,6 +16,7 @@ from ..calls import Call
 from ..listings import Listing
 from ..protocol.errors import to_refusal
 from ..protocol.fields import Values
+from ..shared_writes import Target, write_together
 
 LATEST: Final = -1
 EARLIEST: Final = -2
@@ -60,7 +61,28 @@ async def end_of_epoch(call: Call) -> Values:
 
 
 async def delete_records(call: Call) -> Values:
-    return {"topics": await for_each_partition(call, "admin", _trim)}
+    return {"topics": await change_each_partition(call, _trim)}
+
+
+async def change_each_partition(
+    call: Call, change: Callable[[Call, str, Values], Awaitable[Values]]
+) -> list[Values]:
+    """Like `for_each_partition`, for administrative writes, which share their fsyncs."""
+    topics = call.fields["topics"]
+
+    async def write(item: tuple[str, Values]) -> Values:
+        return await _partition_response(call, "admin", change, *item)
+
+    def target_of(item: tuple[str, Values]) -> Target:
+        topic, partition = item
+        return Target((topic, partition["index"]))
+
+    items = ((topic["name"], partition) for topic in topics for partition in topic["partitions"])
+    responses = iter(await write_together(items, write, target_of))
+    return [
+        {"name": topic["name"], "partitions": [next(responses) for _ in topic["partitions"]]}
+        for topic in topics
+    ]
 
 
 async def for_each_partition(
@@ -83,23 +105,33 @@ async def _topic_responses(
     refused: Exception | None,
 ) -> AsyncIterator[Values]:
     numbers = itertools.count(1)
-
-    async def response(topic: str, partition: Values) -> Values:
-        if next(numbers) % _PARTITIONS_PER_STEP == 0:
-            await next_step()
-        entry = {"index": partition["index"]}
-        try:
-            if refused is not None:
-                raise refused
-            stream = call.broker.topics.stream_of(topic, partition["index"])
-            call.check(role, stream=stream)
-            return entry | await handle(call, stream, partition)
-        except Exception as error:
-            return entry | {"error": to_refusal(error).number}
-
     for topic in call.fields["topics"]:
-        partitions = [await response(topic["name"], each) for each in topic["partitions"]]
-        yield {"name": topic["name"], "partitions": partitions}
+        name = topic["name"]
+        responses = []
+        for partition in topic["partitions"]:
+            if next(numbers) % _PARTITIONS_PER_STEP == 0:
+                await next_step()
+            if refused is None:
+                responses.append(await _partition_response(call, role, handle, name, partition))
+            else:
+                responses.append({"index": partition["index"], "error": to_refusal(refused).number})
+        yield {"name": name, "partitions": responses}
+
+
+async def _partition_response(
+    call: Call,
+    role: Role,
+    handle: Callable[[Call, str, Values], Awaitable[Values]],
+    topic: str,
+    partition: Values,
+) -> Values:
+    entry = {"index": partition["index"]}
+    try:
+        stream = call.broker.topics.stream_of(topic, partition["index"])
+        call.check(role, stream=stream)
+        return entry | await handle(call, stream, partition)
+    except Exception as error:
+        return entry | {"error": to_refusal(error).number}
 
 
 async def catch_up_error(call: Call, *, on_follower: bool = False) -> Exception | None:

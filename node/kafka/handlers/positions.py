@@ -1,14 +1,10 @@
-"""OffsetCommit, OffsetFetch and OffsetDelete; the offsets are shared with the HTTP API."""
+"""OffsetFetch and OffsetDelete; the offsets are shared with the HTTP API."""
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator, Iterable
-from contextlib import suppress
 from typing import Final
 
-from cute_logger.replication.errors import ReplicationError, StreamReplaced
-from cute_logger.replication.model.group_metadata import Committer
 from cute_logger.replication.model.partitions import partition_name, split_partition
 from cute_logger.replication.model.patterns import is_global_order
 from cute_logger.replication.model.types import OffsetCommit
@@ -18,90 +14,22 @@ from ..calls import Call, deduplicate
 from ..groups.consumer_group import ConsumerGroup
 from ..listings import Listing, describe_each
 from ..protocol.errors import (
-    FENCED_LEADER_EPOCH,
     GROUP_SUBSCRIBED_TO_TOPIC,
     NONE,
     OFFSET_METADATA_TOO_LARGE,
-    OFFSET_OUT_OF_RANGE,
     STALE_MEMBER_EPOCH,
-    UNKNOWN_LEADER_EPOCH,
     UNSTABLE_OFFSET_COMMIT,
     Refusal,
     group_refusal_of,
 )
 from ..protocol.fields import Values
-from .offsets import for_each_partition
+from .offsets import change_each_partition
 
 _SEVERAL_SINCE: Final = 8
 """First version of OffsetFetch that asks for several groups."""
 _OFFSETS_PER_STEP: Final = 250
 _METADATA_CHARS_MAX: Final = 4096
 """Maximum length of an offset commit's metadata, as in Kafka."""
-
-
-async def offset_commit(call: Call) -> Values:
-    fields = call.fields
-    refused, committer = NONE, None
-    try:
-        call.check("write", group=fields["group"])
-        claimed = Committer(fields["member"], fields["instance"], fields["generation"])
-        committer = await call.broker.coordinator.committer(fields["group"], claimed)
-    except Exception as error:
-        refused = group_refusal_of(error).number
-
-    async def commit(topic: str, partition: Values) -> Values:
-        error = refused or await _commit_offset(call, topic, partition, committer)
-        return {"index": partition["index"], "error": error}
-
-    return {
-        "topics": [
-            {
-                "name": topic["name"],
-                "partitions": await asyncio.gather(
-                    *(commit(topic["name"], each) for each in topic["partitions"])
-                ),
-            }
-            for topic in fields["topics"]
-        ]
-    }
-
-
-async def _commit_offset(
-    call: Call, topic: str, partition: Values, committer: Committer | None
-) -> int:
-    """Commit one offset; return Kafka's error code."""
-    group, groups = call.fields["group"], call.broker.context.live_replica().groups
-    try:
-        stream = call.broker.topics.stream_of(topic, partition["index"])
-        call.check("write", stream=stream)
-        if partition["offset"] < 0 and not groups.stores_negative_offsets:
-            await groups.forget_offset(group, stream, timeout_s=call.timeout_s)
-        else:
-            commit = build_commit(group, stream, partition)
-            await groups.commit_offset(commit, committer, timeout_s=call.timeout_s)
-    except Exception as error:
-        if isinstance(error, StreamReplaced) and call.fields["generation"] < 0:
-            return _check_divergent_epoch(call, stream, partition["leader_epoch"])
-        return group_refusal_of(error).number
-    return NONE
-
-
-def _check_divergent_epoch(call: Call, stream: str, epoch: int) -> int:
-    """Log a commit with a foreign leader epoch from outside its group; return the error code.
-
-    A member gets ILLEGAL_GENERATION instead, which makes it rejoin and give up its position.
-    """
-    call.broker.warn_once(
-        f"refused a commit of group {call.fields['group']} in {split_partition(stream)[0]}: its"
-        " leader epoch is from another cluster, an earlier topic or a lost history; commit offsets"
-        " that are copied from elsewhere without their leader epochs"
-    )
-    if call.quirks.retries_epoch_errors:
-        return OFFSET_OUT_OF_RANGE
-    with suppress(ReplicationError):  # the topic was deleted meanwhile
-        if epoch > call.broker.topics.leader_epoch(stream):
-            return UNKNOWN_LEADER_EPOCH
-    return FENCED_LEADER_EPOCH
 
 
 def build_commit(group: str, stream: str, partition: Values) -> OffsetCommit:
@@ -264,4 +192,4 @@ async def offset_delete(call: Call) -> Values:
         await groups.forget_offset(name, stream, timeout_s=call.timeout_s)
         return {}
 
-    return {"topics": await for_each_partition(call, "admin", forget)}
+    return {"topics": await change_each_partition(call, forget)}

@@ -35,6 +35,7 @@ from ..protocol.errors import (
     to_refusal,
 )
 from ..protocol.fields import Values
+from ..shared_writes import existing_topic, write_together
 
 TOPIC: Final = 2
 BROKER: Final = 4
@@ -275,8 +276,7 @@ def _default_text(default: int | str | bool | None) -> str | None:
 async def _alter(
     call: Call, changes_of: Callable[[str, list[Values], int], StreamConfig]
 ) -> Values:
-    responses = []
-    for resource in call.fields["resources"]:
+    async def alter(resource: Values) -> Values:
         response = {"type": resource["type"], "name": resource["name"]}
         try:
             name = _topic_of(resource)
@@ -289,5 +289,7 @@ async def _alter(
         except Exception as error:
             refusal = controller_refusal_of(error)
             response |= {"error": refusal.number, "message": refusal.detail}
-        responses.append(response)
-    return {"resources": responses}
+        return response
+
+    resources = call.fields["resources"]
+    return {"resources": await write_together(resources, alter, partial(existing_topic, call))}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Awaitable, Callable
+from functools import partial
 
 from cute_logger.replication.errors import unknown_stream
 from cute_logger.replication.model.partitions import PARTITIONS_MAX
@@ -20,6 +21,7 @@ from ..protocol.errors import (
     controller_refusal_of,
 )
 from ..protocol.fields import Values
+from ..shared_writes import Target, existing_topic, write_together
 from .settings import describe_settings, to_stream_config
 
 
@@ -32,24 +34,39 @@ async def create_topics(call: Call) -> Values:
             raise Refusal(INVALID_REQUEST, f"duplicate topic: listed {counts[topic['name']]} times")
         return await _create(call, topic)
 
-    return {"topics": await _for_each_topic(call, deduplicate(topics, "name"), create)}
+    return {"topics": await _for_each_topic(call, deduplicate(topics, "name"), create, _new_topic)}
 
 
 async def delete_topics(call: Call) -> Values:
     topics = call.fields["topics"] or [{"name": name} for name in call.fields["names"] or ()]
-    return {"topics": await _for_each_topic(call, topics, _delete)}
+    return {"topics": await _for_each_topic(call, topics, _delete, existing_topic)}
 
 
 async def create_partitions(call: Call) -> Values:
-    return {"topics": await _for_each_topic(call, call.fields["topics"], _add_partitions)}
+    topics = call.fields["topics"]
+    return {"topics": await _for_each_topic(call, topics, _add_partitions, _new_topic)}
+
+
+def _new_topic(call: Call, topic: Values) -> Target:
+    return Target(topic["name"], _requested_count(call, topic))
+
+
+def _requested_count(call: Call, topic: Values) -> int:
+    count: int = topic["partition_count"]
+    if count == -1:
+        return len(topic["assignments"] or ()) or call.broker.partition_count
+    return count
 
 
 async def _for_each_topic(
-    call: Call, topics: list[Values], handle: Callable[[Call, Values], Awaitable[Values]]
+    call: Call,
+    topics: list[Values],
+    handle: Callable[[Call, Values], Awaitable[Values]],
+    target_of: Callable[[Call, Values], Target],
 ) -> list[Values]:
     """Return the response of `handle`, or an error, for each topic."""
-    responses = []
-    for topic in topics:
+
+    async def write(topic: Values) -> Values:
         response = {"name": topic["name"], "id": topic.get("id", NO_ID)}
         try:
             response["name"] = call.name_of(topic)
@@ -57,8 +74,9 @@ async def _for_each_topic(
         except Exception as error:
             refusal = controller_refusal_of(error)
             response |= {"error": refusal.number, "message": refusal.detail}
-        responses.append(response)
-    return responses
+        return response
+
+    return await write_together(topics, write, partial(target_of, call))
 
 
 async def _create(call: Call, topic: Values) -> Values:
@@ -77,9 +95,7 @@ async def _create(call: Call, topic: Values) -> Values:
     config = to_stream_config(given, voters)
     if config["immutable"]:  # this cannot be undone
         call.caller.check("admin")
-    count = topic["partition_count"]
-    if count == -1:
-        count = len(topic["assignments"]) or call.broker.partition_count
+    count = _requested_count(call, topic)
     check_count(count)
     # Tools copy another topic's number of replicas, which may include the learners.
     if replicas != -1 and not 1 <= replicas <= voters + len(cluster.learners):

@@ -36,10 +36,14 @@ class Fitness:
 
         A permanent learner is fit even so: a second site serves while its link is down.
         """
+        self.leaderless_checks = 0
+        """Number of updates that have found no leader."""
         self._leaderless_since = math.inf
 
     def update(self, status: Status, election_timeout_s: float, now: float) -> None:
         is_led = status.leader_id is not None
+        if not is_led:
+            self.leaderless_checks += 1
         self._leaderless_since = math.inf if is_led else min(self._leaderless_since, now)
         self.is_cut_off = now - self._leaderless_since >= ELECTIONS * max(1.0, election_timeout_s)
         before, self.unfit = self.unfit, self._why_unfit(status)

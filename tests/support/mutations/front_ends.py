@@ -194,10 +194,9 @@ BUGS = {
         "kill-leader transfer",
     ),
     "a Kafka commit is answered before it is durable": Bug(
-        "node.kafka.handlers.positions:_commit_offset",
-        "await groups.commit_offset(commit, committer, timeout_s=call.timeout_s)",
-        "asyncio.gather(groups.commit_offset(commit, committer, timeout_s=call.timeout_s), "
-        "return_exceptions=True)",
+        "node.kafka.handlers.commits:offset_commit",
+        "return request.response",
+        "return {'topics': request.topics}",
         "appender member",
     ),
     "a Kafka transaction's offsets are dropped": Bug(
