@@ -174,6 +174,12 @@ class NodeConfig:
         ChangeAction.SWITCH,
         metavar="FILE",
     )
+    # The chart also passes this to older nodes, which refuse names that resemble their own.
+    watch_root_token: bool = _setting(
+        False,
+        parse_flag,
+        "Reread `root_token_file` every 5 seconds, without a reload. Replace that file atomically.",
+    )
     tls_cert: str | None = _setting(
         None,
         parse_path,

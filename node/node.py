@@ -32,7 +32,7 @@ from .http.handlers.health import why_not_ready
 from .http.status import assessed_status
 from .logs import LogFiles, LoopErrors
 from .platforms import maximize_file_limit
-from .reload import reload
+from .reload import reload, watch_root_tokens
 from .replica_settings import replica_config
 from .requests.admission.access import ANYBODY
 from .requests.context import Context
@@ -101,11 +101,13 @@ async def run_node(config: NodeConfig, read: Callable[[], NodeConfig]) -> int:
     )
     returning = asyncio.ensure_future(trim_after_bursts())
     reloading = asyncio.create_task(_reload_on_signal(changed, log_files, context, read))
+    watching = asyncio.create_task(watch_root_tokens(context))
     manager.notify("READY=1")
     await stop.wait()
     manager.notify("STOPPING=1")
     returning.cancel()
     reloading.cancel()
+    watching.cancel()
     await _stop(context.config, context.replica, server)
     reports.cancel()
     return EXIT_DONE

@@ -1,4 +1,4 @@
-"""Reloading the settings of a running node, on SIGHUP.
+"""Reloading the settings of a running node on SIGHUP, and its root tokens when they change.
 
 All settings, and the files that they name, are read before any takes effect: a mistake changes
 nothing.
@@ -11,13 +11,14 @@ import logging
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
-from ..common.tls.certificates import BadCertificate, Certificates
+from ..common.tls.certificates import CHECK_S, BadCertificate, Certificates
 from .config import SETTINGS, ConfigError, NodeConfig
 from .logs import configure_logging
 from .replica_settings import replica_config
 from .requests.admission.access import root_tokens
 from .requests.admission.certificates import load_certificates
 from .requests.context import Context
+from .secret_files import read_secrets
 
 logger = logging.getLogger(__name__)
 
@@ -44,6 +45,33 @@ async def reload(context: Context, read: Callable[[], NodeConfig]) -> None:
     if context.needs_restart_for:
         extra = {"settings": context.needs_restart_for}
         logger.warning("changed settings require a restart", extra=extra)
+
+
+async def watch_root_tokens(context: Context) -> None:
+    """Apply each valid change of `root_token_file` while `watch_root_token` is set, forever."""
+    logged_fault = ""
+    while True:
+        await asyncio.sleep(CHECK_S)
+        try:
+            await refresh_root_tokens(context)
+        except ValueError as error:
+            if str(error) != logged_fault:
+                logged_fault = str(error)
+                logger.error("the old root tokens stay in use", extra={"reason": logged_fault})
+        else:
+            logged_fault = ""
+
+
+async def refresh_root_tokens(context: Context) -> None:
+    """Read a watched `root_token_file`. An invalid one raises ValueError and changes nothing."""
+    config = context.config
+    if not config.watch_root_token or config.root_token_file is None:
+        return
+    roots = await asyncio.to_thread(read_secrets, config.root_token_file, is_quiet=True)
+    was_reloaded = context.config is not config
+    if not was_reloaded and not context.access.has_roots(roots):
+        context.access.set_roots(roots)
+        logger.info("new root tokens are in use", extra={"count": len(roots)})
 
 
 def _load(

@@ -22,8 +22,8 @@ def read_secret(path: str) -> str:
     return read_secrets(path)[0]
 
 
-def read_secrets(path: str) -> list[str]:
-    """Return the file's one or two secrets.
+def read_secrets(path: str, *, is_quiet: bool = False) -> list[str]:
+    """Return the file's one or two secrets. With `is_quiet`, log no warning.
 
     Raises ValueError, which names the path and never the file's content.
     """
@@ -38,7 +38,7 @@ def read_secrets(path: str) -> list[str]:
             f"{path}: expected one line of 1 to 1024 visible ASCII characters, or two such lines"
             " during token rotation"
         )
-    if any(map(_WRAPPED.fullmatch, lines)):
+    if not is_quiet and any(map(_WRAPPED.fullmatch, lines)):
         # Earlier releases accept them too, and it works if node and client both have them.
         logger.warning("quotes or a name= prefix in %s are treated as part of the token", path)
     return [line.decode() for line in lines]
