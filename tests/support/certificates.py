@@ -76,3 +76,37 @@ def sign(folder: Path, name: str, common_name: str, names: Iterable[x509.General
         folder, {f"{name}.pem": certificate.public_bytes(Encoding.PEM), f"{name}-key.pem": pem}
     )
     return files_of(folder, name)
+
+
+def foreign_ca(
+    folder: Path,
+    *extensions: x509.ExtensionType,
+    parent: Path | None = None,
+    is_ca: bool = True,
+    minutes: tuple[int, int] = (-600, 60_000),
+) -> None:
+    """Write a CA as another program might, valid between these `minutes` from now.
+
+    It is an intermediate of the CA in the folder `parent`, or else a root.
+    """
+    key = signing_key = ec.generate_private_key(ec.SECP256R1())
+    subject = issuer = x509.Name.from_rfc4514_string(f"CN={folder.name}")
+    if parent is not None:
+        issuer = x509.load_pem_x509_certificate((parent / "ca.pem").read_bytes()).subject
+        signing_key = load_pem_private_key((parent / "ca-key.pem").read_bytes(), None)
+    now = datetime.datetime.now(datetime.UTC)
+    start, end = (now + datetime.timedelta(minutes=count) for count in minutes)
+    builder = (
+        x509.CertificateBuilder()
+        .subject_name(subject)
+        .issuer_name(issuer)
+        .public_key(key.public_key())
+        .serial_number(x509.random_serial_number())
+        .not_valid_before(start)
+        .not_valid_after(end)
+        .add_extension(x509.BasicConstraints(is_ca, None), critical=True)
+    )
+    for extension in extensions:
+        builder = builder.add_extension(extension, critical=False)
+    folder.mkdir(exist_ok=True)
+    write_files(folder, Authority(builder.sign(signing_key, hashes.SHA256()), key).files)

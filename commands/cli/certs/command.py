@@ -49,6 +49,7 @@ def init(folder: Path, nodes: tuple[str, ...], days: int, renew: bool, as_json: 
     from cute_logger.storage.filesystem import make_folders
 
     from ...certs.authority import load_or_create, write_files
+    from ...certs.verification import verify_issued
 
     hosts_of = dict(map(_parse_node, nodes))
     if len(hosts_of) < len(nodes):
@@ -63,6 +64,8 @@ def init(folder: Path, nodes: tuple[str, ...], days: int, renew: bool, as_json: 
                 click.echo(f"{path} already exists; use --renew to replace it", err=True)
             else:
                 files |= authority.issue_certificate(node, hosts, days)
+                if warning := verify_issued(folder, files, node, hosts):
+                    click.echo(f"warning: {warning}", err=True)
         write_files(folder, files)
     except ValueError as error:
         raise click.ClickException(str(error)) from error
