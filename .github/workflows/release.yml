@@ -19,10 +19,11 @@ jobs:
         with:
           name: packages
           path: dist
-      - name: Name the image
+      - name: Name the image and the chart
         # A registry accepts only lower case. The chart expects a tag without the `v`.
         run: |
           echo "IMAGE=ghcr.io/${GITHUB_REPOSITORY,,}" >> "$GITHUB_ENV"
+          echo "CHARTS=oci://ghcr.io/${GITHUB_REPOSITORY,,}/charts" >> "$GITHUB_ENV"
           echo "VERSION=${GITHUB_REF_NAME#v}" >> "$GITHUB_ENV"
       - name: Package the chart, with that image as its default
         run: |
@@ -52,6 +53,24 @@ jobs:
             docker run --rm --pull always --platform $platform "$IMAGE:$VERSION" --version | grep -F "$VERSION"
           done
           docker image inspect "$IMAGE:$VERSION" | grep -F "$GITHUB_SHA"
+      - name: Push the chart, unless an earlier attempt did
+        env:
+          TOKEN: ${{ github.token }}
+        run: |
+          helm registry login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<< "$TOKEN"
+          helm show chart "$CHARTS/cute-logger" --version "$VERSION" ||
+            helm push "dist/cute-logger-$VERSION.tgz" "$CHARTS"
+          helm template cute "$CHARTS/cute-logger" --version "$VERSION" | grep -F "$IMAGE:$VERSION"
+      - name: Check that both can be pulled without a login
+        if: ${{ !github.event.repository.private }}
+        run: |
+          helm registry logout ghcr.io
+          docker logout ghcr.io
+          if ! docker buildx imagetools inspect "$IMAGE:$VERSION" ||
+            ! helm show chart "$CHARTS/cute-logger" --version "$VERSION"; then
+            echo "::error::A new package can be private. Make the image and the chart public, and run this job again."
+            exit 1
+          fi
 
       - name: Attach the packages and the chart, and publish the release
         # An immutable release accepts files only while it is a draft.
@@ -60,6 +79,6 @@ jobs:
         run: |
           gh release view "$GITHUB_REF_NAME" ||
             gh release create "$GITHUB_REF_NAME" --draft --verify-tag --title "$VERSION" \
-              --notes "The image is $IMAGE:$VERSION. With a clone's chart, pass --set image.repository=$IMAGE. CHANGELOG.md lists the changes."
+              --notes "The image is $IMAGE:$VERSION, and the chart $CHARTS/cute-logger. With a clone's chart, pass --set image.repository=$IMAGE. CHANGELOG.md lists the changes."
           gh release upload "$GITHUB_REF_NAME" --clobber dist/*
           gh release edit "$GITHUB_REF_NAME" --draft=false
