@@ -121,7 +121,8 @@ services:
     entrypoint: ["sh", "-c"]
     command:
       - |
-        cute --token-file /secrets/root-token backup create /var/lib/cute --keep 30d && exec sleep 1d
+        timeout --verbose --kill-after 1m ${BACKUP_DEADLINE:-2d} \
+          cute --token-file /secrets/root-token backup create /var/lib/cute --keep 30d && exec sleep 1d
         sleep 5m
     environment: *client
     volumes: ["backups:/var/lib/cute", "tmp:/tmp", "secrets:/secrets:ro"]
@@ -138,10 +139,11 @@ services:
     entrypoint: ["sh", "-c"]
     command:
       - |
-        has_backup() { cute backup ls /var/lib/cute --json 2>/dev/null | grep -q cluster_id; }
+        has_backup() { timeout --kill-after 1m 1h cute backup ls /var/lib/cute --json 2>/dev/null | grep -q cluster_id; }
         has_backup && sleep 1h
         until has_backup; do sleep 15; done
-        cute --token-file /secrets/root-token backup verify /var/lib/cute && exec sleep 167h
+        timeout --verbose --kill-after 1m ${VERIFY_DEADLINE:-7d} \
+          cute --token-file /secrets/root-token backup verify /var/lib/cute && exec sleep 167h
     environment: *client
     volumes: ["backups:/var/lib/cute", "tmp:/tmp", "secrets:/secrets:ro"]
 
@@ -170,7 +172,8 @@ services:
     entrypoint: ["sh", "-c"]
     command:
       - |
-        cute --token-file /secrets/root-token history copy 'logs*' /var/lib/cute && exec sleep 1h
+        timeout --verbose --kill-after 1m ${HISTORY_DEADLINE:-2d} \
+          cute --token-file /secrets/root-token history copy 'logs*' /var/lib/cute && exec sleep 1h
         sleep 5m
     environment: *client
     tmpfs: ["/tmp:uid=10001,gid=10001"]

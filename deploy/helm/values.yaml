@@ -30,19 +30,34 @@ jobResources:
   requests: { cpu: 100m, memory: 384Mi }
   limits: { memory: 1Gi }
 
+# For all objects and pods, except claims.
+commonLabels: {}
+
 # For all pods, including those of manage.sh.
 nodeSelector: {}
 nodeAffinity: {}
 tolerations: []
 priorityClassName: ""
+podLabels: {}
 podAnnotations: {}
-# Set the three ids to null if the platform assigns them.
 podSecurityContext:
   runAsNonRoot: true
   runAsUser: 10001
   runAsGroup: 10001
   fsGroup: 10001
   seccompProfile: { type: RuntimeDefault }
+# Leave out each of these ids that is 10001, so that the platform assigns it.
+openShift: false
+
+# For the nodes, and for all pods that read or write backups or history, including a restore's.
+# The items are those of a pod's `env`, `volumes` and `volumeMounts`.
+extraEnv: []
+extraVolumes: []
+extraVolumeMounts: []
+
+networkPolicy:
+  # Admits everybody to the nodes' port 8101, other nodes to 9101, and nobody to any other port.
+  enabled: true
 
 # For the nodes, which have the label `app: cute`.
 topologySpreadConstraints: []
@@ -53,10 +68,11 @@ ipv6: false
 
 # The chart creates no Secret. `manage.sh secrets` creates the next three under these names.
 rootToken:
-  # Has the key root-token.
+  # Has the key root-token. Nodes follow its changes without a restart.
   secretName: cute-secrets
 certificates:
-  # Has the key ca.pem. Without cert-manager, it also has cute-0.pem, cute-0-key.pem, and so on.
+  # Has the key ca.pem, with the root CA. Without cert-manager, it also has cute-0.pem,
+  # cute-0-key.pem, and so on.
   secretName: cute-certificates
 certManager:
   # Let cert-manager issue and renew the nodes' certificates.
@@ -71,16 +87,21 @@ certManager:
   # Further host names for every node.
   dnsNames: []
 
-# How backups, the archive and history get access to a bucket.
+# How backups, the archive and history get access to a bucket. The image supports only S3 and
+# compatible servers.
 bucketAccess:
   # Has the AWS_… variables. It need not exist.
   secretName: cute-s3
-  # An existing service account, for a cloud's workload identity.
+  # An existing service account, for a workload identity that S3 accepts.
   serviceAccountName: ""
 
 backup:
   schedule: "0 2 * * *"
   verifySchedule: "0 4 * * 0"
+  # A Job that has not ended blocks its schedule, so it is stopped after this time: two days for a
+  # backup, and a week for a verification. 0 means never.
+  deadlineSeconds: 172800
+  verifyDeadlineSeconds: 604800
   # Pause both schedules. `manage.sh job` still works.
   suspend: false
   # In days, or `forever`. To shorten it, first run `manage.sh allow-shorter-keep`.
@@ -109,6 +130,7 @@ history:
   # Such as 7d: remove copied records of that age from the nodes.
   trimOlderThan: ""
   # As for backups.
+  deadlineSeconds: 172800
   bucket: ""
   claim:
     size: 20Gi

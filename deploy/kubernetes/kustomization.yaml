@@ -14,6 +14,7 @@ components:
   # - components/full-names
   # - components/separate-claims
   # - components/job-resources
+  # - components/job-deadlines
   # - components/one-machine
   # - components/five-nodes
   # - components/ipv6

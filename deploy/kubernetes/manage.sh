@@ -17,10 +17,12 @@ For Helm:
   renew [HOST...]                renew the certificates in their Secret, and add these names
   add-token                      add a second root token, and restart the pods
   drop-token                     remove the first of two root tokens, and restart the pods
+  can-reuse-values               fail if an upgrade would undo the values of one that has failed
   allow-shorter-keep             let the next revision keep backups for a shorter time
 For Kustomize:
   certs NAMESPACE POD...         create or renew certificates in the folder secrets
   enable|disable NAME...         switch options in kustomization.yaml
+  enable-trial                   enable the options of a trial, unless this is an installation's clone
   claims                         create the claims for backups and history, safe from pruning
   check                          fail if these files do not fit the installation
   update [OPTION...]             check, can-update, and kubectl apply"
@@ -31,7 +33,7 @@ fail() {
 }
 
 # The scripts are checked separately.
-for part in nodes certificates secrets kustomize checks job-manifests jobs placement restore; do
+for part in nodes certificates secrets helm kustomize checks job-manifests jobs placement restore; do
     # shellcheck source=/dev/null
     source "scripts/$part.sh"
 done
@@ -44,7 +46,8 @@ certs:[12] | enable:1 | disable:1 | job:1 | offline:[12] | restore:1) fail "miss
 enable:*) enable_options "${@:2}" ;;
 disable:*) disable_options "${@:2}" ;;
 cute:*) cute_in statefulset/cute "${@:2}" ;;
-start:1 | can-update:1 | secrets:1 | add-token:1 | drop-token:1 | allow-shorter-keep:1 | check:1) "${1//-/_}" ;;
+start:1 | can-update:1 | check:1 | enable-trial:1) "${1//-/_}" ;;
+secrets:1 | add-token:1 | drop-token:1 | can-reuse-values:1 | allow-shorter-keep:1) "${1//-/_}" ;;
 certs:* | claims:* | job:* | offline:* | renew:* | update:* | restore:*) "$@" ;;
 *) fail "$usage" ;;
 esac

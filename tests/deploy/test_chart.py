@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 import yaml
 
+from cute_logger.node.config_sources import load_config
 from support.machines import ROOT
 from support.manifests import build, by_name, copy_manifests, pod_of
 from support.pods import environment_of
@@ -19,7 +20,7 @@ from tools.reference.alert_rules import CHART_ALERTS, chart_alerts
 from tools.reference.chart_settings import CHART_SETTINGS, chart_settings
 
 CHART = ROOT / "deploy/helm"
-INSTALL_OPTIONS = ("version-tag", "full-names", "job-resources")
+INSTALL_OPTIONS = ("version-tag", "full-names", "job-resources", "job-deadlines")
 VALUES_OF_OPTIONS: dict[str, dict[str, Any]] = {
     "archive": {"archive": {"enabled": True}},
     "history": {"history": {"enabled": True}},
@@ -80,6 +81,7 @@ def normalize_pod(pod: dict[str, Any], *, is_node: bool) -> None:
     (container,) = pod["containers"]
     # Kustomize's patches reorder lists, and it appends a hash to the token's Secret.
     container["env"] = environment_of(container, "cute-0", "default")
+    container["env"].pop("CUTE_WATCH_ROOT_TOKEN", None)  # that hash replaces the pods instead
     container["volumeMounts"] = {mount["name"]: mount for mount in container["volumeMounts"]}
     pod["volumes"] = {volume["name"]: volume for volume in pod["volumes"]}
     secret = pod["volumes"]["secrets"]["secret"]
@@ -156,6 +158,81 @@ def test_placement_and_resources_reach_every_pod() -> None:
         )
 
 
+def values_of(tree: Any, key: str) -> list[Any]:
+    """Return the values of this key at any depth."""
+    if isinstance(tree, dict):
+        return [tree[key]] if key in tree else values_of(list(tree.values()), key)
+    if isinstance(tree, list):
+        return [value for item in tree for value in values_of(item, key)]
+    return []
+
+
+def test_labels_reach_everything_but_selectors_and_claims() -> None:
+    before = render(**ALL_VALUES)
+    objects = render(**ALL_VALUES, commonLabels={"team": "1"}, podLabels={"mesh": "false"})
+    for key in ("selector", "matchLabels", "volumeClaimTemplates"):
+        assert values_of(objects, key) == values_of(before, key)
+    for name, manifest in objects.items():
+        if name.startswith("PersistentVolumeClaim/"):
+            assert manifest == before[name]
+            continue
+        for labeled in (manifest, *values_of(manifest, "jobTemplate")):
+            assert labeled["metadata"]["labels"]["team"] == "1"
+        if pod_of(manifest):
+            (pod,) = values_of(manifest, "template") or [manifest]
+            assert pod["metadata"]["labels"].items() >= {("team", "1"), ("mesh", "false")}
+
+
+def test_variables_and_volumes_reach_the_nodes_and_all_users_of_a_bucket() -> None:
+    variable = {"name": "AWS_CA_BUNDLE", "value": "/own/ca.pem"}
+    volume = {"name": "own", "configMap": {"name": "bucket-ca"}}
+    mount = {"name": "own", "mountPath": "/own"}
+    objects = render(
+        **ALL_VALUES, extraEnv=[variable], extraVolumes=[volume], extraVolumeMounts=[mount]
+    )
+    cronjobs = [f"CronJob/cute-{name}" for name in ("backup", "verify", "history")]
+    for name in ("StatefulSet/cute", "Deployment/cute-archive", *cronjobs):
+        pod = pod_of(objects[name])
+        assert volume in pod["volumes"]
+        assert variable in pod["containers"][0]["env"]
+        assert mount in pod["containers"][0]["volumeMounts"]
+    # The hook runs before a parent chart creates the volume's source.
+    assert volume not in pod_of(objects["Job/cute-check"])["volumes"]
+
+
+def test_openshift_keeps_only_the_ids_that_were_chosen() -> None:
+    objects = render(**ALL_VALUES, openShift=True, podSecurityContext={"fsGroup": 1000650000})
+    assert values_of(objects, "runAsUser") == values_of(objects, "runAsGroup") == []
+    assert values_of(objects, "fsGroup") == [1000650000] * 8
+
+
+def test_deadlines_and_the_network_policy_can_be_changed() -> None:
+    objects = render(
+        backup={"deadlineSeconds": 0, "verifyDeadlineSeconds": 2592000},
+        history={"enabled": True, "deadlineSeconds": 60},
+        networkPolicy={"enabled": False},
+    )
+    for name, deadlines in (("backup", []), ("verify", [2592000]), ("history", [60])):
+        assert values_of(objects[f"CronJob/cute-{name}"], "activeDeadlineSeconds") == deadlines
+    assert "NetworkPolicy/cute" not in objects
+
+
+def test_reused_values_of_the_first_chart_get_the_new_defaults(tmp_path: Path) -> None:
+    chart = shutil.copytree(CHART, tmp_path / "chart")
+    values = yaml.safe_load((CHART / "values.yaml").read_text())
+    del values["commonLabels"], values["podLabels"], values["openShift"], values["networkPolicy"]
+    del values["extraEnv"], values["extraVolumes"], values["extraVolumeMounts"]
+    del values["backup"]["deadlineSeconds"], values["backup"]["verifyDeadlineSeconds"]
+    del values["history"]["deadlineSeconds"]
+    (chart / "values.yaml").write_text(json.dumps(values))
+    assert by_name(helm("template cute", ALL_VALUES, chart).stdout) == render(**ALL_VALUES)
+
+
+def test_nodes_watch_the_root_token() -> None:
+    (container,) = pod_of(render()["StatefulSet/cute"])["containers"]
+    assert load_config({"data": "data"}, environment_of(container, "cute-0", "a")).watch_root_token
+
+
 def test_buckets_need_no_claim() -> None:
     objects = render(
         backup={"bucket": "s3://logs/backups"},
@@ -195,6 +272,13 @@ def test_numbers_keep_their_digits() -> None:
         ({"backup": {"keep": "12h"}}, "keep"),
         ({"settings": {"data": "/tmp"}}, "settings.data"),
         ({"settings": {"cache_byte": 1}}, "settings.cache_byte"),
+        ({"backup": {"deadlineSeconds": "2d"}}, "deadlineSeconds"),
+        ({"podLabels": {"app": "shop"}}, "podLabels.app"),
+        ({"commonLabels": {"app": "shop"}}, "commonLabels.app"),
+        ({"extraEnv": [{"name": "CUTE_DATA", "value": "/tmp"}]}, "CUTE_DATA"),
+        ({"extraVolumes": [{"name": "data", "emptyDir": {}}]}, "the name data"),
+        ({"extraVolumeMounts": [{"name": "own", "mountPath": "/backups/"}]}, "the path /backups"),
+        ({"extraVolumeMounts": [{"name": "own", "mountPath": "/own"}]}, "not in extraVolumes"),
     ],
 )
 def test_invalid_values_are_refused(values: dict[str, Any], cause: str) -> None:

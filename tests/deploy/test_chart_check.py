@@ -11,9 +11,11 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from cryptography import x509
 
 from cute_logger.commands.certs.authority import Authority, write_files
 from cute_logger.testing.cluster import CUTE
+from support.certificates import certified, foreign_ca
 from support.machines import ROOT
 from support.ports import free_ports
 from support.waiting import until_blocking
@@ -73,6 +75,41 @@ def test_certificates_must_be_from_the_revisions_ca(tmp_path: Path) -> None:
     revision = new_revision(tmp_path)
     write_files(tmp_path, Authority.new().files)
     with pytest.raises(hook.Mismatch, match="has signed cute-0"):
+        hook.check_secrets(revision)
+
+
+def test_an_intermediate_needs_its_own_root(tmp_path: Path) -> None:
+    revision = replace(new_revision(tmp_path), pods=["cute-0"])
+    other_root = (tmp_path / "ca.pem").read_text()
+    foreign_ca(tmp_path / "root")
+    foreign_ca(tmp_path, parent=tmp_path / "root")
+    certified(tmp_path, "cute-0", host="cute-0.cute-nodes.logs.svc")
+    ca, leaf = tmp_path / "ca.pem", tmp_path / "cute-0.pem"
+    intermediate = ca.read_text()
+    root = (tmp_path / "root/ca.pem").read_text()
+    with pytest.raises(hook.Mismatch, match="root CA"):
+        hook.check_secrets(revision)
+    ca.write_text(intermediate + other_root)
+    with pytest.raises(hook.Mismatch, match="has signed cute-0"):
+        hook.check_secrets(revision)
+    ca.write_text(intermediate + root)
+    hook.check_secrets(revision)
+    ca.write_text(root)
+    leaf.write_text(leaf.read_text() + intermediate)
+    hook.check_secrets(revision)
+
+
+def test_a_wrong_key_identifier_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    wrong = x509.AuthorityKeyIdentifier(b"another", None, None)
+    monkeypatch.setattr(Authority, "_key_identifier", lambda _: wrong)
+    with pytest.raises(hook.Mismatch, match="has signed cute-0"):
+        hook.check_secrets(new_revision(tmp_path))
+
+
+def test_an_empty_root_token_is_refused(tmp_path: Path) -> None:
+    revision = new_revision(tmp_path)
+    revision.token_file.write_text("\n")
+    with pytest.raises(hook.Mismatch, match="is empty"):
         hook.check_secrets(revision)
 
 

@@ -286,6 +286,39 @@ def test_jobs_follow_the_installed_objects(clone: Clone) -> None:
     assert volumes_of(clone.job('reading_job spare "" s3://logs'))["/backups"] is None
 
 
+def test_manual_jobs_get_the_general_values_and_no_deadline(clone: Clone) -> None:
+    variable = {"name": "OWN", "value": 'a: "b", $c\n'}
+    values = {
+        "commonLabels": {"example.org/team": "1"},
+        "podLabels": {"mesh": "false"},
+        "extraEnv": [variable],
+        "extraVolumes": [{"name": "own", "configMap": {"name": "own"}}],
+        "extraVolumeMounts": [{"name": "own", "mountPath": "/own"}],
+    }
+    clone.run(f"{HELM_INSTALL} --values - <<<'{json.dumps(values)}'")
+    for function in ("run_job() { cat; }; job", 'reading_job spare "" s3://logs', "data_job new"):
+        job = json.loads(clone.run(f"{FUNCTIONS}; load_jobs; {function}"))
+        assert "activeDeadlineSeconds" not in job["spec"]
+        assert job["metadata"]["labels"] == values["commonLabels"]
+        labels = job["spec"]["template"]["metadata"]["labels"]
+        assert labels == {"app": "cute-backup", **values["commonLabels"], **values["podLabels"]}
+        if function != "data_job new":
+            assert variable in pod_of(job)["containers"][0]["env"]
+            assert "/own" in volumes_of(pod_of(job))
+
+
+def test_values_are_not_reused_after_an_upgrade_that_was_applied_and_failed(clone: Clone) -> None:
+    check = "./manage.sh can-reuse-values"
+    stopped_by_hook = "helm upgrade cute ../helm --timeout 1s"
+    clone.run(f"{HELM_INSTALL}; {check}")
+    clone.refusal(stopped_by_hook)
+    clone.run(check)
+    clone.refusal(f"{UPGRADE} --set archive.enabled=true --wait --timeout 1s")
+    clone.refusal(stopped_by_hook)
+    assert "revision 3 has failed" in clone.refusal(check)
+    clone.run(f"{UPGRADE} --set archive.enabled=true; {check}")
+
+
 def test_a_restore_keeps_the_edits_of_its_file(clone: Clone) -> None:
     clone.run(f"./manage.sh enable job-resources; {INSTALL}")
     path = clone.folder / "restore.yaml"

@@ -93,3 +93,20 @@ def test_options_can_be_disabled_and_unknown_ones_are_refused(folder: Path) -> N
     with pytest.raises(subprocess.CalledProcessError):
         manage(folder, "enable", "full-name")
     assert (folder / "kustomization.yaml").read_text() == before
+
+
+def test_deadlines_need_their_option(folder: Path) -> None:
+    manage(folder, "enable", *(set(OPTIONS) - {"job-deadlines"}))
+    assert "activeDeadlineSeconds" not in str(build(folder))
+
+
+def test_a_trial_can_be_repeated_but_not_in_an_installations_clone(folder: Path) -> None:
+    before = (folder / "kustomization.yaml").read_text()
+    with pytest.raises(subprocess.CalledProcessError):
+        manage(folder, "enable-trial")
+    assert (folder / "kustomization.yaml").read_text() == before
+    secrets = (folder / "secrets").rename(folder / "elsewhere")
+    manage(folder, "enable-trial")
+    secrets.rename(folder / "secrets")
+    manage(folder, "enable-trial")
+    assert "affinity" not in build(folder)["StatefulSet/cute"]["spec"]["template"]["spec"]

@@ -18,6 +18,7 @@ case "$*" in
 "compose config --services") printf '%s\\n' secrets n2 n1 n3 n4 backup grafana ;;
 "compose ps"*) echo container ;;
 *"can-stop n4 --json") echo "$VERDICT"; [ "$VERDICT" = yes ] ;;
+*" doctor") echo "$REPORT"; exit 1 ;;
 *CUTE_CLUSTER*) echo cute-0=cute-0.cute-nodes:9101 ;;
 *metadata.namespace*) echo logs ;;
 "config current-context") echo production ;;
@@ -174,3 +175,10 @@ def test_only_commands_that_append_get_standard_input(tmp_path: Path, command: s
 def test_produce_with_a_value_leaves_the_input_of_a_loop_alone(tmp_path: Path) -> None:
     _, calls = manage(tmp_path, "kubernetes", "cute", "produce", "orders", "--value", "a pear")
     assert "--stdin" not in calls[0]
+
+
+def test_can_update_warns_of_a_node_that_would_not_start_again(tmp_path: Path) -> None:
+    finding = "cute-1 keeps its old certificate, and must not be restarted: tls_cert: …"
+    report = f"attention\n- there is no backup\n- {finding}"
+    result, _ = manage(tmp_path, "kubernetes", "can-update", REPORT=report)
+    assert (result.returncode, result.stderr) == (0, f"warning: {finding}\n")

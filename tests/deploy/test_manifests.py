@@ -119,3 +119,20 @@ def test_each_runbook_is_followed_in_a_test() -> None:
     tests = "".join(path.read_text() for path in (ROOT / "tests/cluster").glob("*.py"))
     pages = {path.stem for path in PAGES.glob("*.md")}
     assert pages == set(re.findall(r'Runbook\("([\w-]+)"', tests))
+
+
+@pytest.mark.parametrize(("name", "limit"), [("backup", "2d"), ("verify", "7d"), ("history", "2d")])
+def test_a_hung_run_does_not_block_its_schedule(tmp_path: Path, name: str, limit: str) -> None:
+    assert f"\nTimeoutStartSec={limit}\n" in (DEPLOY / f"systemd/cute-{name}.service").read_text()
+    services = yaml.safe_load((DEPLOY / "docker/compose.yaml").read_text())["services"]
+    (script,) = services[name]["command"]
+    variable = f"{name.upper()}_DEADLINE"
+    assert f"{variable}:-{limit}" in script
+    hanging = tmp_path / "cute"
+    hanging.write_text('#!/bin/sh\n[ "$2" = ls ] || exec sleep 600\necho cluster_id\n')
+    hanging.chmod(0o755)
+    if shutil.which("timeout") is None:
+        pytest.skip("timeout is missing")
+    preamble = f'PATH="{tmp_path}:$PATH"; {variable}=0.1; sleep() {{ :; }}\n'
+    result = subprocess.run(["sh", "-c", preamble + script], capture_output=True, text=True)
+    assert "TERM" in result.stderr

@@ -18,7 +18,6 @@ from contextlib import closing, suppress
 from dataclasses import dataclass
 from http import HTTPStatus
 from http.client import HTTPException, HTTPSConnection
-from itertools import product
 from pathlib import Path
 from typing import Any, Final
 
@@ -71,11 +70,34 @@ def query(revision: Revision, address: str) -> Response:
     return Response()
 
 
-def has_issuer(chain: list[x509.Certificate], authorities: list[x509.Certificate]) -> bool:
-    for certificate, authority in product(chain, authorities):
-        with suppress(ValueError, InvalidSignature):
-            certificate.verify_directly_issued_by(authority)
+def is_issued_by(certificate: x509.Certificate, issuer: x509.Certificate) -> bool:
+    """Compare the names, the signature and, as OpenSSL does, the key identifiers."""
+    try:
+        certificate.verify_directly_issued_by(issuer)
+    except (ValueError, InvalidSignature):
+        return False
+    with suppress(x509.ExtensionNotFound):
+        named = certificate.extensions.get_extension_for_class(x509.AuthorityKeyIdentifier).value
+        actual = issuer.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value
+        return named.key_identifier in (None, actual.digest)
+    return True
+
+
+def is_root(certificate: x509.Certificate) -> bool:
+    return certificate.subject == certificate.issuer
+
+
+def is_trusted(chain: list[x509.Certificate], authorities: list[x509.Certificate]) -> bool:
+    """Return whether the chain's first certificate leads to a root among the authorities."""
+    unused = {*chain[1:], *authorities}
+    reached = {chain[0]}
+    while reached:
+        certificate = reached.pop()
+        if certificate in authorities and is_root(certificate):
             return True
+        issuers = {issuer for issuer in unused if is_issued_by(certificate, issuer)}
+        unused -= issuers
+        reached |= issuers
     return False
 
 
@@ -86,17 +108,21 @@ def check_secrets(revision: Revision) -> None:
     for path in (revision.token_file, revision.certificates / "ca.pem", *certificates):
         if not path.exists():
             raise Mismatch(f"the Secrets of this revision have no {path.name}")
+    if not revision.token_file.read_bytes().strip():
+        raise Mismatch("the root token of this revision is empty")
     domain = f"cute-nodes.{revision.namespace}.svc"
     authorities = x509.load_pem_x509_certificates((revision.certificates / "ca.pem").read_bytes())
+    if not any(map(is_root, authorities)):
+        raise Mismatch("ca.pem has only intermediate CAs, and nodes also need the root CA")
     if revision.issuer_file is not None:
         if not revision.issuer_file.exists():
             raise Mismatch("the Secret certManager.caSecretName has no tls.crt")
         chain = x509.load_pem_x509_certificates(revision.issuer_file.read_bytes())
-        if chain[0] not in authorities and not has_issuer(chain, authorities):
+        if not is_trusted(chain, authorities):
             raise Mismatch("cert-manager would sign with a CA that is not in ca.pem")
     for path in certificates:
         chain = x509.load_pem_x509_certificates(path.read_bytes())
-        if not has_issuer(chain, authorities):
+        if not is_trusted(chain, authorities):
             raise Mismatch(f"no CA in ca.pem has signed {path.name}")
         names = chain[0].extensions.get_extension_for_class(x509.SubjectAlternativeName).value
         hosts = names.get_values_for_type(x509.DNSName)

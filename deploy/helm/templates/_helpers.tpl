@@ -1,10 +1,40 @@
 {{/* The namespace and labels of every object. Selectors are immutable, and use none of these. */}}
-{{- define "cute.metadata" -}}
+{{- define "cute.ownMetadata" -}}
 namespace: {{ .Release.Namespace | quote }}
 labels:
   app.kubernetes.io/name: cute-logger
   app.kubernetes.io/instance: {{ .Release.Name | quote }}
   app.kubernetes.io/managed-by: {{ .Release.Service }}
+{{- end }}
+
+{{/* The metadata of every object except a claim. */}}
+{{- define "cute.metadata" -}}
+{{ include "cute.ownMetadata" . }}
+{{- with .Values.commonLabels }}
+{{- toYaml . | nindent 2 }}
+{{- end }}
+{{- end }}
+
+{{/* The metadata of a pod's template. Takes the chart's context as `root`, and the label `app`. */}}
+{{- define "cute.podMetadata" -}}
+{{- $values := .root.Values -}}
+labels: {{ merge (dict "app" .app) ($values.podLabels | default dict) ($values.commonLabels | default dict) | toJson }}
+{{- with $values.podAnnotations }}
+annotations: {{ toJson . }}
+{{- end }}
+{{- end }}
+
+{{/* The security context of all pods, as JSON. */}}
+{{- define "cute.podSecurityContext" -}}
+{{- $context := .Values.podSecurityContext | default dict }}
+{{- if .Values.openShift }}
+{{- range list "runAsUser" "runAsGroup" "fsGroup" }}
+{{- if has (toJson (get $context .)) (list "10001" "null") }}
+{{- $context = omit $context . }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- toJson $context }}
 {{- end }}
 
 {{/* A value as a string. `toString` would print a large number with an exponent. */}}
@@ -50,7 +80,7 @@ securityContext:
 {{/* The fields of a pod that is not a node. */}}
 {{- define "cute.jobPod" -}}
 {{ include "cute.pod" . }}
-securityContext: {{ toJson .Values.podSecurityContext }}
+securityContext: {{ include "cute.podSecurityContext" . }}
 affinity:
   {{- with .Values.nodeAffinity }}
   nodeAffinity: {{ toJson . }}
@@ -89,10 +119,7 @@ The template of a pod that runs `cute` with a claim or a bucket. Takes a diction
 {{- define "cute.commandPod" -}}
 {{- $values := .root.Values -}}
 metadata:
-  labels: { app: cute-{{ .name }} }
-  {{- with $values.podAnnotations }}
-  annotations: {{ toJson . }}
-  {{- end }}
+  {{- include "cute.podMetadata" (dict "root" .root "app" (print "cute-" .name)) | nindent 2 }}
 spec:
   restartPolicy: {{ .restartPolicy }}
   {{- include "cute.jobPod" .root | nindent 2 }}
@@ -108,6 +135,9 @@ spec:
       env:
         - { name: CUTE_SERVER, value: "https://cute:8101" }
         - { name: CUTE_CA, value: /certificates/ca.pem }
+        {{- range $values.extraEnv }}
+        - {{ toJson . }}
+        {{- end }}
       resources: {{ toJson $values.jobResources }}
       volumeMounts:
         {{- if not .location.bucket }}
@@ -116,6 +146,9 @@ spec:
         - { name: tmp, mountPath: /tmp }
         - { name: secrets, mountPath: /secrets, readOnly: true }
         - { name: certificates, mountPath: /certificates, readOnly: true }
+        {{- range $values.extraVolumeMounts }}
+        - {{ toJson . }}
+        {{- end }}
   volumes:
     {{- if not .location.bucket }}
     - name: {{ .volume }}
@@ -125,4 +158,7 @@ spec:
     - name: tmp
       emptyDir: {{ eq .volume "history" | ternary "{ sizeLimit: 1Gi }" "{}" }}
     {{- include "cute.clientVolumes" .root | nindent 4 }}
+    {{- range $values.extraVolumes }}
+    - {{ toJson . }}
+    {{- end }}
 {{- end }}

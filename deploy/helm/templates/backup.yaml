@@ -13,7 +13,14 @@ spec:
   {{- end }}
   concurrencyPolicy: Forbid
   jobTemplate:
+    {{- with .Values.commonLabels }}
+    metadata: { labels: {{ toJson . }} }
+    {{- end }}
     spec:
+      {{- /* `--reuse-values` supplies no default that the installed chart lacked. */}}
+      {{- with dig "deadlineSeconds" 172800 .Values.backup }}
+      activeDeadlineSeconds: {{ int64 . }}
+      {{- end }}
       backoffLimit: 2
       template:
         {{- include "cute.commandPod" (dict "root" . "name" "backup" "args" $args "restartPolicy" "Never" "volume" "backups" "location" .Values.backup) | nindent 8 }}

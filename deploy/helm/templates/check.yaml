@@ -29,10 +29,7 @@ spec:
   activeDeadlineSeconds: 600
   template:
     metadata:
-      labels: { app: cute-check }
-      {{- with .Values.podAnnotations }}
-      annotations: {{ toJson . }}
-      {{- end }}
+      {{- include "cute.podMetadata" (dict "root" . "app" "cute-check") | nindent 6 }}
     spec:
       restartPolicy: Never
       {{- include "cute.jobPod" . | nindent 6 }}

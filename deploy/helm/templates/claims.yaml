@@ -9,7 +9,7 @@ apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:
   name: cute-{{ $name }}
-  {{- include "cute.metadata" $ | nindent 2 }}
+  {{- include "cute.ownMetadata" $ | nindent 2 }}
     cute-keep: "true"
   annotations:
     helm.sh/resource-policy: keep
@@ -41,10 +41,7 @@ spec:
 
 {{- define "cute.bindingPod" -}}
 metadata:
-  labels: { app: cute-bind }
-  {{- with .root.Values.podAnnotations }}
-  annotations: {{ toJson . }}
-  {{- end }}
+  {{- include "cute.podMetadata" (dict "root" .root "app" "cute-bind") | nindent 2 }}
 spec:
   restartPolicy: Never
   {{- include "cute.jobPod" .root | nindent 2 }}

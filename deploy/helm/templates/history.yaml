@@ -12,7 +12,14 @@ spec:
   schedule: {{ quote .Values.history.schedule }}
   concurrencyPolicy: Forbid
   jobTemplate:
+    {{- with .Values.commonLabels }}
+    metadata: { labels: {{ toJson . }} }
+    {{- end }}
     spec:
+      {{- /* `--reuse-values` supplies no default that the installed chart lacked. */}}
+      {{- with dig "deadlineSeconds" 172800 .Values.history }}
+      activeDeadlineSeconds: {{ int64 . }}
+      {{- end }}
       backoffLimit: 0  # a retry would succeed after a gap, and hide it
       template:
         {{- include "cute.commandPod" (dict "root" . "name" "history" "args" $args "restartPolicy" "Never" "volume" "history" "location" .Values.history) | nindent 8 }}

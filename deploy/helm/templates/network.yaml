@@ -1,3 +1,4 @@
+{{- if dig "enabled" true (.Values.networkPolicy | default dict) }}
 # Nodes alone reach the raft port; everybody in the cluster may ask the clients' port.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
@@ -12,3 +13,4 @@ spec:
     - ports: [{ port: 9101 }]
       from:
         - podSelector: { matchLabels: { app: cute } }
+{{- end }}

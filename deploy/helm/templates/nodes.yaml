@@ -20,14 +20,11 @@ spec:
   minReadySeconds: 40
   template:
     metadata:
-      labels: { app: cute }
-      {{- with .Values.podAnnotations }}
-      annotations: {{ toJson . }}
-      {{- end }}
+      {{- include "cute.podMetadata" (dict "root" . "app" "cute") | nindent 6 }}
     spec:
       terminationGracePeriodSeconds: 150
       {{- include "cute.pod" . | nindent 6 }}
-      securityContext: {{ merge (dict) (.Values.podSecurityContext | default dict) (dict "fsGroupChangePolicy" "OnRootMismatch") | toJson }}
+      securityContext: {{ merge (include "cute.podSecurityContext" . | fromJson) (dict "fsGroupChangePolicy" "OnRootMismatch") | toJson }}
       {{- with .Values.topologySpreadConstraints }}
       topologySpreadConstraints: {{ toJson . }}
       {{- end }}
@@ -63,6 +60,7 @@ spec:
             - { name: CUTE_TLS_CERT, value: "/certificates/$(CUTE_ID).pem" }
             - { name: CUTE_TLS_KEY, value: "/certificates/$(CUTE_ID)-key.pem" }
             - { name: CUTE_ROOT_TOKEN_FILE, value: /secrets/root-token }
+            - { name: CUTE_WATCH_ROOT_TOKEN, value: "true" }
             # For commands that run in this container.
             - { name: CUTE_SERVER, value: "https://$(CUTE_ID).cute-nodes:8101" }
             - { name: CUTE_CA, value: /certificates/ca.pem }
@@ -70,6 +68,9 @@ spec:
             {{- if not (kindIs "invalid" $value) }}
             - { name: CUTE_{{ upper $key }}, value: {{ include "cute.string" $value | quote }} }
             {{- end }}
+            {{- end }}
+            {{- range .Values.extraEnv }}
+            - {{ toJson . }}
             {{- end }}
           resources: {{ toJson .Values.resources }}
           # Alive also while it reads its log, however long that takes; ready once it has caught up.
@@ -106,6 +107,9 @@ spec:
             - { name: secrets, mountPath: /secrets, readOnly: true }
             - { name: certificates, mountPath: /certificates, readOnly: true }
             - { name: tmp, mountPath: /tmp }
+            {{- range .Values.extraVolumeMounts }}
+            - {{ toJson . }}
+            {{- end }}
       volumes:
         - name: secrets
           secret: { secretName: {{ quote .Values.rootToken.secretName }}, defaultMode: 0440 }
@@ -127,6 +131,9 @@ spec:
           {{- end }}
         - name: tmp
           emptyDir: {}
+        {{- range .Values.extraVolumes }}
+        - {{ toJson . }}
+        {{- end }}
   volumeClaimTemplates:
     # The API server adds the first two fields, and Argo CD would report that as a difference.
     - apiVersion: v1

@@ -1,8 +1,45 @@
 {{- /* This file renders no object. Without a cluster, `lookup` finds nothing. */}}
 
-{{- range list "id" "data" "cluster" "raft" "http" "http_advertise" "tls_ca" "tls_cert" "tls_key" "root_token_file" }}
+{{- $ownSettings := list "id" "data" "cluster" "raft" "http" "http_advertise" "tls_ca" "tls_cert" "tls_key" "root_token_file" "watch_root_token" }}
+{{- range $ownSettings }}
 {{- if hasKey ($.Values.settings | default dict) . }}
 {{- fail (printf "settings.%s is set by the chart" .) }}
+{{- end }}
+{{- end }}
+
+{{- /* Selectors and manage.sh rely on these labels. */}}
+{{- if hasKey (.Values.podLabels | default dict) "app" }}
+{{- fail "podLabels.app is set by the chart" }}
+{{- end }}
+{{- range list "app" "app.kubernetes.io/name" "app.kubernetes.io/instance" "app.kubernetes.io/managed-by" }}
+{{- if hasKey ($.Values.commonLabels | default dict) . }}
+{{- fail (printf "commonLabels.%s is set by the chart" .) }}
+{{- end }}
+{{- end }}
+
+{{- /* Some of these conflicts would show only in a restore. */}}
+{{- $variables := list "POD_NAMESPACE" "CUTE_SERVER" "CUTE_CA" }}
+{{- range concat $ownSettings (keys (.Values.settings | default dict)) }}
+{{- $variables = append $variables (print "CUTE_" (upper .)) }}
+{{- end }}
+{{- range .Values.extraEnv }}
+{{- if has .name $variables }}
+{{- fail (printf "extraEnv: %s is set by the chart" .name) }}
+{{- end }}
+{{- end }}
+{{- $volumes := list }}
+{{- range .Values.extraVolumes }}
+{{- if has .name (list "data" "backups" "history" "secrets" "certificates" "tmp") }}
+{{- fail (printf "extraVolumes: the name %s is used by the chart" .name) }}
+{{- end }}
+{{- $volumes = append $volumes .name }}
+{{- end }}
+{{- range .Values.extraVolumeMounts }}
+{{- if has (clean .mountPath) (list "/var/lib/cute" "/backups" "/history" "/secrets" "/certificates" "/tmp") }}
+{{- fail (printf "extraVolumeMounts: the path %s is used by the chart" .mountPath) }}
+{{- end }}
+{{- if not (has .name $volumes) }}
+{{- fail (printf "extraVolumeMounts: %s is not in extraVolumes" .name) }}
 {{- end }}
 {{- end }}
 

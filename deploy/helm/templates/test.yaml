@@ -1,8 +1,9 @@
+{{- $labels := dict "labels" (.Values.podLabels | default dict) -}}
 apiVersion: v1
 kind: Pod
 metadata:
   name: cute-test
-  {{- include "cute.metadata" . | nindent 2 }}
+  {{- mergeOverwrite (include "cute.metadata" . | fromYaml) $labels | toYaml | nindent 2 }}
   annotations:
     helm.sh/hook: test
     # The pod remains, because `helm test --logs` reads it afterwards.

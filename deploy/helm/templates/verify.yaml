@@ -11,7 +11,14 @@ spec:
   {{- end }}
   concurrencyPolicy: Forbid
   jobTemplate:
+    {{- with .Values.commonLabels }}
+    metadata: { labels: {{ toJson . }} }
+    {{- end }}
     spec:
+      {{- /* `--reuse-values` supplies no default that the installed chart lacked. */}}
+      {{- with dig "verifyDeadlineSeconds" 604800 .Values.backup }}
+      activeDeadlineSeconds: {{ int64 . }}
+      {{- end }}
       backoffLimit: 0
       template:
         {{- include "cute.commandPod" (dict "root" . "name" "verify" "args" $args "restartPolicy" "Never" "volume" "backups" "location" .Values.backup) | nindent 8 }}

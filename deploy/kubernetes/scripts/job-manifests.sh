@@ -51,8 +51,8 @@ with_unedited_field() {
     fi
 }
 
-# Filter a Job: add what it lacks of the entries $1 for its pod, $2 for its container, and $3 for the
-# pod's metadata. The Job's own volumes are never merged with others of the same name.
+# Filter a Job: add what it lacks of the entries $1 for its pod, $2 for its container, $3 for the
+# pod's metadata, and $4 for its own. Its volumes are never merged with others of the same name.
 with_defaults() {
     local manifest container name names deletions=
     manifest=$(cat)
@@ -64,6 +64,7 @@ with_defaults() {
     with_entries "volumes: [$deletions]" <<END |
 apiVersion: batch/v1
 kind: Job
+metadata: {${4:-}}
 spec: {template: {metadata: {${3:-}}, spec: {$1 containers: [{name: $container, $2}]}}}
 END
         patch_job --patch "$manifest"
@@ -97,7 +98,7 @@ placement_of() {
 # Set `base_job` to restore.yaml with the nodes' image and user, `node_placement` to the entries that
 # place a node, and `node_job` to a Job with both. No Job gets the nodes' labels or anti-affinity.
 load_jobs() {
-    local image user pull_secrets pod container annotations
+    local image user pull_secrets pod container metadata job_labels
     local shipped_user='{runAsNonRoot: true, runAsUser: 10001, runAsGroup: 10001, fsGroup: 10001,
         seccompProfile: {type: RuntimeDefault}}'
     has_cronjob=true
@@ -112,12 +113,13 @@ load_jobs() {
     container=$(fields node_pod 'POD.containers[0]' imagePullPolicy)
     container+=$(default_resources "$(<restore.yaml)")
     # An AppArmor annotation names the CronJob's container.
-    annotations=$(fields backup_pod .spec.jobTemplate.spec.template.metadata annotations |
+    metadata=$(fields backup_pod .spec.jobTemplate.spec.template.metadata labels annotations |
         sed -E 's/"container\.apparmor\.[^"]*":"[^"]*",?//g')
+    job_labels=$(fields backup_pod .spec.jobTemplate.metadata labels)
     base_job=$(with_field containers/0/image "\"$image\"" <restore.yaml |
         with_field imagePullSecrets "${pull_secrets:-[]}" |
         with_unedited_field securityContext "$shipped_user" "$user" |
-        with_defaults "$pod" "$container" "$annotations")
+        with_defaults "$pod" "$container" "$metadata" "$job_labels")
     node_placement=$(placement_of node_pod)
     node_job=$(with_entries 'nodeName: null, nodeSelector: null, tolerations: null, affinity: null' <<<"$base_job" |
         with_entries "$node_placement")
@@ -152,19 +154,18 @@ backups_volume() {
 
 # Print a Job with the claim $1 at /var/lib/cute, the placement $2, and the backups' access to the location $3.
 reading_job() {
-    local volume pod container labels job=$base_job inherited=(volumeMounts)
+    local volume pod container job=$base_job inherited=(volumeMounts)
     # Credentials in restore.yaml are never mixed with the CronJob's.
     if [ "$(job_fields "$job" '{POD.containers[0].env[*].name}{POD.containers[0].envFrom..name}')" = cute-s3 ]; then
         inherited+=(env envFrom)
     fi
     volume=$(backups_volume "$3") &&
         pod=$(fields backup_pod POD serviceAccountName volumes hostAliases dnsConfig) &&
-        container=$(fields backup_pod 'POD.containers[0]' "${inherited[@]}") &&
-        labels=$(fields backup_pod .spec.jobTemplate.spec.template.metadata labels) || return
+        container=$(fields backup_pod 'POD.containers[0]' "${inherited[@]}") || return
     if [[ $container == *"envFrom: "* ]]; then
         job=$(patch_job --type json --patch '[{op: remove, path: /spec/template/spec/containers/0/envFrom}]' <<<"$job")
     fi
     with_field volumes/0/persistentVolumeClaim/claimName "$1" <<<"$job" |
         with_unedited_field volumes/1 "$(claim_volume backups cute-backups)" "$volume" |
-        with_defaults "$2 $pod" "$container" "$labels"
+        with_defaults "$2 $pod" "$container"
 }

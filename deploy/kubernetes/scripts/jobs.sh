@@ -77,6 +77,7 @@ run_job_within() {
 
 job() {
     kubectl create job "cute-job-$RANDOM" --from cronjob/cute-backup --dry-run=client --output json |
+        patch_job --patch 'spec: {activeDeadlineSeconds: null}' |
         run_job --token-file /secrets/root-token "$@"
 }
 

@@ -30,6 +30,18 @@ disable_options() {
     switch_options 's/^( *)- /\1# - /' "$@"
 }
 
+is_enabled() {
+    grep -Eq "^ *- .*[ /]$1\$" kustomization.yaml
+}
+
+enable_trial() {
+    if ! is_enabled one-machine && { [ -e secrets ] || is_enabled separate-claims; }; then
+        fail "nothing was changed, because this clone has an installation's secrets or options." \
+            "Give the trial a clone of its own."
+    fi
+    enable_options one-machine version-tag full-names separate-claims
+}
+
 # Print the existing claims among the objects that these arguments of `kubectl get` name.
 existing_claims() {
     kubectl get "$@" --ignore-not-found --output name | sed -n '/^persistentvolumeclaim\//p'

@@ -87,12 +87,20 @@ is_safe_to_update() {
     done
 }
 
+# This only warns, because the update may be what repairs the files.
+warn_of_unusable_certificates() {
+    local report
+    report=$(cute_in statefulset/cute doctor 2>/dev/null) || true
+    sed -n '/must not be restarted/s/^[- ]*/warning: /p' <<<"$report" >&2
+}
+
 can_update() {
     local deadline=$((SECONDS + ${WAIT_S:-120}))
     until is_safe_to_update; do
         ((SECONDS < deadline)) || fail "nothing was applied, because a node is down or cannot be stopped"
         sleep 5
     done
+    warn_of_unusable_certificates
 }
 
 # Scaling makes kubectl the owner of `replicas`. Give that up, or a server-side apply, which Helm 4
@@ -113,9 +121,4 @@ start() {
     local replicas
     replicas=$(listed_count) || fail "this namespace has no StatefulSet cute"
     scale "$replicas"
-}
-
-# The chart compares its retention with these keys, and the next revision writes them again.
-allow_shorter_keep() {
-    kubectl patch configmap cute-installed --type merge --patch 'data: {backup.keep: null, archive.keep: null}'
 }

@@ -110,7 +110,8 @@ renew() {
         kubectl patch secret "$name" --patch-file /dev/stdin
 }
 
-# Store the root tokens $1, and restart the pods, which read them at startup.
+# Store the root tokens $1, and restart the pods. Nodes that watch the file would follow by
+# themselves, but a finished rollout proves it, also for older images and for the archiver.
 install_tokens() {
     local name
     name=$(mounted_secret secrets)
