@@ -14,27 +14,41 @@ import tempfile
 import threading
 import time
 from pathlib import Path
+from typing import Final
 
 from support.machines import ROOT
 
 from .compose import Compose
 from .control_plane import PROGRAMS
-from .helm import Helm
+from .helm import HELM_STEPS, Helm
 from .images import can_build, image_of
 from .kubernetes import KUBERNETES_STEPS
 from .kustomize import Kustomize
 from .life import OUTAGES, STEPS, Deployment
 from .network import isolate
 
+STEPS_OF_PLATFORM: Final = {
+    "helm": HELM_STEPS,
+    "kubernetes": KUBERNETES_STEPS,
+    "trial": KUBERNETES_STEPS,
+    "compose": STEPS,
+}
+UPGRADE_OF_PLATFORM: Final = {
+    "helm": ("upgrade", "roll_back", "upgrade"),
+    "kubernetes": ("upgrade", "adopt_options"),
+    "trial": ("upgrade", "adopt_options"),
+    "compose": ("upgrade",),
+}
+
 
 def parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="campaigns.deployment", description=__doc__)
-    parser.add_argument("platform", choices=("helm", "kubernetes", "trial", "compose"))
+    parser.add_argument("platform", choices=STEPS_OF_PLATFORM)
     parser.add_argument(
         "--release", type=Path, help="start from this checkout of the previous release"
     )
     parser.add_argument(
-        "--steps", nargs="*", choices=KUBERNETES_STEPS, help="default: all; for a trial, connect"
+        "--steps", nargs="*", choices=HELM_STEPS, help="default: all; for a trial, connect"
     )
     parser.add_argument("--gate", action="store_true", help="turn on MaxUnavailableStatefulSet")
     parser.add_argument(
@@ -53,23 +67,21 @@ def parse_options() -> argparse.Namespace:
         parser.error("network namespaces need root")
     if options.platform == "compose" and (options.gate or options.schemas):
         parser.error("--gate and --schemas are for Kubernetes")
-    if options.platform == "compose" and (unknown := {*(options.steps or ())} - {*STEPS}):
-        parser.error(f"these steps are for Kubernetes: {', '.join(sorted(unknown))}")
-    if options.platform == "helm" and options.release:
-        parser.error("the previous release has no chart")
+    if unknown := {*(options.steps or ())} - {*STEPS_OF_PLATFORM[options.platform]}:
+        parser.error(f"{options.platform} lacks these steps: {', '.join(sorted(unknown))}")
     return options
 
 
 def steps_of(options: argparse.Namespace) -> list[str]:
     steps = []
     if options.release:
-        steps += ["upgrade"] if options.platform == "compose" else ["upgrade", "adopt_options"]
+        steps += UPGRADE_OF_PLATFORM[options.platform]
     if options.steps is not None:
         steps += options.steps
     elif options.platform == "trial":
         steps.append("connect")
     else:
-        steps += STEPS if options.platform == "compose" else KUBERNETES_STEPS
+        steps += STEPS_OF_PLATFORM[options.platform]
     if options.schemas:
         steps.append("components")
     return steps

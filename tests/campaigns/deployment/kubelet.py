@@ -129,7 +129,7 @@ class Pod:
             kubelet.images[self._main["image"]],
             None,
             self._folder / "log",
-            environment_of(self._main, self._name, NAMESPACE),
+            self._variables_from_secrets() | environment_of(self._main, self._name, NAMESPACE),
             [*mounts, (etc_folder(self._folder, NAMESPACE), "/etc", True)],
         )
 
@@ -150,6 +150,12 @@ class Pod:
         options = {"gracePeriodSeconds": 0, "preconditions": {"uid": self._uid}}
         with suppress(HTTPStatusError):  # a finished pod is deleted without the kubelet
             self._kubelet.api.call("DELETE", self._path, options)
+
+    def _variables_from_secrets(self) -> dict[str, str]:
+        encoded: dict[str, str] = {}
+        for source in self._main.get("envFrom", ()):
+            encoded |= self._kubelet.secrets.get(source["secretRef"]["name"], {}).get("data", {})
+        return {name: base64.b64decode(value).decode() for name, value in encoded.items()}
 
     def _run_stop_hook(self) -> None:
         # A container that keeps crashing may be just starting or ending.

@@ -6,6 +6,7 @@ import base64
 import shlex
 import shutil
 import time
+import tomllib
 from abc import abstractmethod
 from importlib.metadata import version
 from pathlib import Path
@@ -16,7 +17,7 @@ from .containers import Container
 from .control_plane import NAMESPACE, ControlPlane
 from .kubelet import Kubelet, etc_folder
 from .life import STEPS, Deployment
-from .terminal import in_background, wait_for
+from .terminal import blocks_of, in_background, wait_for
 from .volumes import Provisioner, folder_of_claim
 
 KUBERNETES_STEPS = (*STEPS, "repair", "enlarge")
@@ -63,6 +64,20 @@ class Kubernetes(Deployment):
     @abstractmethod
     def copy_ca(self, folder: Path) -> None:
         """Write ca.pem and ca-key.pem into `folder`."""
+
+    def install(self) -> None:
+        self.install_release(ROOT)
+
+    def install_release(self, checkout: Path) -> None:
+        """Install a release by its own manual."""
+        project = tomllib.loads((checkout / "pyproject.toml").read_text())["project"]
+        self._images[f"cute-logger:{project['version']}"] = checkout
+        self.terminal.check_out(checkout)
+        (commands,) = blocks_of(checkout / "deploy" / self.page, "Install")
+        self.run_installation(commands)
+
+    def run_installation(self, commands: str) -> None:
+        self.terminal.run(commands)
 
     def secret(self, name: str, key: str) -> bytes:
         return base64.b64decode(self._api.objects("secrets")[name]["data"][key])

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import shutil
-import tomllib
 from pathlib import Path
 
 from support.machines import ROOT
@@ -55,14 +54,6 @@ class Kustomize(Kubernetes):
         _, commands = blocks_of(ROOT / "deploy/containers.md", "Kubernetes")
         self.terminal.run(f"cd ../..\n{commands}")
 
-    def install_release(self, checkout: Path) -> None:
-        """Install the previous release by its own manual."""
-        version = tomllib.loads((checkout / "pyproject.toml").read_text())["project"]["version"]
-        self._images[f"cute-logger:{version}"] = checkout
-        self.terminal.check_out(checkout)
-        (commands,) = blocks_of(checkout / "deploy/kubernetes.md", "Install")
-        self.terminal.run(commands)
-
     def upgrade(self) -> None:
         """Take the new files with the options of the previous release, and with pruning."""
         backups = self.backups()
@@ -71,7 +62,9 @@ class Kustomize(Kubernetes):
         self.terminal.run("./manage.sh update --prune --all")
         assert all(node.image == ROOT for node in self.nodes())
         assert self.backups() == backups
-        assert "limits" not in self.terminal.run("kubectl get cronjobs --output json")
+        cronjobs = self.terminal.run("kubectl get cronjobs --output json")
+        assert "limits" not in cronjobs
+        assert "activeDeadlineSeconds" not in cronjobs
         self._check_deletion_keeps_claims()
 
     def adopt_options(self) -> None:

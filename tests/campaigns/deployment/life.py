@@ -40,7 +40,14 @@ STEPS: Final = (
     "inspect_files",
     "uninstall",
 )
-OUTAGES: Final = ("reboot", "renew_expired", "restore_everything", "inspect_files", "uninstall")
+OUTAGES: Final = (
+    "reboot",
+    "renew_expired",
+    "restore_everything",
+    "restore_from_bucket",
+    "inspect_files",
+    "uninstall",
+)
 """The steps in which a client may time out."""
 SHORT_LIFE_S: Final = 40
 EXPECTED_NOTES: Final = re.compile("proven|do not resolve on this machine")
