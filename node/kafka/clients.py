@@ -48,6 +48,8 @@ class Quirks:
     """Repeats a refused ListOffsets at the same broker; looks for the leader after a close."""
     retries_epoch_errors: bool = False
     """Retries a commit forever after FENCED_LEADER_EPOCH or UNKNOWN_LEADER_EPOCH."""
+    reuses_aborted_sequences: bool = False
+    """Reuses unacknowledged sequences after an abort; ends if they are out of order."""
     seeks_epoch_at_any_broker: bool = False
     """Needs seconds more to follow a referral if the leader refuses the referring node's epoch."""
 
@@ -59,6 +61,7 @@ _LIBRDKAFKA_QUIRKS: Final = Quirks(
     hangs_if_referred_at_start=True,
     loses_group_coordinator=True,
     miscounts_down_brokers=True,
+    reuses_aborted_sequences=True,
 )
 LIBRARIES: Final[Mapping[str, Quirks]] = {
     # 0.12 and 0.15

@@ -19,6 +19,7 @@ import asyncio
 from collections import Counter
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from itertools import islice
 from typing import Final, cast
 
 from ...replication.api.open_transactions import OpenTransactions
@@ -31,6 +32,7 @@ from ...replication.errors import (
     TransactionEnded,
 )
 from ...replication.model.group_metadata import Committer
+from ...replication.model.kafka_ids import SequenceGap
 from ...replication.model.types import Append, OffsetCommit
 from ...replication.state.commands import WriteId
 from ...replication.state.kafka.open_transactions import REFUSED_MAX
@@ -38,6 +40,7 @@ from ...replication.state.kafka.transaction import follows_refused
 from ...replication.state.transaction_state import TransactionState
 from ..requests.context import Context
 from ..requests.problems import Problem
+from .pipelines import GapRefusal
 from .protocol.errors import OUT_OF_ORDER_SEQUENCE, REQUEST_TIMED_OUT, Refusal
 from .transactions import PRODUCERS_MAX, Holder
 
@@ -48,6 +51,13 @@ Kafka producers wait 5 ms by default before they send a batch.
 """
 _HEARD_MAX: Final = 2 * PRODUCERS_MAX
 """Number of last steps at which those of inactive producers, at least half, are dropped."""
+LOGGED_GAPS_MAX = REFUSED_MAX // 2
+"""Number of a transaction's batches, refused for a gap and not yet retried, that are logged.
+
+A producer may skip sequences in more partitions than a transaction can have refused writes.
+"""
+_GAPS_MAX: Final = 100_000
+"""Number of such batches in all transactions, beyond which each is logged."""
 _BEGUN: Final = object()
 _ABORTING: Final = object()
 _ENDED: Final = object()
@@ -77,6 +87,9 @@ class ReplicatedTransactions:
         """The number of writes that await their result, for each producer that has any."""
         self._unlogged: dict[Holder, set[WriteId]] = {}
         """Refused writes that may be missing from the log, and that were not retried."""
+        self._gaps: dict[Holder, set[WriteId]] = {}
+        """Batches that were refused for a gap, and not retried."""
+        self._gap_count = 0
         self._term = 0
 
     @property
@@ -87,6 +100,7 @@ class ReplicatedTransactions:
         term = self._context.live_replica().status.term
         if term != self._term:
             self._heard, self._unlogged, self._term = {}, {}, term
+            self._gaps, self._gap_count = {}, 0
         return self._heard.get(holder)
 
     def _record_step(self, holder: Holder, step: object) -> None:
@@ -140,11 +154,26 @@ class ReplicatedTransactions:
             else:
                 await self._open_transactions.begin(holder, timeout_s=timeout_s)
 
+    def find_gap(
+        self, holder: Holder, stream: str, sequence: int, *, may_reuse: bool
+    ) -> SequenceGap | None:
+        """Return the gap before a batch, unless the transaction accepts no batch anyway."""
+        producers = self._context.live_replica().producers
+        gap = producers.find_gap(holder, stream, sequence, may_reuse=may_reuse)
+        if gap is None or not self._open_transactions.knows(holder):
+            return None
+        return None if self._open_transactions.is_lost(holder) else gap
+
     async def hold(self, holder: Holder, sequence: int, append: Append, timeout_s: float) -> None:
         with self._guard_write(holder, [(append.stream, sequence)]):
             if follows_refused(self._unlogged.get(holder, ()), append.stream, sequence):
                 raise OutOfOrderSequence("an earlier batch must be retried first")
             await self._open_transactions.hold(holder, sequence, append, timeout_s=timeout_s)
+        if (append.stream, sequence) in self._gaps.get(holder, ()):
+            self._gaps[holder].remove((append.stream, sequence))
+            self._gap_count -= 1
+            if not self._gaps[holder]:
+                del self._gaps[holder]
 
     async def hold_offsets(
         self,
@@ -195,6 +224,15 @@ class ReplicatedTransactions:
             if not unlogged:
                 del self._unlogged[holder]
 
+    def _track_gaps(self, holder: Holder, parts: list[WriteId]) -> bool:
+        """Remember batches that were refused for a gap; return whether to log the refusal too."""
+        if self._gap_count >= _GAPS_MAX:
+            return True
+        gaps = self._gaps.setdefault(holder, set())
+        self._gap_count += len(set(parts) - gaps)
+        gaps.update(parts)
+        return len(gaps) <= LOGGED_GAPS_MAX
+
     async def refuse(
         self,
         holder: Holder,
@@ -206,7 +244,11 @@ class ReplicatedTransactions:
     ) -> None:
         if self._has_ended(holder):
             return
-        if self._context.live_replica().status.is_leader:  # a follower never sees the retry
+        is_gap = isinstance(refusal, GapRefusal)
+        is_leader = self._context.live_replica().status.is_leader  # a follower never sees the retry
+        if is_leader and is_gap and not self._track_gaps(holder, parts):
+            return
+        if is_leader:
             self._track_unrecorded_refusals(holder, parts)
         error, is_final = (refusal.number, refusal.detail), is_final or refusal.is_final
         await self._open_transactions.refuse(
@@ -215,9 +257,8 @@ class ReplicatedTransactions:
         self._forget_unrecorded_refusals(holder, parts)
         # This batch was in flight after one that was permanently refused. librdkafka would keep it
         # for a retry, and block in the commit until its timeout, a minute by default.
-        if refusal.number == OUT_OF_ORDER_SEQUENCE and (
-            failure := self._open_transactions.failure(holder)
-        ):
+        is_out_of_order = is_gap or refusal.number == OUT_OF_ORDER_SEQUENCE
+        if is_out_of_order and (failure := self._open_transactions.failure(holder)):
             raise Refusal(*failure)
 
     def give_up(self, holder: Holder, connection: object) -> None:
@@ -225,9 +266,9 @@ class ReplicatedTransactions:
 
     async def commit(self, holder: Holder, timeout_s: float) -> None:
         is_begun = self._last_step(holder) is _BEGUN
-        if holder in self._unlogged:
+        if refused := self._unlogged.get(holder) or self._gaps.get(holder):
             error = REQUEST_TIMED_OUT, "a write in the transaction was refused and not retried"
-            parts = list(self._unlogged[holder])
+            parts = list(islice(refused, REFUSED_MAX + 1))
             await self._open_transactions.refuse(
                 holder, parts, error, is_final=True, timeout_s=timeout_s
             )
@@ -242,7 +283,7 @@ class ReplicatedTransactions:
             if error.retriable or isinstance(error, ProducerFenced):
                 raise
             raise TransactionEnded(error.detail) from None
-        self._unlogged.pop(holder, None)
+        self._forget_refusals(holder)
 
     async def abort(self, holder: Holder, timeout_s: float) -> None:
         is_begun = self._last_step(holder) not in (None, _ENDED)
@@ -253,4 +294,8 @@ class ReplicatedTransactions:
             holder, commits=False, is_begun=is_begun, timeout_s=timeout_s
         )
         self._record_step(holder, _ENDED)
+        self._forget_refusals(holder)
+
+    def _forget_refusals(self, holder: Holder) -> None:
         self._unlogged.pop(holder, None)
+        self._gap_count -= len(self._gaps.pop(holder, ()))

@@ -22,7 +22,7 @@ from ...replication.errors import (
     TransactionEnded,
 )
 from ...replication.model.group_metadata import Committer
-from ...replication.model.kafka_ids import KAFKA_SEQUENCES
+from ...replication.model.kafka_ids import KAFKA_SEQUENCES, SequenceGap
 from ...replication.model.limits import LIMITS
 from ...replication.model.types import Append, OffsetCommit, Transaction
 from ...replication.state.commands import WriteId
@@ -118,6 +118,18 @@ class Transactions:
         producer.told = None
         loop = asyncio.get_running_loop()
         producer.timer = loop.call_later(producer.timeout_s, self._drop, holder[0])
+
+    def find_gap(
+        self, holder: Holder, stream: str, sequence: int, *, may_reuse: bool
+    ) -> SequenceGap | None:
+        """Return a gap if `hold` would take `sequence` on trust, as the first that it sees."""
+        if sequence == 0 or not self.is_open(holder):
+            return None
+        producer = self._producers[holder[0]]
+        is_refused = producer.epoch != holder[1] or producer.refusal is not None
+        if is_refused or stream in producer.sequences:
+            return None
+        return SequenceGap(0, True, producer.epoch, self._term)
 
     async def hold(self, holder: Holder, sequence: int, append: Append, timeout_s: float) -> None:
         """Buffer a batch until its transaction commits or aborts.

@@ -19,7 +19,9 @@ from typing import cast
 from .. import levels
 from ..engine.engine import Engine
 from ..errors import NotReady, ProducerExpired, Refused
+from ..model.kafka_ids import SequenceGap, is_later
 from ..state.commands import MarkTransaction, RegisterProducer
+from ..state.producers import Producer, next_kafka_sequence
 from ..state.transaction_state import TransactionState
 from .writes import Writes, check_kafka_level
 
@@ -64,16 +66,36 @@ class Producers:
         if self._engine.machine.producers.is_misnamed(producer_id, name):
             raise ProducerExpired(f"producer {producer_id} is not registered as {name}")
 
-    def may_skip(self, producer_id: int, stream: str) -> bool:
-        """Return whether this leader accepts any sequence from a Kafka producer in `stream`."""
-        machine = self._engine.machine
-        if machine.feature_level < levels.KAFKA_PRODUCER_IDS or not self._engine.core.is_leader:
-            return False
-        found = machine.streams.get(stream)
-        try:
-            return found is None or machine.producers[producer_id].may_skip(found.id)
-        except KeyError:  # the producer is not known
-            return True
+    def find_gap(
+        self, holder: tuple[int, int], stream: str, sequence: int, *, may_reuse: bool = False
+    ) -> SequenceGap | None:
+        """Return the gap between a Kafka producer's applied batches and `sequence`, if any.
+
+        With `may_reuse`, the client reuses sequences after an abort. After a change of leader, even
+        the expected sequence may then have overtaken a batch.
+        """
+        if not self._writes.knows_all():
+            self._check_caught_up()
+        machine, (producer_id, epoch) = self._engine.machine, holder
+        producer, found = machine.producers.find(producer_id), machine.streams.get(stream)
+        if found is None or (producer is not None and epoch < producer.epoch):
+            return None  # refused whatever its sequence is
+        term = machine.applied_term
+        since = 1 if producer is None else producer.gaps_before or 1
+        if not isinstance(producer, Producer):  # unknown or evicted
+            skips = sequence != 0 and machine.feature_level >= levels.KAFKA_PRODUCER_IDS
+            return SequenceGap(0, True, epoch, term, since) if skips else None
+        sent = producer.sent_to(found.id)
+        expected = next_kafka_sequence(sent, epoch)
+        if sequence == expected:
+            if not (may_reuse and sent and sent[-1][1].term < term and producer.may_skip(found.id)):
+                return None
+        elif expected and not is_later(sequence, expected):
+            return None  # a duplicate, or refused
+        # Below feature level 6, the sequences of transactions were in a leader's memory.
+        was_in_memory = not sent and producer.name is not None and not producer.timeout_ms
+        is_allowed = was_in_memory or producer.may_skip(found.id)
+        return SequenceGap(expected, is_allowed, epoch, term, since)
 
     def has_aborted(self, producer_id: int, after: int) -> bool:
         """Return whether the producer may have aborted a transaction after Raft index `after`."""
@@ -87,14 +109,16 @@ class Producers:
 
         Raises NotReady until a new leader has applied the entries of earlier terms.
         """
-        self._writes.check_accepting()
-        machine = self._engine.machine
-        if machine.applied_term != self._engine.core.term():
-            raise NotReady("the new leader has not yet applied the entries of earlier terms")
-        state = machine.producers.transaction(producer)
+        self._check_caught_up()
+        state = self._engine.machine.producers.transaction(producer)
         if isinstance(state, Refused):
             raise state
         return state
+
+    def _check_caught_up(self) -> None:
+        self._writes.check_accepting()
+        if not self._writes.knows_all():
+            raise NotReady("the new leader has not yet applied the entries of earlier terms")
 
     async def begin(self, producer: tuple[int, int], *, timeout_s: float) -> None:
         """Open a transaction.

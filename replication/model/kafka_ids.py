@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Final, NamedTuple
 
 from xxhash import xxh3_64_intdigest
 
@@ -10,6 +10,21 @@ KAFKA_IDS: Final = 2**51
 """The lowest cluster-specific producer id. All ids stay below 2**53, so JSON keeps them exact."""
 KAFKA_SEQUENCES: Final = 2**31
 """Number of distinct Kafka sequence numbers; after the last, the sequence wraps around to 0."""
+
+
+class SequenceGap(NamedTuple):
+    """The state of a producer in a stream, for a batch that may not be the next one.
+
+    Two gaps are equal only if no batch, new epoch, abort or election came between them.
+    """
+
+    expected: int
+    is_allowed: bool
+    """Whether the batch would be accepted despite the gap."""
+    epoch: int
+    term: int
+    since: int = 1
+    """Raft index of the producer's last abort, or of a restore; otherwise 1."""
 
 
 def kafka_base(cluster_id: str | None) -> int:

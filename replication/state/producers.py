@@ -74,6 +74,13 @@ Beginning an open transaction again means that records were lost, so the produce
 """
 
 
+def next_kafka_sequence(sent: Sent, epoch: int) -> int:
+    """Return the sequence that follows a Kafka producer's batches in `epoch`."""
+    if sent and sent[-1][1].epoch == epoch:
+        return (sent[-1][0] + sent[-1][1].count) % KAFKA_SEQUENCES
+    return 0
+
+
 class Producer:
     """One idempotent producer: its epoch, and the newest batches it sent to each stream."""
 
@@ -418,12 +425,11 @@ class ProducerTable:
             stream_id, self.feature_level
         ):
             return refusal("producer_streams", self.feature_level, {"producer": str(producer_id)})
-        sent, expected = producer.sent_to(stream_id), 0
+        sent = producer.sent_to(stream_id)
         current = max(producer.epoch, sent[-1][1].epoch if sent else 0)
         if epoch < current:
             return producer_fenced(producer_id, current)
-        if sent and sent[-1][1].epoch == epoch:
-            expected = (sent[-1][0] + sent[-1][1].count) % KAFKA_SEQUENCES
+        expected = next_kafka_sequence(sent, epoch)
         if sequence == expected:
             return None
         for first, appended in sent:

@@ -330,7 +330,10 @@ class Records(Sequence):
                 },
             },
         )
-        await self.send(case, of(self.name, index=1, **fields))
+        topics = of(self.name, index=1, **fields)
+        await self.send(case, topics)
+        if case == "gap in the sequence":
+            await self.send("retry of a gap", topics)
         if case == VALID:
             self.last, self.next_sequence = fields["records"][0], self.next_sequence + 2
 

@@ -23,6 +23,7 @@ pytestmark = pytest.mark.slow
 
 TILL = {"transactional_id": "till"}
 INVALID_MAPPING, INVALID_RECORD = 49, 87
+NOT_LEADER, AGAIN = 6, 7
 MiB = 1 << 20
 
 
@@ -121,7 +122,8 @@ async def test_refused_write_fails_the_commit(any_node: Any, way: str) -> None:
         assert (await end.ask("EndTxn", **who, commits=False))["error"] == 0
 
         await add(end, who)
-        assert await send(end, who, 20, b"later") == 0  # some clients count what was refused
+        for expected in (NOT_LEADER, 0):  # some clients count what was refused
+            assert await send(end, who, 20, b"later") == expected
         assert (await end.ask("EndTxn", **who, commits=True))["error"] == 0
     assert [record["value"] for record in (await node.read("orders"))["records"]] == ["later"]
 
@@ -166,7 +168,8 @@ async def test_write_refused_for_lack_of_space_must_be_resent(
             assert (await end.ask("EndTxn", **who, commits=True))["error"] == INVALID_MAPPING
             assert (await end.ask("EndTxn", **who, commits=False))["error"] == 0
             await add(end, who)
-            assert await send(end, who, 2, b"later") == 0
+            for expected in (AGAIN if HoldBatch in refused else NOT_LEADER, 0):
+                assert await send(end, who, 2, b"later") == expected
         assert (await end.ask("EndTxn", **who, commits=True))["error"] == 0
     assert (await values(node))[0] == ("a" if comes_again else "later")
 

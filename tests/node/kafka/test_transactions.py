@@ -12,7 +12,7 @@ from support.kafka import KafkaEnd, batch, kafka, of, one, raise_level
 TILL = {"transactional_id": "till"}
 PLACES = [{"name": "orders", "partitions": [0]}]
 ABORTABLE, INVALID_MAPPING, UNKNOWN_PRODUCER, UNKNOWN_MEMBER = 120, 49, 59, 25
-UNSTABLE_OFFSET = 88
+UNSTABLE_OFFSET, NOT_LEADER = 88, 6
 LOST = [ABORTABLE, UNKNOWN_PRODUCER, INVALID_MAPPING, UNKNOWN_MEMBER]
 OUTSIDER = {"group": "billing", "generation": -1, "member": "", "instance": None}
 PLACE = of("orders", offset=1, leader_epoch=-1, metadata="")
@@ -135,6 +135,7 @@ async def test_new_leader_distinguishes_an_open_transaction_from_the_previous_co
         if tries_commit:  # its only batch may have met no leader
             assert (await end.ask("EndTxn", **who, commits=True))["error"] == INVALID_MAPPING
         assert (await end.ask("EndTxn", **who, commits=False))["error"] == 0
+        assert await numbers(end, who, 2) == [0, NOT_LEADER, 0, 0], "a gap is refused once"
         assert await numbers(end, who, 2) == [0, 0, 0, 0]
         assert (await end.ask("EndTxn", **who, commits=True))["error"] == 0
     assert len((await node.read("orders"))["records"]) == 2
@@ -163,6 +164,7 @@ async def test_producer_continues_when_the_feature_level_rises_mid_transaction(
         await raise_level(old_node)
         assert await numbers(end, who, 1) == [0, 0, 0, 0]
         assert (await end.ask("EndTxn", **who, commits=True))["error"] == 0
+        assert await numbers(end, who, 2) == [0, NOT_LEADER, 0, 0], "the log has no sequence yet"
         assert await numbers(end, who, 2) == [0, 0, 0, 0]
         await old_node.restart()
         assert (await end.ask("EndTxn", **who, commits=True))["error"] == 0
