@@ -27,7 +27,7 @@ SECONDS_END: Final = 10**10
 """Timestamps below this may be seconds mistaken for ms: it is 2286 in seconds, April 1970 in ms."""
 NOT_BEFORE: Final = "cute-not-before"
 """The header that delays a job: workers get the record only from this time on (see `due_ms`)."""
-_YEAR_10000_MS: Final = 253_402_300_800_000
+YEAR_10000_MS: Final = 253_402_300_800_000
 _YEAR_MS: Final = 365 * 86_400_000
 
 _ISO: Final = "2026-01-31T12:00:00Z"
@@ -79,7 +79,7 @@ def parse_moment(text: str, local: LocalTimeMode = LocalTimeMode.NONE, age_ms: i
     short = normalize_text(text)
     if re.fullmatch("[0-9]{1,19}|@[0-9]{1,11}", short):
         ms = int(short[1:]) * 1000 if short[0] == "@" else int(short)
-        if ms >= _YEAR_10000_MS:
+        if ms >= YEAR_10000_MS:
             raise ValueError(
                 f"{quote_short(text)} is after the year 9999: expected ms since the epoch"
             )
@@ -245,7 +245,7 @@ def is_time_not_offset(end: int, start: int | None) -> bool:
 
 def is_ambiguous_number(ms: int) -> bool:
     """Return whether `ms` looks like seconds or microseconds: early in 1970, or after 9999."""
-    return looks_like_seconds(ms) or ms >= _YEAR_10000_MS
+    return looks_like_seconds(ms) or ms >= YEAR_10000_MS
 
 
 def _parse_date_or_time(text: str, short: str, local: LocalTimeMode, age_ms: int) -> datetime:

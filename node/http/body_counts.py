@@ -31,7 +31,7 @@ class _Append(msgspec.Struct, gc=False):
 
 class _Body(msgspec.Struct, gc=False):
     records: Sequence[_Record] = ()
-    appends: Sequence[_Append] = ()
+    appends: Sequence[_Append] | None = None
 
 
 def check_body_counts(raw: bytes, is_json: bool) -> None:
@@ -42,7 +42,7 @@ def check_body_counts(raw: bytes, is_json: bool) -> None:
         return  # the full decoder names the fault
     if len(body.records) > RECORDS_MAX:
         raise invalid("records", f"expected at most {RECORDS_MAX}, got {len(body.records)}")
-    parts = [body.records, *(part.records for part in body.appends)]
+    parts = [body.records, *(part.records for part in body.appends or ())]
     if (count := sum(map(len, parts))) > RECORDS_MAX:
         raise invalid("appends", f"expected at most {RECORDS_MAX} records in total, got {count}")
     headers = _count_json_headers if is_json else _count_msgpack_headers

@@ -76,8 +76,6 @@ def validation_problem(
     detail = text.replace("`", "")
     if text.startswith("Invalid enum value"):
         detail = f"expected one of {', '.join(_choices(wanted, steps))}"
-    elif "datetime" in text:
-        detail = "Expected int (ms) or a time with a zone, such as 2026-01-31T12:00:00Z"
     elif what == "parameter" and isinstance(value, str) and _format_path(steps) in OFFSET_HINTS:
         detail = OFFSET_HINTS[_format_path(steps)]
     elif what == "field":
@@ -209,7 +207,9 @@ def _parent_field(wanted: type, steps: list[str | int | None], name: str) -> str
 def _choices(wanted: type, steps: list[str | int | None]) -> list[str]:
     """Return the allowed values of the Literal type at the path `steps`."""
     found = _type_at(wanted, steps)
-    return [str(value) for value in found.values] if isinstance(found, inspect.LiteralType) else []
+    kinds = found.types if isinstance(found, inspect.UnionType) else (found,)
+    literals = [kind for kind in kinds if isinstance(kind, inspect.LiteralType)]
+    return [str(value) for literal in literals for value in literal.values]
 
 
 _type_info = cache(inspect.type_info)
@@ -231,6 +231,6 @@ def _type_at(wanted: type, steps: list[str | int | None]) -> inspect.Type | None
 def _struct_or_list(info: inspect.Type | None) -> inspect.Type | None:
     if isinstance(info, inspect.UnionType):
         for choice in info.types:
-            if isinstance(choice, inspect.StructType | inspect.ListType):
+            if isinstance(choice, inspect.StructType | inspect.ListType | inspect.DictType):
                 return choice
     return info

@@ -38,6 +38,7 @@ from .admission.waiting_readers import PollKind, WaitingReaders
 from .connections import Connections
 from .listings.scheduler import ListingScheduler
 from .problems import Problem
+from .writes.far_timestamps import FarTimestamps
 
 _REQUEST_ID = re.compile(r"[A-Za-z0-9._-]{1,64}", re.ASCII)
 VITALS_S: Final = 0.02
@@ -137,6 +138,7 @@ class Context:
         self.spool_files = threading.Semaphore(SPOOL_FILES_MAX)
         """The allowance of temporary files for large log requests."""
         self.received_files = threading.Semaphore(RECEIVED_FILES_MAX)
+        self.far_timestamps = FarTimestamps()
         self.log_tally = LogLineCounts()
         self.polls: dict[asyncio.BaseTransport, LongPoll] = {}
         """Long polls in progress, by client connection."""

@@ -14,6 +14,7 @@ from msgspec import UNSET, Meta, UnsetType
 from ...replication.model.types import AskedItems, RequestedTerm
 from ...storage.indexes.values import TermType
 from .names import checked_index
+from .nulls import Absent
 from .problems import invalid
 
 ITEMS_MAX: Final = 100
@@ -46,11 +47,11 @@ class Term(msgspec.Struct, forbid_unknown_fields=True):
     """Name of a secondary index."""
     eq: TermValue | UnsetType = UNSET
     """The value to match."""
-    among: Annotated[list[TermValue], Meta(min_length=1, max_length=VALUES_MAX)] | UnsetType = (
-        msgspec.field(name="in", default=UNSET)
-    )
+    among: (
+        Annotated[list[TermValue], Meta(min_length=1, max_length=VALUES_MAX)] | UnsetType | Absent
+    ) = msgspec.field(name="in", default=UNSET)
     """The values to match, instead of `eq`; any one of them matches."""
-    type: TermType | UnsetType = UNSET
+    type: TermType | UnsetType | Absent = UNSET
     """The way to read a string, as in a search for one value; by default `text`."""
 
 
@@ -77,7 +78,7 @@ def check_size(queries: Iterable[Items], field: str) -> None:
 
 
 def _convert_term(term: Term, field: str) -> RequestedTerm:
-    if (term.eq is UNSET) == (term.among is UNSET):
+    if (term.eq is UNSET) == (not term.among):
         raise invalid(f"{field}.eq", "specify exactly one of eq and in")
     given = [term.eq] if term.eq is not UNSET else term.among or []
     index = checked_index(f"{field}.index", term.index)

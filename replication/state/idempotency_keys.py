@@ -81,7 +81,8 @@ class KeyTable(PackedKeys[AppendRecord]):
         known = self.find(key, log_time)
         if known is not None and known.digest != digest:
             return IdempotencyConflict(
-                "this Idempotency-Key was used for different records",
+                "this Idempotency-Key was used for different records,"
+                " or for the same records with their headers in another order",
                 first_offset=known.first_offset,
             )
         return known

@@ -28,6 +28,7 @@ from cute_logger.node.http.ingest.lines import append_lines
 from cute_logger.node.http.ingest.otlp import PROTOBUF, export_logs
 from cute_logger.node.http.responses import PROBLEM
 from cute_logger.node.http.routes import ROUTES, Route, get_metrics
+from cute_logger.node.requests.nulls import TOLERATED
 from cute_logger.node.requests.problems import TABLE, Facts
 from cute_logger.node.requests.queries import LevelQuery, Query, StreamQuery
 from cute_logger.node.setting_values import Choice, Number
@@ -348,8 +349,19 @@ def _components(kinds: list[Any]) -> dict[str, Json]:
                 raise ValueError(f"{name}.{field} has no docstring")
             if field == "config":
                 about = {"$ref": "#/components/schemas/StreamSettings"}
-            schema["properties"][field] = _whole(about) | {"description": _with_null(text)}
+            schema["properties"][field] = _whole(_documented(about)) | {
+                "description": _with_null(text)
+            }
     return schemas
+
+
+def _documented(field: Json) -> Json:
+    """Return a field's schema without the forms that are merely tolerated."""
+    if "anyOf" not in field:
+        return field
+    kinds: list[Json] = [kind for kind in field["anyOf"] if kind.get("title") != TOLERATED]
+    rest = {key: value for key, value in field.items() if key != "anyOf"}
+    return (kinds[0] if len(kinds) == 1 else {"anyOf": kinds}) | rest
 
 
 def _with_null(text: str) -> str:

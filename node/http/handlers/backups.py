@@ -15,6 +15,7 @@ from msgspec import Meta
 from cute_logger.replication.state.envelope import RELEASED_LEVEL
 from cute_logger.storage.segments.names import SegmentName
 
+from ...requests.nulls import Null, NullAsAbsent
 from ...requests.problems import Problem, invalid
 from ...requests.queries import Count, LevelQuery, Query, WriteQuery
 from ..request import Request, wait_for_consistency
@@ -80,7 +81,7 @@ class BackupBody(msgspec.Struct, forbid_unknown_fields=True):
     """Size of all its files, in bytes."""
 
 
-class VerificationBody(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):
+class VerificationBody(NullAsAbsent, forbid_unknown_fields=True, omit_defaults=True):
     """The result of `cute backup verify`."""
 
     name: Annotated[str, Meta(max_length=200)]
@@ -91,7 +92,7 @@ class VerificationBody(msgspec.Struct, forbid_unknown_fields=True, omit_defaults
     """Raft index up to which the backup is complete."""
     is_sound: bool
     """True if the backup can be restored."""
-    is_checked: bool = True
+    is_checked: bool | Null = True
     """False if the command found no damage, but is too old to check all files."""
 
 

@@ -9,6 +9,7 @@ from aiohttp import web
 from msgspec import UNSET, UnsetType
 
 from ...addresses import Address, is_loopback, parse_address
+from ...requests.nulls import Null, NullAsAbsent
 from ...requests.problems import invalid
 from ...requests.queries import Query, WriteQuery
 from ...setting_values import NODE_ID
@@ -24,17 +25,17 @@ class StatusQuery(Query, frozen=True, kw_only=True):
     """
 
 
-class LeaderBody(msgspec.Struct, forbid_unknown_fields=True):
-    node: str | UnsetType = UNSET
+class LeaderBody(NullAsAbsent, forbid_unknown_fields=True):
+    node: str | UnsetType | Null = UNSET
     """Id of the new leader; by default the best candidate."""
 
 
-class MemberBody(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):
+class MemberBody(NullAsAbsent, forbid_unknown_fields=True, omit_defaults=True):
     id: str
     """The node's id."""
     raft: str
     """HOST:PORT at which the node listens for its peers."""
-    role: Literal["voter", "learner"] | UnsetType = UNSET
+    role: Literal["voter", "learner"] | UnsetType | Null = UNSET
     """`voter`, or `learner`, which gets all entries and never votes. By default a member keeps its
     role, and a new one is a voter.
     """

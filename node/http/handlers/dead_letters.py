@@ -24,6 +24,7 @@ from cute_logger.replication.streams.search.parts import size_of
 from cute_logger.storage.batches.batch import BATCH_BYTES_MAX
 
 from ...requests.listings.body import ListingBody
+from ...requests.nulls import Null, NullAsAbsent
 from ...requests.queries import Count, LevelQuery, StreamQuery, WriteQuery
 from ...requests.reads.freshness import stream_or_catch_up
 from ...requests.reads.pages import R
@@ -115,10 +116,10 @@ class ResendBody(msgspec.Struct, forbid_unknown_fields=True):
     """Expected stream id; the request is refused if another stream now has the name."""
 
 
-class DismissBody(msgspec.Struct, forbid_unknown_fields=True):
+class DismissBody(NullAsAbsent, forbid_unknown_fields=True):
     offsets: Annotated[list[Count], Meta(max_length=DISMISSALS_MAX)]
     """Offsets of the dead letters."""
-    as_resent: bool = False
+    as_resent: bool | Null = False
     """If true, mark them as resent instead. Nothing is appended."""
     stream_id: str | None = None
     """Expected stream id; the request is refused if another stream now has the name."""

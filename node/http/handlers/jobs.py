@@ -21,6 +21,7 @@ from cute_logger.storage.batches.record import StoredRecord
 
 from ...requests.listings.body import ListingBody
 from ...requests.names import checked_name
+from ...requests.nulls import Null, NullAsAbsent
 from ...requests.problems import invalid
 from ...requests.queries import Count, StreamQuery, WriteQuery
 from ...requests.reads.freshness import find_or_catch_up, stream_or_catch_up
@@ -49,48 +50,52 @@ class Leased(msgspec.Struct, forbid_unknown_fields=True):
     """Offsets of the jobs' records."""
 
 
-class Failure(Leased, forbid_unknown_fields=True, omit_defaults=True):
-    delay_ms: Delay = 0
+class Failure(Leased, NullAsAbsent, forbid_unknown_fields=True, omit_defaults=True):
+    delay_ms: Delay | Null = 0
     """Time before any worker gets the jobs again, in ms."""
-    error: str = ""
+    error: str | Null = ""
     """Text for the header `cute-error` of a dead letter; cut to 500 characters."""
 
 
 Parts: TypeAlias = Annotated[list[Leased], Meta(max_length=10_000)]
 
 
-class WorkBody(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):
-    take: Annotated[int, Meta(ge=0, le=TAKE_MAX)] = 0
+class WorkBody(NullAsAbsent, forbid_unknown_fields=True, omit_defaults=True):
+    take: Annotated[int, Meta(ge=0, le=TAKE_MAX)] | Null = 0
     """Maximum number of jobs to take."""
-    wait_ms: Annotated[int, Meta(ge=0, le=60_000)] = 0
+    wait_ms: Annotated[int, Meta(ge=0, le=60_000)] | Null = 0
     """Time to wait for a job, in ms; half of `timeout_ms` at most."""
-    ahead: bool = False
+    ahead: bool | Null = False
     """True if the worker prefetches jobs. If it then times out, only the jobs that it listed in
     `begun` count as attempted. It must list `suspects` there before it starts them."""
-    ttl_ms: Annotated[int, Meta(ge=1, le=TTL_MS_MAX)] = TTL_MS_DEFAULT
+    ttl_ms: Annotated[int, Meta(ge=1, le=TTL_MS_MAX)] | Null = TTL_MS_DEFAULT
     """Time from now for which the worker owns the new jobs and those in `kept`, in ms."""
-    member: Member | UnsetType = UNSET
+    member: Member | UnsetType | Null = UNSET
     """The worker's name, for display."""
-    done: Parts = []
+    done: Parts | Null = msgspec.field(default_factory=list)
     """Jobs that the worker has finished."""
-    kept: Parts = []
+    kept: Parts | Null = msgspec.field(default_factory=list)
     """Jobs that the worker is still working on; their time is renewed."""
-    begun: Parts = []
+    begun: Parts | Null = msgspec.field(default_factory=list)
     """Jobs taken `ahead` that the worker begins now, except those that the response lists in
     `lost`."""
-    failed: Annotated[list[Failure], Meta(max_length=10_000)] = []
+    failed: Annotated[list[Failure], Meta(max_length=10_000)] | Null = msgspec.field(
+        default_factory=list
+    )
     """Jobs that failed; any worker may try them again."""
-    returned: Parts = []
+    returned: Parts | Null = msgspec.field(default_factory=list)
     """Jobs that the worker gives back unstarted; the attempt does not count."""
-    attempts: Annotated[int, Meta(ge=1, le=1_000_000)] | UnsetType = UNSET
+    attempts: Annotated[int, Meta(ge=1, le=1_000_000)] | UnsetType | Null = UNSET
     """Attempts after which a record becomes a dead letter; needs `dead_letters`."""
-    dead_letters: str | UnsetType = UNSET
+    dead_letters: str | UnsetType | Null = UNSET
     """Name of the stream for dead letters; needs `attempts`."""
-    poll: PollId | UnsetType = UNSET
+    poll: PollId | UnsetType | Null = UNSET
     """A new random id for this request, which `abandoned` can name later. A retry with a higher
     number in `Cute-Attempt` releases the jobs of the earlier attempts. The worker must obey the
     response's `ahead`."""
-    abandoned: Annotated[list[PollId], Meta(max_length=100)] = []
+    abandoned: Annotated[list[PollId], Meta(max_length=100)] | Null = msgspec.field(
+        default_factory=list
+    )
     """The `poll` of each request by this `member` whose response it will never use. Those requests
     take no more jobs, and their jobs are released; the attempt does not count."""
 

@@ -9,13 +9,16 @@ from aiohttp import web
 from msgspec import UNSET, Meta, UnsetType
 
 from ...requests.names import PRODUCER_CHARS_MAX
+from ...requests.nulls import Null, NullAsAbsent
 from ...requests.queries import WriteQuery
 from ..request import Request
 from ..responses import respond
 
 
-class ProducerBody(msgspec.Struct, forbid_unknown_fields=True):
-    name: Annotated[str, Meta(min_length=1, max_length=PRODUCER_CHARS_MAX)] | UnsetType = UNSET
+class ProducerBody(NullAsAbsent, forbid_unknown_fields=True):
+    name: Annotated[str, Meta(min_length=1, max_length=PRODUCER_CHARS_MAX)] | UnsetType | Null = (
+        UNSET
+    )
     """A name for the producer. Registering it fences its previous holder."""
 
 

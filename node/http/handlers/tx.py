@@ -15,6 +15,7 @@ from cute_logger.replication.model.types import Append, DoneJobs, OffsetCommit, 
 from ...requests.admission.access import Caller
 from ...requests.context import Context
 from ...requests.names import checked_name, checked_position
+from ...requests.nulls import Null, NullAsAbsent
 from ...requests.problems import Problem, invalid
 from ...requests.queries import Count, WriteQuery
 from ...requests.writes.compression import compress_append
@@ -43,14 +44,14 @@ class MsgpackPart(MsgpackAppend, kw_only=True):
     stream: str
 
 
-class CommitPart(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):
+class CommitPart(NullAsAbsent, forbid_unknown_fields=True, omit_defaults=True):
     group: str
     stream: str
     offset: Count
     """Offset below which all records are done."""
     lease: LeaseNumber = UNSET
     stream_id: str | None = None
-    metadata: Metadata = ""
+    metadata: Metadata | Null = ""
     """Text to keep with the offset."""
 
 
@@ -65,20 +66,20 @@ class JobsPart(msgspec.Struct, forbid_unknown_fields=True):
     """Offsets of the jobs' records."""
 
 
-class TxBody(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
-    commits: Annotated[list[CommitPart], Meta(max_length=PARTS_MAX)] | UnsetType = UNSET
+class TxBody(NullAsAbsent, forbid_unknown_fields=True, kw_only=True):
+    commits: Annotated[list[CommitPart], Meta(max_length=PARTS_MAX)] | UnsetType | Null = UNSET
     """Offsets to commit."""
-    jobs: Annotated[list[JobsPart], Meta(max_length=PARTS_MAX)] | UnsetType = UNSET
+    jobs: Annotated[list[JobsPart], Meta(max_length=PARTS_MAX)] | UnsetType | Null = UNSET
     """Jobs to finish."""
 
 
 class JsonTx(TxBody, kw_only=True):
-    appends: Annotated[list[JsonPart], Meta(max_length=PARTS_MAX)] | UnsetType = UNSET
+    appends: Annotated[list[JsonPart], Meta(max_length=PARTS_MAX)] | UnsetType | Null = UNSET
     """Batches to append, each to its stream."""
 
 
 class MsgpackTx(TxBody, kw_only=True):
-    appends: Annotated[list[MsgpackPart], Meta(max_length=PARTS_MAX)] | UnsetType = UNSET
+    appends: Annotated[list[MsgpackPart], Meta(max_length=PARTS_MAX)] | UnsetType | Null = UNSET
     """Batches to append, each to its stream."""
 
 

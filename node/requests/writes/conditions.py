@@ -81,8 +81,11 @@ def given_bytes(text: str | UnsetType | None, b64: str | UnsetType, field: str) 
         if text is UNSET:
             raise invalid(field, "missing required field; use null for a tombstone")
         return text.encode() if text is not None else None
-    if text is not UNSET:
+    # Null beside empty base64 could mean either no bytes or a tombstone.
+    if text is not UNSET and (text is not None or not b64):
         raise invalid(f"{field}_b64", "specify either the text or the base64 field, not both")
+    if "\n" in b64:  # MIME encoders break lines
+        b64 = b64.replace("\r\n", "").replace("\n", "")
     try:
         return base64.b64decode(b64, validate=True)
     except (binascii.Error, ValueError) as error:
@@ -138,6 +141,8 @@ def _convert_no_match(no_match: NoMatch) -> NoRecord:
     if no_match.any is not UNSET:
         if not (index is eq is no_match.type is UNSET):
             raise invalid("if.no_match.any", "index, eq and type belong in its terms")
+        if any(None in (term.among, term.type) for item in no_match.any for term in item):
+            raise invalid("if.no_match.any", "in and type must not be null in a condition")
         return NoRecord(parse_items(no_match.any, "if.no_match.any"), no_match.after)
     if index is UNSET or eq is UNSET:
         missing = "index" if index is UNSET else "eq"

@@ -101,7 +101,10 @@ async def produce_over_http(run: Run) -> None:
     contents = run.some(partition)
     headers = {"Idempotency-Key": f"step-{len(run.steps)}"}
     if run.random.random() < 0.5:
-        body = {"json": {"records": [json_of(content) for content in contents]}}
+        unset = dict.fromkeys(
+            run.random.sample(["key_b64", "headers", "header_list", "timestamp"], 2)
+        )
+        body = {"json": {"records": [unset | json_of(content) for content in contents]}}
     else:
         records = [_fields_of(each) | {"key": each.key, "value": each.value} for each in contents]
         body = {"data": msgpack.packb({"records": records})}

@@ -205,7 +205,7 @@ async def test_event_stream_resumes_after_the_last_event_id(orders) -> None:
             assert offsets(await events.rest()) == [2, 3]
 
 
-@pytest.mark.parametrize("given", ["x", "-1", "", "1.0", "9" * 30])
+@pytest.mark.parametrize("given", ["x", "-1", "1.0", "9" * 30])
 async def test_invalid_last_event_id_is_refused(orders, given) -> None:
     headers = {"Accept": SSE, "Last-Event-ID": given}
     problem = await orders.refused("GET", RECORDS, "invalid_request", headers=headers)

@@ -115,7 +115,7 @@ async def test_msgpack_carries_raw_bytes_both_ways(orders) -> None:
         ({"records": [{"value": "a", "timestamp": 1.5}]}, "records[0].timestamp"),
         ({"records": [{"value": "a", "timestamp": 2**63}]}, "records[0].timestamp"),
         ({"records": [{"value": "a", "headers": {"a": 1}}]}, "records[0].headers.a"),
-        ({"records": [{"value": "a", "headers": []}]}, "records[0].headers"),
+        ({"records": [{"value": "a", "headers": ["a"]}]}, "records[0].headers"),
         ({"records": [{"valeu": "a"}]}, "records[0].valeu"),
         ({"records": [{"value": "a"}] * 10_001}, "records"),
         ({"records": [{"value": "a"}], "if": {}}, "if"),

@@ -65,7 +65,7 @@ def with_last_event_id(request: Request, query: LogQuery) -> LogQuery:
     if query.order == "desc":
         raise invalid("order", "server-sent events support only order=asc")
     given = request.headers.get("Last-Event-ID")
-    if given is None:
+    if not given:
         return query
     if not _EVENT_ID.fullmatch(given):
         raise invalid("Last-Event-ID", "expected a Raft index")
@@ -75,7 +75,7 @@ def with_last_event_id(request: Request, query: LogQuery) -> LogQuery:
 
 async def with_resumed_time(request: Request, query: LogQuery) -> LogQuery:
     """Return the query with a `from_time` that keeps the records that a resumed read has missed."""
-    if "Last-Event-ID" not in request.headers or not has_relative_time(request, "from_time"):
+    if not request.headers.get("Last-Event-ID") or not has_relative_time(request, "from_time"):
         return query
     order, start = request.context.live_replica().reads.order, GlobalPosition(query.after + 1)
     while True:
@@ -92,7 +92,7 @@ async def follow_log(
     request: Request, query: LogQuery, wanted: Range, media_type: str
 ) -> web.StreamResponse:
     """Respond with a stream of events; `wait_ms` is ignored. Raises as `serve_streaming_read`."""
-    if "Last-Event-ID" in request.headers:  # skipping ahead to `from_time` would hide gaps
+    if request.headers.get("Last-Event-ID"):  # skipping ahead to `from_time` would hide gaps
         wanted = wanted._replace(after=query.after)
     return await serve_streaming_read(request, LogEvents(request, query, wanted, media_type))
 
