@@ -26,6 +26,7 @@ from . import python as python_names
 from .docstrings import attributes
 from .findings import KINDS
 from .openapi import document
+from .openapi_clients import for_clients
 
 ROOT: Final = Path(__file__).parents[2]
 DOCS: Final = ROOT / "docs"
@@ -205,8 +206,13 @@ def openapi() -> str:
     return json.dumps(document(), indent=1, ensure_ascii=False) + "\n"
 
 
+def openapi_clients() -> str:
+    return json.dumps(for_clients(document()), indent=1, ensure_ascii=False) + "\n"
+
+
 PAGES: Final[Mapping[Path, Callable[[], str]]] = {
     DOCS / "openapi.json": openapi,
+    DOCS / "openapi-clients.json": openapi_clients,
     DOCS / "reference" / "node-settings.md": node_settings,
     DOCS / "reference" / "stream-settings.md": stream_settings,
     DOCS / "reference" / "errors.md": errors,

@@ -18,6 +18,9 @@ same `Cute-…` headers as successful responses.
 
 A URL is limited to 8 kB. For longer keys and search terms, use `QUERY` instead of `GET`, with the
 parameters in the body (`application/x-www-form-urlencoded`).
+
+To generate a client, use `/v1/openapi-clients.json`, which is this document simplified for code
+generators.
 """
 
 _APPEND: Final = (

@@ -64,8 +64,13 @@ def content_security_policy(request: Request) -> str:
 
 
 async def get_openapi(request: Request) -> web.Response:
-    """Get this OpenAPI document."""
+    """Get the full OpenAPI document."""
     return await _respond(request, "openapi.json")
+
+
+async def get_openapi_for_clients(request: Request) -> web.Response:
+    """Get the OpenAPI document for code generators."""
+    return await _respond(request, "openapi-clients.json")
 
 
 async def get_file(request: Request) -> web.Response:

@@ -15,6 +15,7 @@ from tools.reference.words import REQUEST_HEADERS
 pytestmark = pytest.mark.slow
 
 DOCUMENT = json.loads((DOCS / "openapi.json").read_text())
+FOR_CLIENTS = json.loads((DOCS / "openapi-clients.json").read_text())
 OF_HTTP = re.compile(
     r"Accept|Allow|Access-.*|Authorization|Content-.*|Expect|Host|Origin|Sec-.*|Cute-Forwarded"
 )
@@ -32,6 +33,39 @@ def test_header_pairs_are_bounded_without_a_boolean_schema() -> None:
     assert [is_valid([["a"] * count]) for count in (1, 2, 3)] == [False, True, False]
 
 
+def test_document_for_generators_has_only_json_and_no_defaults() -> None:
+    text = json.dumps(FOR_CLIENTS)
+    media_types = set(re.findall(r'"([^"]+/[^"]+)": {"schema"', text))
+    assert media_types == {"application/json", "application/problem+json"}
+    assert not re.findall(r'"(?:default|prefixItems|oneOf)":|"\$ref": "[^"]+",', text)
+    referenced = set(re.findall(r"#/components/schemas/(\w+)", text))
+    assert referenced == FOR_CLIENTS["components"]["schemas"].keys()
+
+
+def test_generated_models_have_one_type_and_send_no_unset_field() -> None:
+    schemas = FOR_CLIENTS["components"]["schemas"]
+    assert "open" not in schemas["CommitBody"]["properties"]
+    for schema in schemas.values():
+        is_request = not schema["additionalProperties"]
+        for name, field in schema["properties"].items():
+            kind = field.get("type")
+            assert not isinstance(kind, list) or kind[1:] == ["null"], name
+            assert field.get("anyOf", [])[1:] in ([], [{"type": "null"}]), name
+            assert is_request or "enum" not in field, name
+            if is_request and name not in schema.get("required", ()):
+                assert kind not in ("array", "object"), name
+
+
+async def test_responses_match_the_document_for_generators(node) -> None:
+    await node.create("orders")
+    await node.append("orders", "a", None)
+    for path in "/v1/cluster", "/v1/streams", "/v1/log", "/v1/streams/{stream}/records":
+        content = FOR_CLIENTS["paths"][path]["get"]["responses"]["200"]["content"]
+        schema = content["application/json"]["schema"] | {"components": FOR_CLIENTS["components"]}
+        body = await node.call("GET", path.format(stream="orders"), status=200)
+        Draft202012Validator(schema).validate(body | {"field_of_a_later_release": 1})
+
+
 def test_operation_ids_are_unique() -> None:
     names = [each["operationId"] for path in DOCUMENT["paths"].values() for each in path.values()]
     assert len(set(names)) == len(names) >= 35
@@ -39,6 +73,7 @@ def test_operation_ids_are_unique() -> None:
 
 async def test_every_node_serves_the_openapi_document(node) -> None:
     assert await node.call("GET", "/v1/openapi.json", status=200) == DOCUMENT
+    assert await node.call("GET", "/v1/openapi-clients.json", status=200) == FOR_CLIENTS
 
 
 async def test_responses_match_the_openapi_document(node) -> None:

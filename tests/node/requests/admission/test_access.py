@@ -115,6 +115,7 @@ WAYS = {
     "GET /page/{file}": Way(None, "/page/main.js"),
     "HEAD /page/{file}": Way(None, "/page/main.js"),
     "GET /v1/openapi.json": Way(None, "/v1/openapi.json"),
+    "GET /v1/openapi-clients.json": Way(None, "/v1/openapi-clients.json"),
     "GET /livez": Way(None, "/livez"),
     "HEAD /livez": Way(None, "/livez"),
     "GET /readyz": Way(None, "/readyz"),
