@@ -25,6 +25,8 @@ from ..protocol.fields import Values
 from .positions import build_commit
 
 _OFFSETS_PER_STEP: Final = 250
+_OFFSET_US: Final = 25
+"""Estimated CPU time in µs for each offset after a request's first."""
 
 
 async def offset_commit(call: Call) -> Outcome:
@@ -52,6 +54,8 @@ async def offset_commit(call: Call) -> Outcome:
             entries.append(entry)
             if not refused:
                 request.submit(topic["name"], partition, entry)
+    if count > 1:
+        call.broker.context.time_slices.spend((count - 1) * _OFFSET_US)
     if not request.keeps_order:
         await call.commits.drain()
     request.finish_part()

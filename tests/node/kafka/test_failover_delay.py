@@ -88,6 +88,7 @@ async def test_only_the_first_change_after_each_outage_waits(node, delays):
     assert not node.server.broker.topics.count("orders")
 
 
+@pytest.mark.slow
 async def test_follower_lists_no_groups_only_while_there_is_a_leader(cluster):
     *others, follower = cluster
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Iterator
 from contextlib import contextmanager
+from itertools import pairwise
 from typing import Any
 
 import pytest
@@ -12,8 +13,8 @@ import pytest
 from cute_logger.node.kafka import calls, queued_commits, shared_writes
 from cute_logger.node.kafka.partitions import NO_ID
 from cute_logger.replication.errors import LimitReached
-from support.kafka import KafkaEnd, kafka, of, one
-from support.waiting import until
+from support.kafka import KafkaEnd, kafka, of, one, request
+from support.waiting import DEADLINE_S, until
 
 NAMES = ["a", "b", "c"]
 UNKNOWN_TOPIC, METADATA_TOO_LARGE, NOT_COORDINATOR, INVALID_PARTITIONS = 3, 12, 16, 37
@@ -95,6 +96,19 @@ async def test_queued_commits_keep_their_order_and_a_later_request_sees_them(nod
     assert one((await end.answer(fetch))["topics"])["offset"] == 7
 
 
+async def test_buffered_commits_share_iterations_within_the_time_slice(node, end):
+    counts = [0]
+    with stalled(node) as queued:
+        end.writer.write(50 * request("OffsetCommit", **OUTSIDER, topics=offsets("a", 1)))
+        async with asyncio.timeout(DEADLINE_S):
+            while counts[-1] < 50:
+                await asyncio.sleep(0)
+                counts.append(len(queued))
+    for _ in range(50):
+        await end.frame()
+    assert 1 < max(after - before for before, after in pairwise(counts)) < 25
+
+
 async def test_each_offset_has_its_own_error(end):
     topics = offsets("ax", 1) + offsets("b", 1, "m" * 5000) + offsets("c", 1)
     response = await end.ask("OffsetCommit", **OUTSIDER, topics=topics)
@@ -173,7 +187,7 @@ async def test_stopped_node_starts_no_buffered_request(node, end, monkeypatch):
         for name in "xy":
             end.send("CreateTopics", topics=new_topics(name), **PATIENT)
         await until(lambda: queued and connection._received.size)
-        monkeypatch.setattr(connection, "_start_request", started.append)
+        monkeypatch.setattr(connection, "_start_request", lambda data, *_: started.append(data))
         node.context.connections.close_non_http()
         node.server.broker.close()
         await until(lambda: not node.context.connections.binary)
