@@ -74,12 +74,34 @@ def test_tables_of_rules_name_existing_code_and_tests(package: str, code: str) -
         owners |= vars(module) | {file.stem: module}
     assert rows
     for row in rows:
-        _, code_cell, test_cell = row.replace("`", "").strip("| ").split(" | ")
-        for name in code_cell.split(", "):
-            owner, attribute = name.split(".")
-            assert hasattr(owners[owner], attribute), name
-        for name in test_cell.split(", "):
-            assert f"def {name}(" in tests, name
+        check_rule(row, owners, tests)
+
+
+def check_rule(row: str, owners: dict[str, object], tests: str) -> None:
+    _, code_cell, test_cell, *_ = row.replace("`", "").strip("| ").split(" | ")
+    for name in code_cell.split(", "):
+        owner, attribute = name.split(".")
+        assert hasattr(owners[owner], attribute), name
+    for name in test_cell.split(", "):
+        assert f"def {name}(" in tests, name
+
+
+def test_rules_of_sequences_name_existing_code_and_tests() -> None:
+    page = (ROOT / "node/DESIGN.md").read_text()
+    table = page.split("| client that needs it |\n|---|---|---|---|\n")[1].split("\n\n")[0]
+    tests = "".join(file.read_text() for file in (ROOT / "tests/node/kafka").glob("*.py"))
+    owners = {}
+    for path in (
+        "node.kafka.broker",
+        "node.kafka.handlers.produce",
+        "replication.api.producers",
+        "replication.model.kafka_ids",
+        "replication.state.kafka.open_transactions",
+    ):
+        module = import_module(f"cute_logger.{path}")
+        owners |= vars(module) | {path.rpartition(".")[2]: module}
+    for row in table.splitlines():
+        check_rule(row, owners, tests)
 
 
 def test_each_where_do_i_change_row_names_one_file() -> None:
