@@ -14,6 +14,7 @@ from cute_logger.client import AsyncClient, NoMatch, Record
 from cute_logger.common.contains import contains_filter
 from cute_logger.replication.runtime import mapped_reads
 from cute_logger.replication.streams.search import record_loader, scan
+from support.background import until_settled
 
 pytestmark = pytest.mark.slow
 
@@ -34,10 +35,7 @@ async def fill(node, log: AsyncClient, count: int = EVENTS) -> None:
     for name, on in {"tag": "header:tags[]", "event": "header:event", "key": "key"}.items():
         await log.create_index("s", name, on)
     await log.produce("s", [event(name, version) for version in range(count) for name in "ab"])
-    indexes = node.replica.indexes
-    await node.until(
-        lambda: all(it.state == "ready" and not it.lag for it in indexes.of_stream("s"))
-    )
+    await until_settled(node.replica, "s")
 
 
 @pytest.fixture

@@ -44,8 +44,6 @@ async def test_node_that_is_low_on_space_is_copied_and_trimmed(tmp_path: Path) -
         await Site(log, config.http_url, tmp_path).append(*"ab")
     full = replace(config, disk_reserve=shutil.disk_usage(tmp_path).free * 5 // 4)
     async with leading(full) as node, AsyncClient(config.http_url) as log:
-        background = node.replica._engine.background
-        await until(lambda: background.room_bytes < 0, "the first measurement of the disk")
         async with node.http.post(node.url("/v1/streams/logs/records"), data="c") as got:
             assert got.status == 507
         assert (await Site(log, config.http_url, tmp_path / "history").trim())["trimmed"] == 2

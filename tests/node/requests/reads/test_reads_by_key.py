@@ -19,6 +19,7 @@ from cute_logger.client import (
 from cute_logger.replication.engine.guards import Guard, Verdict
 from cute_logger.replication.runtime import mapped_reads
 from cute_logger.replication.streams.search import scan
+from support.background import until_settled
 
 COUNT = 1_200
 MINE = list(range(7, COUNT, 100))
@@ -33,7 +34,7 @@ async def filled(log: AsyncClient) -> None:
 
 async def indexed(node, log: AsyncClient) -> None:
     await log.create_index("s", "by-key", "key")
-    await node.until(lambda: node.replica.indexes.info("s", "by-key").state == "ready")
+    await until_settled(node.replica, "s")
 
 
 async def all_pages(node, **query: object) -> list[int]:

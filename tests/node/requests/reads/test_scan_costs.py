@@ -17,6 +17,7 @@ from cute_logger.replication.api import scan_slots
 from cute_logger.replication.levels import NEWEST_LEVEL
 from cute_logger.replication.streams.search import scan
 from cute_logger.storage.batches.batch import Batch
+from support.background import until_settled
 
 from .test_where import ROOT
 
@@ -37,10 +38,7 @@ async def log(node) -> AsyncIterator[AsyncClient]:
             )
         for name in ("level", "id"):
             await client.create_index("logs", name, f"value:/{name}")
-        indexes = node.replica.indexes
-        await node.until(
-            lambda: all(i.state == "ready" and not i.lag for i in indexes.of_stream("logs"))
-        )
+        await until_settled(node.replica, "logs")
         yield client
 
 
@@ -147,10 +145,7 @@ async def test_dense_index_charges_a_quota_only_for_its_hits(start_node, tmp_pat
         await log.produce("arrays", json.dumps({"a": [*range(1000)]}), create=True)
         for name, on in ("a", "value:/a"), ("k", "key"):
             await log.create_index("logs", name, on)
-        indexes = node.replica.indexes
-        await node.until(
-            lambda: all(i.state == "ready" and not i.lag for i in indexes.of_stream("logs"))
-        )
+        await until_settled(node.replica, "logs")
         token = await log.create_token("t", "read", bytes_per_s=10_000)
     call = partial(node.call, headers={"Authorization": f"Bearer {token}"}, status=200)
     await call("GET", "/v1/streams/arrays/records?where=/a/*=-1")  # its bytes, not its values
