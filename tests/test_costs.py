@@ -38,8 +38,10 @@ def test_child():
 @pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
 def test_children_count_whether_or_not_they_have_exited(tmp_path: Path) -> None:
     (tmp_path / "conftest.py").write_text(CONFTEST)
-    (tmp_path / "test_exited.py").write_text(BUSY.format(rest="", end="running[0].wait()"))
-    (tmp_path / "test_running.py").write_text(BUSY.format(rest="open(0).read()", end=""))
+    folder = tmp_path / "busy"
+    folder.mkdir()
+    (folder / "test_exited.py").write_text(BUSY.format(rest="", end="running[0].wait()"))
+    (folder / "test_running.py").write_text(BUSY.format(rest="open(0).read()", end=""))
     done = subprocess.run(
         [sys.executable, "-m", "pytest", "-p", "xdist.plugin", "-n", "1"],
         cwd=tmp_path,
@@ -48,5 +50,7 @@ def test_children_count_whether_or_not_they_have_exited(tmp_path: Path) -> None:
         text=True,
     )
     assert done.returncode == 0, done.stdout + done.stderr
-    rows = re.findall(r"^ *([\d.]+) +[\d.]+  (test_\w+)\.py$", done.stdout, re.MULTILINE)
+    rows = re.findall(r"^ *([\d.]+) +[\d.]+  busy/(test_\w+)\.py$", done.stdout, re.MULTILINE)
     assert {name for cpu_s, name in rows if float(cpu_s) >= 0.5} == {"test_exited", "test_running"}
+    (folder_s,) = re.findall(r"^ *([\d.]+) +[\d.]+  busy$", done.stdout, re.MULTILINE)
+    assert float(folder_s) == pytest.approx(sum(float(cpu_s) for cpu_s, _ in rows), abs=0.2)

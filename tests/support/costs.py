@@ -1,4 +1,4 @@
-"""A pytest plugin that prints the CPU time and wall time of the costliest test files.
+"""A pytest plugin that prints the CPU time and wall time of the costliest test files and folders.
 
 A file's CPU time includes all processes that it starts, and the fixtures that it is the first to
 use. A file that mostly waits needs a shorter timeout or the simulator's clock, and one that
@@ -59,14 +59,22 @@ class Costs:
             self._add(name, *cost)
 
     def pytest_terminal_summary(self, terminalreporter: pytest.TerminalReporter) -> None:
-        ranked = sorted(self._costs.items(), key=lambda row: row[1], reverse=True)
+        by_folder = defaultdict(list)
+        for name, cost in self._costs.items():
+            by_folder[os.path.dirname(name) or name].append((name, cost))
+        folders = {name: _total(rows) for name, rows in by_folder.items()}
+        self._print(terminalreporter, "file", self._costs)
+        self._print(terminalreporter, "folder", folders)
+
+    def _print(self, terminal: pytest.TerminalReporter, kind: str, costs: dict[str, Cost]) -> None:
+        ranked = sorted(costs.items(), key=lambda row: row[1], reverse=True)
         shown, others = ranked[: self._rows], ranked[self._rows :]
         if others:
-            shown.append((f"({len(others)} other files)", _total(others)))
-        terminalreporter.section("costliest files")
-        terminalreporter.line(f"{'CPU s':>7} {'wall s':>7}  file")
+            shown.append((f"({len(others)} other {kind}s)", _total(others)))
+        terminal.section(f"costliest {kind}s")
+        terminal.line(f"{'CPU s':>7} {'wall s':>7}  {kind}")
         for name, cost in (*shown, ("(total of all workers)", _total(ranked))):
-            terminalreporter.line(f"{cost.cpu_s:7.1f} {cost.wall_s:7.1f}  {name}")
+            terminal.line(f"{cost.cpu_s:7.1f} {cost.wall_s:7.1f}  {name}")
 
     def _charge(self, name: str) -> None:
         """Add the time since the last call to this row."""
