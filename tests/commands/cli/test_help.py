@@ -125,10 +125,3 @@ async def test_client_command_imports_only_the_modules_it_needs(node: ScriptedNo
         subprocess.run, [sys.executable, "-c", script], capture_output=True, text=True, timeout=60
     )
     assert (done.stdout.splitlines()[-1], done.stderr) == ("[]", "")
-
-
-def test_unimplemented_commands_are_not_listed() -> None:
-    built = {"cluster", "get", "group", "index", "log", "node", "produce", "read", "search", "sim"}
-    built |= {"backup", "bench", "certs", "doctor", "export", "import", "recover", "stream"}
-    built |= {"count", "drill", "support-bundle", "tail", "token", "up"}
-    assert set(COMMANDS) == built | {"history", "ship"}

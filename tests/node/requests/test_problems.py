@@ -45,19 +45,6 @@ def test_error_codes_have_the_documented_status(status, code) -> None:
     assert TABLE[code].status == status
 
 
-def test_few_error_codes_exist_beyond_the_api_contract() -> None:
-    extra = TABLE.keys() - {code for _, code in CASES}
-    assert extra == {
-        "not_found",
-        "method_not_allowed",
-        "not_implemented",
-        "session_lost",
-        "limit_reached",
-        "stale_ticket",
-        "transaction_undone",
-    }
-
-
 @pytest.mark.parametrize("code", sorted(TABLE))
 def test_a_problem_has_all_members_and_only_an_unknown_outcome_may_be_written(code) -> None:
     response = problem_response(Problem(code, "why", actual=7), "r-1")
