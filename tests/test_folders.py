@@ -9,6 +9,8 @@ from pathlib import Path
 
 from support.suites import TESTS
 
+pytestmark = pytest.mark.slow
+
 ISOLATED = {"PYTHONPATH": str(TESTS), "PYTEST_ADDOPTS": "", "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
 CONFTEST = """
 import pytest

@@ -16,6 +16,8 @@ import cute_logger.client
 from support.machines import PACKAGES, ROOT
 from support.surface.released import released
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("package", PACKAGES)
 def test_every_module_is_installed_as_it_is_here(package: str) -> None:

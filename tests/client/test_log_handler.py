@@ -24,6 +24,8 @@ from cute_logger.client import log_handler
 from cute_logger.client.log_handler import _JsonFormatter
 from cute_logger.testing import CuteCluster
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def logger() -> Iterator[logging.Logger]:
@@ -39,6 +41,7 @@ def until(log: Client, last: bytes) -> list[Record]:
     return [*takewhile(lambda record: record.value != last, log.tail("app", 0))]
 
 
+@pytest.mark.quick
 def test_a_record_has_text_level_logger_and_time(
     cute_cluster: CuteCluster, logger: logging.Logger
 ) -> None:
@@ -203,7 +206,6 @@ if child:
 """
 
 
-@pytest.mark.slow
 def test_forking_script_with_a_root_handler_flushes_all_records(
     cute_cluster: CuteCluster,
 ) -> None:

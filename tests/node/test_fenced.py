@@ -15,6 +15,8 @@ from cute_logger.storage.folder.node_mark import Succession
 
 from .conftest import DEADLINE_S, leading, node_config, serving
 
+pytestmark = pytest.mark.slow
+
 RECORDS = "/v1/streams/s/records"
 ROOT = {"Authorization": "Bearer the-root-token"}
 

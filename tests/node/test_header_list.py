@@ -15,6 +15,8 @@ from support.kafka_batches import kafka_batch
 
 from .kafka.test_appends_as_records import append
 
+pytestmark = pytest.mark.slow
+
 PAIRS = [("id", b"\xff\xfe"), ("hop", "a"), ("hop", "b"), ("none", None)]
 IN_JSON = [["id", {"b64": "//4="}], ["hop", "a"], ["hop", "b"], ["none", None]]
 SHOWN = {"id": "\\xff\\xfe", "hop": "b", "none": ""}

@@ -15,6 +15,8 @@ from support.waiting import until
 
 from .conftest import Node
 
+pytestmark = pytest.mark.slow
+
 PARTITIONS = 30
 
 

@@ -23,6 +23,8 @@ from cute_logger.replication.state.positions import Position
 from support.kafka import kafka
 from support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 STREAMS = ["orders", "orders-eu", "orders@1", "orders@2", "stock"]
 POSITIONS = {"audit": ["stock"], "billing": STREAMS, "search": ["@orders*", "stock"]}
 

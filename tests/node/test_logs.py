@@ -19,6 +19,8 @@ from cute_logger.node.logs import (
     extra_fields,
 )
 
+pytestmark = pytest.mark.slow
+
 NO_FILE = {"exception": OSError(errno.EMFILE, "too many open files"), "socket": object()}
 
 

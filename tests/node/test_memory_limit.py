@@ -22,6 +22,8 @@ from support import door, kafka, otlp
 from support.command import cute
 from support.replicas import append_of
 
+pytestmark = pytest.mark.slow
+
 RECORDS = "/v1/streams/orders/records"
 ONE = {"records": [{"value": "a"}]}
 TX = {"appends": [{"stream": "orders", **ONE}]}

@@ -18,6 +18,8 @@ from support.waiting import DEADLINE_S, until
 
 from .conftest import Node
 
+pytestmark = pytest.mark.slow
+
 READS = (
     "/readyz",
     "/v1/streams",

@@ -14,6 +14,8 @@ from cute_logger.testing.cluster import CUTE
 from support import netns
 from support.waiting import DEADLINE_S, until_blocking
 
+pytestmark = pytest.mark.slow
+
 LATE = "10.77.0.99"
 SIGNAL_WHILE_IMPORTING = """
 import os, signal, sys

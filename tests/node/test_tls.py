@@ -31,7 +31,7 @@ from support.waiting import DEADLINE_S, until
 
 from .conftest import node_config
 
-pytestmark = pytest.mark.interpreter
+pytestmark = [pytest.mark.slow, pytest.mark.interpreter]
 
 Start = Callable[..., Awaitable[Any]]
 
@@ -47,6 +47,7 @@ async def node(start_node: Start, folder: Path) -> Any:
     return await start_node(**settings_of(folder, "n1"))
 
 
+@pytest.mark.quick
 async def test_clients_use_frames_and_http_over_tls(node, folder) -> None:
     assert node.config.http_url.startswith("https://")
     async with AsyncClient(node.config.http_url, ca=folder / "ca.pem") as log:
@@ -89,6 +90,7 @@ async def test_tls_client_on_a_plaintext_port_gets_a_clear_error(start_node, fol
         assert "does not use TLS: use http://" in await why_unreachable(log)
 
 
+@pytest.mark.quick
 async def test_client_rejects_a_certificate_from_another_ca(node, tmp_path) -> None:
     certified(tmp_path / "other", "n1")
     async with AsyncClient(node.config.http_url, ca=tmp_path / "other" / "ca.pem") as log:
@@ -349,7 +351,6 @@ async def test_stalled_handshakes_are_evicted(start_node, folder, monkeypatch) -
         writer.transport.abort()
 
 
-@pytest.mark.slow
 async def test_burst_of_handshakes_uses_the_free_connection_slots(
     node, folder, monkeypatch
 ) -> None:

@@ -26,6 +26,8 @@ from support.applied import Applied
 from support.in_turn import InTurn
 from support.installs import CONFIG, grown, persistence_of
 
+pytestmark = pytest.mark.slow
+
 BATCH = Applied().batch(b"x" * 100)
 
 

@@ -5,7 +5,11 @@ from __future__ import annotations
 import subprocess
 import sys
 
+import pytest
+
 from cute_logger.replication.runtime import gc_tuning
+
+pytestmark = pytest.mark.slow
 
 # In a process of its own, since freezing affects all objects.
 PROGRAM = """

@@ -16,6 +16,8 @@ from cute_logger.replication.model.types import ProducerStamp
 from cute_logger.replication.replica import Replica
 from support.data_folders import COMMITTED, copied, facts_of
 
+pytestmark = pytest.mark.slow
+
 FOLDERS = sorted(path.stem for path in COMMITTED.glob("v*.json"))
 Opened = Callable[[str], Awaitable[Replica]]
 

@@ -20,6 +20,8 @@ from cute_logger.storage.batches.record import Record, StoredRecord
 from cute_logger.storage.indexes.values import encode, parse_source
 from support.indexed import Indexed
 
+pytestmark = pytest.mark.slow
+
 KEYS = [None, b"", b"a", b"b", b"\0", b"\0\xff", b"long" * 200, b"long" * 200 + b"er"]
 SCALARS = [None, True, False, 0, 1, 1.5, -3, 2**63, 2**63 + 1, "a", "b", "", "long" * 200]
 ONS = ["key", "header:h", "value:/v", "value:/v/0", "value:/v/*"]

@@ -21,6 +21,8 @@ from cute_logger.storage.folder.data_folder import set_aside
 from support.replicas import Cluster, MakeCluster
 from support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def soon(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -13,6 +13,8 @@ from cute_logger.replication.runtime.shared_poll import SharedPoll
 from support.replicas import MakeCluster
 from support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 async def test_waiters_share_one_timer_and_keep_their_own_timeouts() -> None:
     condition = Mock(return_value=False)

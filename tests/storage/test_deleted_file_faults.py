@@ -12,6 +12,8 @@ from cute_logger.storage.wal.segment import list_segments
 from cute_logger.storage.wal.wal import Wal
 from cute_logger.testing.sim.engine.world.disk import SimDisk, Stopped
 
+pytestmark = pytest.mark.slow
+
 FOLDER = "/data/files"
 STEPS = range(8)
 """Numbers of changes to the disk before a fault. The last one lets a restoration complete."""

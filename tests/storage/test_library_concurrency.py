@@ -23,7 +23,7 @@ from cute_logger.storage.filesystem import OS_FILES, OsFile
 from cute_logger.storage.library import guard, locks
 from support.extent import extent
 
-pytestmark = pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")]
 
 SMALL = LogConfig(segment_bytes_max=2000, index_interval_bytes=200)
 COUNT = extent(40, 400)

@@ -17,6 +17,8 @@ from support.extent import extent
 
 from .memory_files import MemoryFiles, PowerLost, keep_all, keep_nothing
 
+pytestmark = pytest.mark.slow
+
 CONFIG = LogConfig(segment_bytes_max=400, index_interval_bytes=100)
 OBJECTS = 3
 

@@ -12,6 +12,8 @@ import pytest
 
 from cute_logger.client import AsyncClient, SessionLost, UnknownStream
 
+pytestmark = pytest.mark.slow
+
 RECORDS = "/v1/streams/orders/records"
 
 

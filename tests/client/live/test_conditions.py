@@ -9,7 +9,10 @@ import pytest
 from cute_logger.client import AsyncClient, ConditionFailed, NoMatch, Record, TxAppend, Unchanged
 from cute_logger.replication.levels import NEWEST_LEVEL
 
+pytestmark = pytest.mark.slow
 
+
+@pytest.mark.quick
 async def test_conditional_append_updates_a_key_once(node) -> None:
     async with AsyncClient([node.config.http_url]) as log:
         await log.create_stream("orders")
@@ -23,6 +26,7 @@ async def test_conditional_append_updates_a_key_once(node) -> None:
         assert again.duplicate
 
 
+@pytest.mark.quick
 async def test_no_match_condition_holds_while_the_index_finds_nothing_new(node) -> None:
     async with AsyncClient([node.config.http_url]) as log:
         await log.create_stream("orders")

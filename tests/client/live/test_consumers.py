@@ -27,6 +27,8 @@ from cute_logger.client import (
 )
 from cute_logger.client.consumer import held_lease
 
+pytestmark = pytest.mark.slow
+
 SOON_S = 60.0
 LEASE = Lease("billing", "orders", "m", 1, 15_000, None, 1)
 
@@ -63,6 +65,7 @@ async def until_renewed(log: AsyncClient, *, times: int) -> None:
         left_ms = position.lease.expires_in_ms
 
 
+@pytest.mark.quick
 async def test_consumer_resumes_after_processed_records(log: AsyncClient) -> None:
     async with log.consume("orders", group="billing") as orders:
         assert await taken(orders, 3) == [b"a", b"b", b"c"]
@@ -101,6 +104,7 @@ async def test_a_loop_is_stopped_between_two_records(log: AsyncClient) -> None:
     assert await log.committed_offset("billing", "orders") == 5
 
 
+@pytest.mark.quick
 async def test_output_records_are_appended_atomically_with_the_commit(log: AsyncClient) -> None:
     await log.create_stream("invoices")
     async with log.consume("orders", group="billing") as orders:
@@ -118,6 +122,7 @@ async def test_output_records_are_appended_atomically_with_the_commit(log: Async
     assert await log.committed_offset("billing", "orders") == 2
 
 
+@pytest.mark.quick
 async def test_another_member_takes_over_when_the_first_leaves(log: AsyncClient) -> None:
     async with asyncio.timeout(SOON_S):
         async with log.consume("orders", group="billing") as orders:

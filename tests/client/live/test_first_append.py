@@ -22,6 +22,8 @@ from cute_logger.common.frames import PREAMBLE
 from support.tcp_proxy import Chunks, TcpProxy, read_chunks
 from support.waiting import DEADLINE_S, until
 
+pytestmark = pytest.mark.slow
+
 
 class Relay(TcpProxy):
     """The only way to a node. It records appends, and can hold back those over HTTP."""

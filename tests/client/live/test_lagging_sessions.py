@@ -15,6 +15,8 @@ from support.waiting import until
 
 from ...node.conftest import DEADLINE_S, Node
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 async def log(cluster: list[Node], monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[AsyncClient]:

@@ -26,6 +26,8 @@ from cute_logger.replication.errors import DiskFull
 from cute_logger.testing.late_proxy import LateProxy
 from support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 ROOT = "root-token-of-these-tests-0123456789"
 
 

@@ -7,6 +7,8 @@ import pytest
 from cute_logger.client import AsyncClient
 from cute_logger.client.producer import producer_pool
 
+pytestmark = pytest.mark.slow
+
 
 async def test_client_keeps_sequences_for_a_bounded_number_of_streams(
     node, monkeypatch: pytest.MonkeyPatch

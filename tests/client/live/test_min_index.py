@@ -12,6 +12,8 @@ import pytest
 from cute_logger import AsyncClient, Client, ClusterUnreachable, SessionLost
 from cute_logger.client.transport.selection import candidates
 
+pytestmark = pytest.mark.slow
+
 FORGED = 10**9
 STREAM = ("orders",)
 CALLS: list[tuple[str, str, tuple[Any, ...], dict[str, Any]]] = [

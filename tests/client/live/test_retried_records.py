@@ -10,6 +10,8 @@ import pytest
 from cute_logger.client import AsyncClient, Client, IdempotencyConflict, Record, TxAppend, Unchanged
 from support.command import cute_here
 
+pytestmark = pytest.mark.slow
+
 TRACES = [
     {"traceparent": "1", "who": "ann"},
     {"who": "ann", "Traceparent": "2", "tracestate": "a=b", "baggage": "request=2"},

@@ -13,6 +13,8 @@ from cute_logger.common.frames import PREAMBLE
 from support.tcp_proxy import Chunks, TcpProxy, read_chunks
 from support.waiting import DEADLINE_S
 
+pytestmark = pytest.mark.slow
+
 
 class SilentProxy(TcpProxy):
     """An HTTP proxy that swallows the first write with each method and path."""

@@ -16,6 +16,8 @@ from cute_logger.common.attempts import ATTEMPT_HEADER, Attempt, Ticket
 from support.processes import http
 from support.waiting import DEADLINE_S, until
 
+pytestmark = pytest.mark.slow
+
 OPTIONS = {"group": "g", "ttl": 300, "attempts": 3, "dead_letters": "dead"}
 POLL = "0123456789abcdef"
 

@@ -17,6 +17,8 @@ from cute_logger.client import (
 )
 from cute_logger.testing.late_proxy import LateProxy
 
+pytestmark = pytest.mark.slow
+
 APPENDS = [TxAppend("totals", "total"), TxAppend("invoices", "invoice")]
 
 

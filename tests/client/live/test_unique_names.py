@@ -8,6 +8,8 @@ import pytest
 
 from cute_logger.client import AsyncClient, ConditionFailed, NoMatch, OffsetTrimmed, Unchanged
 
+pytestmark = pytest.mark.slow
+
 HALF = "b\ud83d@x"
 
 

@@ -29,6 +29,8 @@ from cute_logger.client.work import job as jobs_module
 from cute_logger.client.work import worker as worker_module
 from cute_logger.client.work.exchange import Report
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 async def log(node: Any) -> AsyncIterator[AsyncClient]:
@@ -44,6 +46,7 @@ def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(jobs_module, "LONGEST_PAUSE_S", 0)
 
 
+@pytest.mark.quick
 async def test_workers_share_a_stream(log: AsyncClient) -> None:
     values = [b"%d" % number for number in range(2000)]
     for start in range(0, 2000, 500):
@@ -76,6 +79,7 @@ async def test_all_open_jobs_are_listed(log: AsyncClient, monkeypatch: pytest.Mo
         assert [job.offset for job in found] == [*range(5)][options.get("offset", 0) :][:count]
 
 
+@pytest.mark.quick
 async def test_failed_job_is_retried_and_ends_as_a_dead_letter(
     log: AsyncClient, impatient: None
 ) -> None:

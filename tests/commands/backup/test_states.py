@@ -20,6 +20,8 @@ from support.data_folders import flip
 
 from .test_archive import Site, open_site, site  # noqa: F401
 
+pytestmark = pytest.mark.slow
+
 # ruff: noqa: F811
 
 

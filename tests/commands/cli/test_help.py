@@ -13,6 +13,8 @@ from cute_logger.commands.cli.main import COMMANDS, Command, LazyGroup
 from cute_logger.commands.cli.main import cute as group
 from support.scripted_node import ScriptedNode
 
+pytestmark = pytest.mark.slow
+
 
 def all_commands() -> list[tuple[str, ...]]:
     context = click.Context(group)

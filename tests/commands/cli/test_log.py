@@ -10,6 +10,8 @@ from cute_logger.commands.cli.main import run
 from cute_logger.storage import DataFolder
 from support.data_folders import COMMITTED, contents, copied, facts_of, flip
 
+pytestmark = pytest.mark.slow
+
 SEGMENT = "streams/0000000002/00000000000000000112.log"
 
 

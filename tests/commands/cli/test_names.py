@@ -13,6 +13,8 @@ from support.command import cute as cute_command
 from support.command import cute_here
 from support.scripted_node import Plays, ScriptedNode
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(
     ("typed", "meant"),

@@ -14,6 +14,8 @@ from cute_logger.commands.cli.transfer.importing import parse_record
 from cute_logger.commands.cli.transfer.rows import open_rows
 from cute_logger.commands.formats.detection import detect_format
 
+pytestmark = pytest.mark.slow
+
 NOON = 1_769_860_800_000
 
 

@@ -17,6 +17,8 @@ from cute_logger.storage.inspection.stopped_folder import StoppedFolder
 from support.data_folders import contents, copied
 from support.owners import as_root, give_away, of_others
 
+pytestmark = pytest.mark.slow
+
 CLUSTER = "n1=127.0.0.1:9101,n2=127.0.0.1:9102,n3=127.0.0.1:9103"
 
 

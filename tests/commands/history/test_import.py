@@ -14,6 +14,8 @@ from support.awkward import ODD_JSON, ODD_MSGPACK
 
 from .conftest import DAY_MS, OLD_MS, Site
 
+pytestmark = pytest.mark.slow
+
 ODD = [
     Record(None, key="tombstone"),
     Record(b"", key=b""),
@@ -35,6 +37,7 @@ async def values(site: Site, stream: str = "replay") -> str:
     return b"".join(each.value for each in await site.log.read(stream)).decode()
 
 
+@pytest.mark.quick
 async def test_import_returns_equal_records_to_their_partitions_once(site: Site) -> None:
     for name in ("logs", "replay"):
         await site.log.create_stream(name, partitions=2)

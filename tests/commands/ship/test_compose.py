@@ -22,6 +22,8 @@ from support.log_files import messages, write
 from support.seeds import seeds
 from support.waiting import until_blocking
 
+pytestmark = pytest.mark.slow
+
 SOURCE = Source("h", has_arrival_times=False, is_compose=True)
 TIME = "2025-01-31T12:00:05Z"
 STAMP = "2025-01-31T12:00:05.000000000Z"

@@ -15,7 +15,7 @@ from cute_logger.client import AsyncClient, Gap
 from cute_logger.client.protocol.batches import Cut, decode_batches
 from support.door import HELLO, PROBLEM, DoorEnd, Frame, append, batch, door, frame
 
-pytestmark = pytest.mark.interpreter
+pytestmark = [pytest.mark.slow, pytest.mark.interpreter]
 
 FOLLOW, PAGE, CREDIT, UNFOLLOW = 5, 6, 7, 8
 
@@ -49,6 +49,7 @@ async def values_until(end: DoorEnd, next_offset: int, request_id: int = 1) -> l
     return values
 
 
+@pytest.mark.quick
 async def test_pages_come_at_once_and_then_as_records_are_committed(node) -> None:
     await node.create("orders")
     await node.append("orders", "a", "b")
@@ -65,6 +66,7 @@ async def test_pages_come_at_once_and_then_as_records_are_committed(node) -> Non
             assert values == [value.encode()]
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(("offset", "expected"), [(1, [b"b", b"c"]), (-1, [b"c"]), (3, [])])
 async def test_subscription_start_positions(node, offset, expected) -> None:
     await node.create("orders")
@@ -275,7 +277,6 @@ async def test_tail_reports_a_gap(node) -> None:
             assert (await anext(records)).value == b"b"
 
 
-@pytest.mark.slow
 async def test_large_page_is_buffered_only_within_the_response_budget(node) -> None:
     await node.create("orders", **{"max.message.bytes": 15 << 20})
     async with AsyncExitStack() as stack:

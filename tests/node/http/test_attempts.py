@@ -15,6 +15,8 @@ from cute_logger.replication.raft.messages import AppendReply
 from cute_logger.replication.state.commands import CreateStream, DeleteStream
 from support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 ORDERS = "/v1/streams/orders"
 JOBS = "/v1/groups/mail/streams/orders/jobs"
 

@@ -8,6 +8,8 @@ import pytest
 from cute_logger.node.requests.writes import compression
 from cute_logger.storage.batches.codec import CODEC_NONE, CODECS
 
+pytestmark = pytest.mark.slow
+
 RECORDS = "/v1/streams/orders/records"
 TEXT = "two apples and a pear, " * 20
 

@@ -6,6 +6,8 @@ import pytest
 
 from cute_logger.replication.state.commands import DeleteStream
 
+pytestmark = pytest.mark.slow
+
 ORDERS = "/v1/streams/orders"
 
 

@@ -18,7 +18,7 @@ from cute_logger.node.http.request import Request
 from cute_logger.replication.model.types import Append
 from cute_logger.replication.runtime import gc_tuning
 
-pytestmark = pytest.mark.interpreter
+pytestmark = [pytest.mark.slow, pytest.mark.interpreter]
 
 LIVE = b"GET /livez HTTP/1.1\r\nHost: x\r\n\r\n"
 RECORDS = "/v1/streams/orders/records"

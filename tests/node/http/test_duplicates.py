@@ -10,6 +10,8 @@ import pytest
 from cute_logger.storage.filesystem import OS_FILES
 from support.door import RECEIPT, append, batch, door
 
+pytestmark = pytest.mark.slow
+
 STREAM = "/v1/streams/orders"
 RECORDS = f"{STREAM}/records"
 TX = "/v1/tx"

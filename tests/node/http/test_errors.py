@@ -7,6 +7,8 @@ import logging
 import msgspec
 import pytest
 
+pytestmark = pytest.mark.slow
+
 RECORDS = "/v1/streams/orders/records"
 ONE = {"records": [{"value": "a"}]}
 

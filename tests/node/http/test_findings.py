@@ -14,6 +14,8 @@ from support.command import cute_here
 from support.runbooks import PAGES
 from tools.reference.findings import KINDS
 
+pytestmark = pytest.mark.slow
+
 ROOT = "r" * 40
 DAY_MS = 86_400_000
 

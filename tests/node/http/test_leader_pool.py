@@ -11,6 +11,8 @@ from cute_logger.node.http.leader_pool import CONNECTING_MAX, LeaderPool
 from support.ports import free_ports
 from support.waiting import DEADLINE_S
 
+pytestmark = pytest.mark.slow
+
 RECORDS = "/v1/streams/orders/records"
 TOO_LARGE_TO_RELAY = {"records": [{"value": "a" * 100_000}]}
 

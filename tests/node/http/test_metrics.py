@@ -16,6 +16,8 @@ from cute_logger.replication.streams.compaction.schedule import pass_for_stream
 from cute_logger.replication.streams.repair import scrub
 from tools.reference.pages import declared_metrics
 
+pytestmark = pytest.mark.slow
+
 RECORDS = "/v1/streams/orders/records"
 
 
@@ -44,6 +46,7 @@ async def scrape(node) -> Scrape:
         return Scrape(await response.text())
 
 
+@pytest.mark.quick
 async def test_leader_metrics_report_its_progress(node) -> None:
     await node.create("orders")
     receipt = await node.append("orders", "a")

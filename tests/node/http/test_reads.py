@@ -4,6 +4,8 @@ import asyncio
 
 import pytest
 
+pytestmark = pytest.mark.slow
+
 RECORDS = "/v1/streams/orders/records"
 
 
@@ -17,6 +19,7 @@ async def offsets(node, **query) -> list[int]:
     return [record["offset"] for record in (await node.read("orders", **query))["records"]]
 
 
+@pytest.mark.quick
 async def test_page_has_every_field_of_the_api_contract(orders) -> None:
     receipt = await orders.append("orders", "a")
 
@@ -35,6 +38,7 @@ async def test_page_has_every_field_of_the_api_contract(orders) -> None:
     }
 
 
+@pytest.mark.quick
 async def test_empty_stream_page_gives_the_reason(orders) -> None:
     page = await orders.read("orders")
     assert page["records"] == []

@@ -14,6 +14,8 @@ from cute_logger.node.http.handlers import reads
 from cute_logger.node.http.shared_pages import SharedPages
 from cute_logger.replication.api.status import Status
 
+pytestmark = pytest.mark.slow
+
 ROOT = "the-root-token"
 PATH = "/v1/streams/s/records"
 POLL = f"{PATH}?offset=0&wait_ms=60000"

@@ -12,6 +12,8 @@ from cute_logger.node.http import status_rounds
 from cute_logger.node.http.status_rounds import StatusRounds
 from cute_logger.node.requests.admission.access import ANYBODY, STRANGER
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def computations(monkeypatch: pytest.MonkeyPatch) -> Mock:

@@ -25,6 +25,8 @@ from cute_logger.node.requests.admission import access
 from support.consumer_protocol import Member
 from support.kafka import BY_NAME, KafkaEnd, batch, kafka, of, one
 
+pytestmark = pytest.mark.slow
+
 ROOT = "the-root-token"
 ROLES = {
     "Metadata": "read",

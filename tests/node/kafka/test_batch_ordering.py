@@ -13,6 +13,8 @@ from support.kafka import KafkaEnd, batch, kafka, of, one
 
 from .test_transactions import PLACES, TILL, holder_of, registered
 
+pytestmark = pytest.mark.slow
+
 AGAIN, UNKNOWN_TOPIC, NOT_LEADER = 7, 3, 6
 
 

@@ -16,7 +16,7 @@ from cute_logger.node.requests.reads import freshness
 from support.departing import DepartingClient
 from support.kafka import BY_NAME, KafkaEnd, batch, kafka, of, one, request
 
-pytestmark = pytest.mark.interpreter
+pytestmark = [pytest.mark.slow, pytest.mark.interpreter]
 
 UNSUPPORTED_VERSION, CORRUPT, OUT_OF_RANGE, UNKNOWN_TOPIC, NOT_LEADER = 35, 2, 1, 3, 6
 

@@ -20,6 +20,8 @@ from cute_logger.replication.state.commands import AbandonCluster
 from support.consumer_protocol import Member
 from support.kafka import kafka, of, one, raise_level
 
+pytestmark = pytest.mark.slow
+
 ILLEGAL_GENERATION, INCONSISTENT_PROTOCOL, UNKNOWN_MEMBER, TOPIC_FORBIDDEN = 22, 23, 25, 29
 LOAD_IN_PROGRESS = 14
 UNSUPPORTED_VERSION, INVALID_REQUEST, NON_EMPTY_GROUP, NOT_FOUND = 35, 42, 68, 69
@@ -75,6 +77,7 @@ async def join_classic(member: Member, protocol_type: str = "consumer") -> dict[
     return await member.ask("JoinGroup", 3, **who, **timeouts, protocols=protocols)
 
 
+@pytest.mark.quick
 async def test_partition_moves_only_after_its_owner_has_revoked_it(node: Any, pair: Any) -> None:
     first, second = pair
     assert (await second.heartbeat(), second.indexes) == (0, [])
@@ -89,6 +92,7 @@ async def test_partition_moves_only_after_its_owner_has_revoked_it(node: Any, pa
     assert (await describe(first))["state"] == "Stable"
 
 
+@pytest.mark.quick
 async def test_unchanged_heartbeats_write_nothing_even_at_a_new_leader(
     node: Any, pair: Any
 ) -> None:

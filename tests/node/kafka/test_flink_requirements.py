@@ -20,6 +20,8 @@ from cute_logger.testing.cluster import ProcessCluster
 from support.kafka import KafkaEnd, batch, kafka, of, one
 from support.waiting import DEADLINE_S, until
 
+pytestmark = pytest.mark.slow
+
 UNKNOWN_PARTITION, NOT_LEADER, LOADING, NOT_COORDINATOR = 3, 6, 14, 16
 INVALID_TIMEOUT, INVALID_PATTERN = 50, 128
 HOUR_MS = 3_600_000

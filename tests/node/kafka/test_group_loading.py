@@ -9,6 +9,8 @@ from cute_logger.node.kafka.groups.coordinator import Coordinator
 from cute_logger.node.kafka.protocol.errors import Refusal
 from cute_logger.replication.model.group_metadata import GroupMetadata, MemberRow
 
+pytestmark = pytest.mark.slow
+
 MEMBER = MemberRow("m", None, "client", "host", 600_000, 600_000, {"range": b""})
 NAMES = [f"g{number}" for number in range(6)]
 

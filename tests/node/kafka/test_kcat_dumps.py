@@ -17,6 +17,8 @@ from cute_logger.commands.cli.transfer.importing import parse_record
 from support.command import cute_here
 from support.kafka import DEADLINE_S
 
+pytestmark = pytest.mark.slow
+
 DATA = [
     bytes(range(256)),
     None,

@@ -13,6 +13,8 @@ from cute_logger.node.kafka.protocol.envelope import OTHERS_BYTES_MAX, encode_re
 from cute_logger.node.kafka.protocol.fields import MEMBERS_MAX, MalformedRequest
 from support.kafka import BY_NAME, KafkaEnd, batch, kafka, of, one
 
+pytestmark = pytest.mark.slow
+
 METADATA_TOO_LARGE, NOT_COORDINATOR, INCONSISTENT, INVALID_GROUP = 12, 16, 23, 24
 UNKNOWN_MEMBER = 25
 FORBIDDEN, INVALID_REQUEST, MEMBER_ID_REQUIRED = 29, 42, 79

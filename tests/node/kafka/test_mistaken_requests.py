@@ -4,8 +4,12 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
+
 from cute_logger.node.kafka.handlers.settings import to_stream_config
 from support.kafka import kafka, of, one
+
+pytestmark = pytest.mark.slow
 
 OFFSET_OUT_OF_RANGE, INCONSISTENT_GROUP_PROTOCOL = 1, 23
 

@@ -21,6 +21,8 @@ from cute_logger.node.kafka.protocol.messages import MESSAGES
 from support.kafka import DEADLINE_S, kafka, of, one
 from support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 KARAFKA = {"client.software.name": "karafka", "client.software.version": "v2.5-librdkafka-v2.8.0"}
 RENAMED = {"client.software.name": "Warehouse", "client.software.version": "1", "client.id": "shop"}
 

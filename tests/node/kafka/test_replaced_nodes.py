@@ -5,12 +5,16 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from cute_logger.client import AsyncClient
 from cute_logger.node.kafka.known_nodes import KnownNodes, Members
 from support.kafka import kafka
 from support.waiting import DEADLINE_S, until
 
 from .test_follower_reads import NOT_LEADER, fetch
+
+pytestmark = pytest.mark.slow
 
 
 def members(names: str, down: str = "") -> Members:

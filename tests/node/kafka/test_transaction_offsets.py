@@ -12,6 +12,8 @@ from kafka import KafkaProducer
 
 from support.kafka import DEADLINE_S, batch, kafka, of, one
 
+pytestmark = pytest.mark.slow
+
 COUNT = 1500
 """More records than a base of -1001, librdkafka's invalid offset, would keep negative."""
 FAR_BELOW = -(2**31)

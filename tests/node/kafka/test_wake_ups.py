@@ -11,6 +11,8 @@ import pytest
 from cute_logger.node.kafka import wake_ups
 from support.kafka import DEADLINE_S, KafkaEnd, kafka, of, one
 
+pytestmark = pytest.mark.slow
+
 COPIER = """
 import sys
 from confluent_kafka import Consumer, Producer, TopicPartition

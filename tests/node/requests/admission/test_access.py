@@ -24,6 +24,8 @@ from cute_logger.replication.state.tokens import Token
 from support.command import cute
 from support.door import PROBLEM, RECEIPT, append, batch, door, frame
 
+pytestmark = pytest.mark.slow
+
 ROOT = "the-root-token"
 
 
@@ -186,6 +188,7 @@ async def ask(node: Any, route: str, token: str | None, path: str | None = None)
         return answer.status, await answer.text(errors="replace")
 
 
+@pytest.mark.quick
 def test_access_table_covers_every_route_and_frame() -> None:
     assert {f"{route.method} {route.path}" for route in (*ROUTES, *PAGES)} == WAYS.keys()
     answers = {"HELLO", "RECEIPT", "PROBLEM", "PAGE"}
@@ -266,6 +269,7 @@ async def test_unauthenticated_clients_learn_no_node_status(guarded: Any) -> Non
         await end.until_closed()
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("role", "stream", "missing"),
     [
@@ -434,6 +438,7 @@ async def test_a_body_that_comes_after_its_token_was_revoked_is_refused(
             assert (await log.stream("orders")).high_watermark == 1
 
 
+@pytest.mark.quick
 @pytest.mark.usefixtures("frames_at_once")
 async def test_clients_send_their_token(guarded: Any, tokens: dict[str, str]) -> None:
     url = [guarded.config.http_url]

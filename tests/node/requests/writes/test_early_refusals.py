@@ -12,6 +12,8 @@ from cute_logger.client import AsyncClient, ConditionFailed, NoMatch, TxAppend, 
 from cute_logger.replication.engine import batcher
 from cute_logger.replication.state.commands import AppendBatch, Transact
 
+pytestmark = pytest.mark.slow
+
 RULED_OUT = [{"if_offset": 0}, {"only_if": Unchanged("k", -1)}, {"only_if": NoMatch.any([])}]
 
 
