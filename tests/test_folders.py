@@ -7,6 +7,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from support.suites import TESTS
 
 pytestmark = pytest.mark.slow
