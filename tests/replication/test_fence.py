@@ -81,6 +81,15 @@ def test_cluster_fences_only_its_predecessors() -> None:
     assert not apply_succession(members, "n5", TAKEN_OVER)
 
 
+def test_fenced_node_passes_the_fence_on_to_its_peers() -> None:
+    members = members_of("old")
+    assert apply_succession(members, "n4", TAKEN_OVER)
+    hello = Hello(PROTOCOL, "n2", "old", None, "d", ("n2", 0), 1, "n1", NEWEST_LEVEL)
+    refusal = admission_refusal(hello, members)
+    assert refusal is not None
+    assert refusal.succession == TAKEN_OVER
+
+
 async def with_copy(
     make_cluster: MakeCluster, *values: bytes, limits: Limits | None = None
 ) -> tuple[Cluster, str]:

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from cute_logger.replication.engine.batcher import Batcher, Entry, PendingCommand
 from cute_logger.replication.engine.guards import Guard, UnlessDuplicate, Verdict
 from cute_logger.replication.engine.matching import BUDGET, ConditionTable, ExcludedRecords, Matcher
-from cute_logger.replication.errors import ConditionFailed, DiskFull
+from cute_logger.replication.errors import ConditionFailed, DiskFull, OutcomeUnknown
 from cute_logger.replication.state.commands import (
     AddPartitions,
     AppendBatch,
@@ -183,9 +183,10 @@ def test_in_flight_transaction_counts_as_a_conflict(leader: Leader) -> None:
 
 
 def test_an_entry_whose_outcome_is_unknown_is_not_waited_for(leader: Leader) -> None:
-    leader.add(append(b"k"))
+    outcome = leader.add(append(b"k"))
     leader.propose()
     leader.under_way.pop()[1].on_unknown_outcome()
+    assert isinstance(outcome[0], OutcomeUnknown)
     leader.add(append(b"k"), guarded=True)
     assert leader.propose() == 1
 

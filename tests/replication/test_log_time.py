@@ -11,6 +11,7 @@ from cute_logger.replication.errors import NoLeader
 from cute_logger.replication.levels import FIRST_LEVEL, NEWEST_LEVEL
 from cute_logger.replication.state.commands import (
     CreateStream,
+    DeleteStream,
     RaiseLevel,
     RegisterProducer,
     Tick,
@@ -43,6 +44,20 @@ def test_far_future_timestamp_expires_nothing(applied: Applied) -> None:
     assert applied(whole).duplicate
     assert not applied.append(b"d", key="new").duplicate
     assert applied.append(b"d", key="new").duplicate
+
+
+def test_segment_ages_by_log_time_whatever_its_timestamps(applied: Applied) -> None:
+    applied(CreateStream("daily", {"segment.ms": DAY_MS}, applied.now))
+    applied.append(b"a", stream="daily", timestamp=applied.now + 400 * DAY_MS)
+    stream = applied.machine.streams["daily"]
+    assert not stream.has_overdue_segment(applied.now + DAY_MS - 1)
+    assert stream.has_overdue_segment(applied.now + DAY_MS)
+
+
+def test_dedupe_window_ends_with_its_stream(applied: Applied) -> None:
+    applied.append(b"a", key="k")
+    applied(DeleteStream("s", applied.now), CreateStream("s", {}, applied.now))
+    assert not applied.append(b"a", key="k").duplicate
 
 
 def test_far_future_timestamp_does_not_block_the_next(applied: Applied) -> None:

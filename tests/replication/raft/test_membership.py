@@ -7,16 +7,31 @@ from typing import Any
 
 import pytest
 
-from cute_logger.replication.raft.bootstrap import Bootstrap
+from cute_logger.replication.errors import MembershipConflict
+from cute_logger.replication.raft.bootstrap import LEARNERS_S, Bootstrap
 from cute_logger.replication.raft.leading import Replicator
 from cute_logger.replication.raft.members import Config, Member, Members, with_member
-from cute_logger.replication.raft.messages import PROTOCOL, AppendReply, Hello, Vote, VoteRequest
+from cute_logger.replication.raft.messages import (
+    PROTOCOL,
+    AppendReply,
+    Hello,
+    PreVoteRequest,
+    Vote,
+    VoteRequest,
+)
 from cute_logger.replication.raft.progress import Tracker
 from cute_logger.replication.raft.roster import Roster
 from cute_logger.replication.transport.admission import admission_refusal
+from cute_logger.storage.folder.node_mark import Succession
 from cute_logger.testing.sim.engine.world.disk import SimDisk
-from support.mutations.members import majority_bootstraps
-from support.raft_rules import PEERS, RaftNode, broken_by
+from support.mutations.members import (
+    any_disk_votes,
+    changes_overlap,
+    claims_are_ignored,
+    majority_bootstraps,
+)
+from support.mutations.sites import fence_is_ignored, learners_are_not_awaited
+from support.raft_rules import PEERS, TIMEOUT_S, RaftNode, broken_by
 
 
 def can_bootstrap(node: RaftNode, *others: str) -> bool:
@@ -141,3 +156,66 @@ def test_learner_is_promoted_once_it_has_caught_up(node: RaftNode) -> None:
     node.receive("n5", AppendReply(term, 1, node.journal.last_index + 1, success=True))
     commit()
     assert node.core.members.newest.voters()["n5"] == "its disk"
+
+
+@broken_by(changes_overlap)
+def test_members_change_only_after_the_previous_change_is_committed(node: RaftNode) -> None:
+    node.lead()
+    node.replicate_to(*PEERS)
+    node.core.change_members(node.core.members.newest.without("n4"))
+    second = node.core.members.newest.without("n3")
+    with pytest.raises(MembershipConflict, match="not committed yet"):
+        node.core.change_members(second)
+    node.replicate_to("n1", "n2", "n3")
+    node.core.change_members(second)
+    assert node.core.members.newest == second
+
+
+@broken_by(any_disk_votes)
+def test_node_does_not_vote_in_the_name_of_its_former_disk(node: RaftNode) -> None:
+    def votes_as(disk_id: str) -> bool:
+        request = VoteRequest(term=1, last_index=0, last_term=0, transfer=False, voter=disk_id)
+        node.receive("n1", request)
+        node.flush()
+        return bool(node.take(Vote))
+
+    node.wait(TIMEOUT_S)
+    assert not votes_as("former disk")
+    assert votes_as(node.core.members.disk_id)
+
+
+@broken_by(claims_are_ignored)
+def test_empty_node_does_not_bootstrap_once_a_cluster_has_dialled_it(node: RaftNode) -> None:
+    node.restart(Members("n0", "", Config.of([Member("n0", "n0", 0)])), links=())
+    assert node.core.bootstrap.may_campaign()
+    hello = Hello(PROTOCOL, "n1", "c", None, "", ("n1", 0), 2, "n0")
+    assert admission_refusal(hello, node.core.members) is not None
+    node.wait(TIMEOUT_S)
+    node.flush()
+    assert node.core.term() == 0
+
+
+@broken_by(learners_are_not_awaited)
+def test_starting_node_waits_briefly_for_learners_before_it_campaigns(node: RaftNode) -> None:
+    """The learner may have become the cluster that replaces this one."""
+    members = node.core.members
+    members.add(1, members.newest.put(Member("n5", "n5", 0, is_voter=False, disk_id="its disk")))
+    node.restart(members)
+    node.wait(0.9 * LEARNERS_S)
+    assert not node.take(PreVoteRequest)
+    node.wait(TIMEOUT_S)
+    assert node.take(PreVoteRequest), "a silent learner prevents elections"
+
+    node.restart(members)
+    hello = Hello(PROTOCOL, "n5", None, None, "its disk", ("n5", 0), 1, "n0")
+    node.core.bootstrap.on_introduced(hello)
+    node.wait(0.9 * LEARNERS_S)
+    assert node.take(PreVoteRequest), "a connected learner delays the election"
+
+
+@broken_by(fence_is_ignored)
+def test_fenced_leader_steps_down(node: RaftNode) -> None:
+    node.lead()
+    node.core.members.fenced_by = Succession("old", "new", "n4", "", 10, 1)
+    node.core.tick()
+    assert not node.core.is_leader

@@ -28,7 +28,7 @@ REMOVALS = replace(
 
 
 @mutation("two changes of members at once", "Leadership.may_change_members", REMOVALS, is_rare=True)
-def _(patch: pytest.MonkeyPatch) -> None:
+def changes_overlap(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Leadership, "may_change_members", lambda self: True)
     patch.setattr(raft, "is_one_step", lambda old, new: True)
 
@@ -65,10 +65,10 @@ def _(patch: pytest.MonkeyPatch) -> None:
 
 
 @mutation("an empty disk votes under its old id", "Members.may_vote", "members", is_rare=True)
-def _(patch: pytest.MonkeyPatch) -> None:
+def any_disk_votes(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Members, "may_vote", lambda self, addressed: True)
 
 
 @mutation("an empty node ignores its cluster", "Bootstrap._claimants", "growth", is_rare=True)
-def _(patch: pytest.MonkeyPatch) -> None:
+def claims_are_ignored(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Bootstrap, "_claimants", lambda self: [])

@@ -44,7 +44,7 @@ def _(patch: pytest.MonkeyPatch) -> None:
 
 
 @mutation("a fenced node goes on serving", "RaftCore._retire", SITES)
-def _(patch: pytest.MonkeyPatch) -> None:
+def fence_is_ignored(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(RaftCore, "_retire", lambda self: None)
 
 
@@ -62,7 +62,7 @@ def _(patch: pytest.MonkeyPatch) -> None:
     SITES,
     is_rare=True,
 )
-def _(patch: pytest.MonkeyPatch) -> None:
+def learners_are_not_awaited(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Bootstrap, "awaits_learners", lambda self: False)
 
 

@@ -1,0 +1,57 @@
+"""The feature level of a simulated cluster rises only when all members are known to support it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from cute_logger.replication.levels import NEWEST_LEVEL
+from cute_logger.testing.sim.engine.cluster import Cluster
+from cute_logger.testing.sim.engine.modes import Mode
+from cute_logger.testing.sim.engine.patching import simulated_time_and_randomness
+from cute_logger.testing.sim.engine.world.node import SimNode
+
+OLD_LEVEL = NEWEST_LEVEL - 1
+
+
+@pytest.fixture
+def world(tmp_path: Path) -> Iterator[Cluster]:
+    world = Cluster(0, Mode("levels", nodes=3, varies=False), 0, str(tmp_path))
+    world.network.late_share = 0.0
+    with simulated_time_and_randomness(world.monotonic, 0):
+        yield world
+        for node in world.nodes.values():
+            node.kill(power=False)
+
+
+def level_after(world: Cluster, seconds: float) -> int:
+    """Run the cluster, and return the highest feature level that a node has applied."""
+    world.scheduler.run_until(world.scheduler.now + seconds)
+    assert not world.checks.violations
+    return max(node.process.recovered.machine.feature_level for node in world.nodes.values())
+
+
+def upgrade(node: SimNode) -> None:
+    node.kill(power=False)
+    node.level = NEWEST_LEVEL
+    node.start()
+
+
+def test_level_waits_for_old_and_for_silent_members(world: Cluster) -> None:
+    """A silent member may have been rolled back since it announced its level."""
+    old, *others = world.nodes.values()
+    old.level = OLD_LEVEL
+    for node in world.nodes.values():
+        node.start()
+    assert level_after(world, 5) == OLD_LEVEL
+    old.pause(3)  # so that a new build leads
+    assert level_after(world, 4) == OLD_LEVEL
+
+    silent = next(node for node in others if not node.is_leader)
+    silent.pause(3)
+    assert level_after(world, 0.1) == OLD_LEVEL
+    upgrade(old)
+    assert level_after(world, 2) == OLD_LEVEL
+    assert level_after(world, 8) == NEWEST_LEVEL
