@@ -1,6 +1,8 @@
 # `make` alone lists the targets that have a ## comment. Each installs what it needs into .venv.
 
 PYTHON ?= python3
+# A version between those of CI, on which `make test-all` repeats the tests marked `interpreter`.
+PYTHON_BETWEEN ?= python3.13
 VENV   := .venv
 BIN    := $(VENV)/bin
 # Each of these files records that an extra is installed: dev, test and test-core.
@@ -17,7 +19,7 @@ INSTALL = PIP_USE_PEP517=1 PIP_CONSTRAINT=$(CONSTRAINTS) PIP_BUILD_CONSTRAINT=$(
 	$(BIN)/pip install --quiet --quiet --disable-pip-version-check
 SUITE   = quick
 WORKERS = 4
-# The number of costliest test files whose times are printed.
+# The number of costliest test files and folders whose times are printed.
 COSTS   =
 PYTEST_OPTIONS =
 # Pinned versions; in a new environment, `make CONSTRAINTS=` installs the newest that pyproject.toml allows.
@@ -42,7 +44,7 @@ up: $(BIN)/cute  ## run a local cluster of three nodes; Ctrl-C stops it and keep
 	$(BIN)/cute up
 
 # Each worker imports and collects everything again, so the short suites have fewer.
-test: WORKERS = 3
+test: WORKERS = 2
 test: $(if $(filter quick%,$(SUITE)),$(TEST_STAMP),$(STAMP))  ## test every package and protocol, with real nodes
 	$(PYTEST) --suite $(SUITE)
 
@@ -57,11 +59,12 @@ test-fast: $(TEST_STAMP)  ## run only the tests whose nodes run in the test's ow
 	$(PYTEST) --suite quick $(addprefix tests/,common storage replication client node commands) \
 		--ignore=tests/commands/cli
 
-test-all: $(STAMP)  ## run test and test-slow with all seeds and faults, then with the newest dependencies
+test-all: $(STAMP)  ## run test and test-slow with all seeds and faults, then with the newest dependencies and Python 3.13
 	$(INSTALL) --editable '.[pyright,spark]'
 	TEST_ALL=1 $(PYTEST)
 	rm -rf build/newest
-	$(MAKE) test SUITE=both VENV=build/newest PYTHON=$(BIN)/python CONSTRAINTS=
+	$(MAKE) test SUITE=both VENV=build/newest PYTHON=$(BIN)/python CONSTRAINTS= WORKERS=$(WORKERS)
+	$(MAKE) test SUITE=interpreter VENV=build/between PYTHON=$(PYTHON_BETWEEN)
 
 properties: $(STAMP)  ## run the property tests with fresh seeds, for half an hour
 	$(MODULE) campaigns.properties $(BENCH)
