@@ -1,0 +1,1 @@
+"""Campaigns for programs that use HTTP from other languages."""
