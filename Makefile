@@ -32,7 +32,7 @@ export PYTHONDONTWRITEBYTECODE =
 PEER_LOADS := figures deployed paths calls peers small many
 
 .PHONY: help up test test-core test-slow test-fast test-all lint shellcheck docs site dist load figures \
-	peers-installed screenshots hosts hours model chaos mutations \
+	peers-installed screenshots hosts hours model chaos mutations languages generated-clients \
 	contract fuzz kafka takeover linearizability properties memory-limit saturation overload limits senders deployment constraints clean
 
 help:
@@ -157,6 +157,12 @@ kafka: $(STAMP)
 hosts: $(STAMP)
 	$(INSTALL) --editable '.[hosts]'
 	TEST_ALL=1 $(BIN)/pytest -v --no-skips tests/campaigns/hosts $(BENCH)
+
+languages: $(STAMP)
+	$(MODULE) campaigns.languages.examples $(BENCH)
+
+generated-clients: $(STAMP)
+	$(MODULE) campaigns.languages.generated $(BENCH)
 
 takeover: $(STAMP)
 	$(MODULE) campaigns.takeover $(BENCH)

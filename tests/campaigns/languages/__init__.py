@@ -1,1 +1,0 @@
-"""Campaigns for programs that use HTTP from other languages."""
