@@ -32,6 +32,8 @@ from support.waiting import DEADLINE_S, until
 from .test_doctor import finds
 
 GIB = 1 << 30
+SCRAPE_S = 0.5
+"""Pause between scrapes, each of which opens three TLS connections."""
 
 
 class Ward(ProcessCluster):
@@ -80,7 +82,7 @@ async def ward(_ward: Ward) -> Ward:
     deadline = time.monotonic() + DEADLINE_S
     while faults := reported_faults(await scrape(_ward)):
         assert time.monotonic() < deadline, faults
-        await asyncio.sleep(0.1)
+        await asyncio.sleep(SCRAPE_S)
     return _ward
 
 
@@ -102,7 +104,7 @@ async def scraped(ward: Ward, metric: str, wanted: Callable[[float], bool]) -> S
             of_n3 = (seen[name] for name in seen if name.startswith(metric) and '"n3"' in name)
             if any(map(wanted, of_n3)):
                 return seen
-            await asyncio.sleep(0.1)
+            await asyncio.sleep(SCRAPE_S)
 
 
 async def check_fine(book: Runbook, blocks: int = 1) -> None:
@@ -297,7 +299,7 @@ async def test_approaching_limit_is_diagnosed(ward: Ward) -> None:
     assert len(keys) == 3
     async with asyncio.timeout(DEADLINE_S):
         while any(map((await scrape(ward)).get, keys)):
-            await asyncio.sleep(0.1)
+            await asyncio.sleep(SCRAPE_S)
     check_raised(ward.folder, {"CuteLimitNear"}, before, after)
 
 

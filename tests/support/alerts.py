@@ -23,6 +23,7 @@ from .waiting import DEADLINE_S
 
 RULES: Final = Path(__file__).parents[2] / "deploy/monitoring/alerts.yaml"
 USED: Final = frozenset(re.findall(r"\bcute_\w+", RULES.read_text()))
+_USED_PREFIXES: Final = tuple(USED)
 OF_THE_MACHINE: Final = ("slow_network", "few_files")
 """Findings that a busy or limited test machine causes."""
 BEFORE_MINUTES: Final = 10
@@ -51,7 +52,8 @@ async def scrape_all(urls: Mapping[str, str], trust: ssl.SSLContext | bool = Tru
             except (OSError, aiohttp.ClientError):
                 text = ""
             figures[_series("up", target)] = bool(text)
-            for family in text_string_to_metric_families(text):
+            used = "\n".join(line for line in text.split("\n") if line.startswith(_USED_PREFIXES))
+            for family in text_string_to_metric_families(used):  # the parser is slow
                 for name, labels, value, *_ in family.samples:
                     if name.endswith("_timestamp_seconds"):
                         value -= time.time()
