@@ -22,6 +22,8 @@ from support.applied import Applied
 from support.replicas import Cluster, MakeCluster, append_of
 from support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 DAY_MS = 24 * 3600 * 1000
 
 
