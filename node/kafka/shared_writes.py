@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Hashable, Iterable, Iterator
+from collections.abc import Callable, Coroutine, Hashable, Iterable, Iterator
 from typing import Final, NamedTuple, TypeVar
 
 from ...replication.errors import ReplicationError
-from ...replication.runtime.steps import next_step
+from ...replication.runtime.steps import in_steps, next_step
 from ..requests.problems import Problem
 from .calls import Call
 from .protocol.errors import Refusal
@@ -18,6 +18,8 @@ R = TypeVar("R")
 
 ROUND_PARTITIONS: Final = 250
 """Most partitions that the items of one round change; an entry is applied without a pause."""
+_ITEMS_PER_STEP: Final = 16
+"""Items that start in one iteration of the event loop, so that Raft runs in between."""
 
 
 class Target(NamedTuple):
@@ -38,7 +40,9 @@ def existing_topic(call: Call, topic: Values) -> Target:
 
 
 async def write_together(
-    items: Iterable[T], write: Callable[[T], Awaitable[R]], target_of: Callable[[T], Target]
+    items: Iterable[T],
+    write: Callable[[T], Coroutine[None, None, R]],
+    target_of: Callable[[T], Target],
 ) -> list[R]:
     """Return the result of `write` for each item; it should return its errors, not raise them.
 
@@ -48,7 +52,11 @@ async def write_together(
     for concurrent in _rounds(items, target_of):
         if results:
             await next_step()
-        results += await asyncio.gather(*map(write, concurrent))
+        tasks: list[asyncio.Task[R]] = []
+        async with asyncio.TaskGroup() as group:
+            async for step in in_steps(concurrent, _ITEMS_PER_STEP):
+                tasks += [group.create_task(write(item)) for item in step]
+        results += [task.result() for task in tasks]
     return results
 
 

@@ -276,12 +276,14 @@ def _default_text(default: int | str | bool | None) -> str | None:
 async def _alter(
     call: Call, changes_of: Callable[[str, list[Values], int], StreamConfig]
 ) -> Values:
+    voters = len(call.broker.cluster.voters)
+
     async def alter(resource: Values) -> Values:
         response = {"type": resource["type"], "name": resource["name"]}
         try:
             name = _topic_of(resource)
             call.check("admin", stream=name)
-            changes = changes_of(name, resource["settings"], len(call.broker.cluster.voters))
+            changes = changes_of(name, resource["settings"], voters)
             if call.fields["only_check"]:
                 call.broker.topics.config(name)
             else:

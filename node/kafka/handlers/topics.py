@@ -9,6 +9,7 @@ from functools import partial
 from cute_logger.replication.errors import unknown_stream
 from cute_logger.replication.model.partitions import PARTITIONS_MAX
 
+from ..broker import Cluster
 from ..calls import Call, deduplicate
 from ..partitions import NO_ID
 from ..protocol.errors import (
@@ -28,11 +29,12 @@ from .settings import describe_settings, to_stream_config
 async def create_topics(call: Call) -> Values:
     topics = call.fields["topics"]
     counts = Counter(topic["name"] for topic in topics)
+    cluster = call.broker.cluster
 
     async def create(call: Call, topic: Values) -> Values:
         if counts[topic["name"]] > 1:
             raise Refusal(INVALID_REQUEST, f"duplicate topic: listed {counts[topic['name']]} times")
-        return await _create(call, topic)
+        return await _create(call, topic, cluster)
 
     return {"topics": await _for_each_topic(call, deduplicate(topics, "name"), create, _new_topic)}
 
@@ -79,7 +81,7 @@ async def _for_each_topic(
     return await write_together(topics, write, partial(target_of, call))
 
 
-async def _create(call: Call, topic: Values) -> Values:
+async def _create(call: Call, topic: Values, cluster: Cluster) -> Values:
     """Create a topic.
 
     Of explicit replica assignments only the count is used, as the number of partitions: every node
@@ -89,7 +91,7 @@ async def _create(call: Call, topic: Values) -> Values:
     if not topics.is_name(name):
         raise Refusal(INVALID_TOPIC, "topic name must be 1 to 249 characters of [A-Za-z0-9._-]")
     call.check("write", stream=name)
-    cluster, replicas = call.broker.cluster, topic["replica_count"]
+    replicas = topic["replica_count"]
     voters = len(cluster.voters)
     given = {setting["name"]: setting["value"] for setting in topic["settings"]}
     config = to_stream_config(given, voters)

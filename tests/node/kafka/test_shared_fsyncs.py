@@ -80,7 +80,8 @@ REQUESTS = {
 
 
 @pytest.mark.parametrize("name", REQUESTS)
-async def test_items_of_a_request_are_queued_together(node, end, name):
+async def test_items_of_a_request_are_queued_together(node, end, monkeypatch, name):
+    monkeypatch.setattr(shared_writes, "_ITEMS_PER_STEP", 2)
     with stalled(node) as queued:
         sent = end.send(name, **REQUESTS[name], **PATIENT)
         await assert_queued(queued, 3)
