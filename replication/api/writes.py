@@ -510,7 +510,7 @@ class Writes:
                 if is_final or not is_single:
                     raise excess
                 pending.guard = self._guard_unless_duplicate(
-                    command, lambda: self._excess_error(commands) or otherwise
+                    command, lambda: self._recheck_excess(command, excess) or otherwise
                 )
             elif stale := _first_stale_refusal(engine.machine, commands):
                 if not is_single:
@@ -556,6 +556,17 @@ class Writes:
         return next(
             filter(None, map(partial(oversize_error, engine.machine.streams), commands)), None
         )
+
+    def _recheck_excess(self, command: Command, excess: Refused) -> Refused | None:
+        """Decide on a command that has waited since `excess` was found, and is not a duplicate.
+
+        An append without a sequence stays refused although the disk may have room by now: later
+        ones may have overtaken it.
+        """
+        lacks_sequence = isinstance(command, AppendBatch) and command.producer is None
+        if lacks_sequence and isinstance(excess, DiskFull):
+            return excess
+        return self._excess_error([command])
 
     def check_accepting(self, ahead_bytes: int = 0) -> None:
         """Raise the error that keeps this node from accepting a command, if there is one."""

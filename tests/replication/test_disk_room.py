@@ -248,3 +248,17 @@ async def test_leader_without_space_to_materialize_reports_it_and_resumes_later(
     disks.free = {}
     await until(lambda: not node._engine.machine.staging_streams, "the link to be settled")
     await until(lambda: alarm(caplog, f"over: {WAITS}"), "the alarm's end")
+
+
+async def test_an_overtaken_keyed_append_stays_refused_when_room_returns(
+    make_cluster: MakeCluster,
+) -> None:
+    leader = await (await make_cluster(1)).leader()
+    outcomes: dict[int, list[Any]] = {}
+    for number, room_bytes in enumerate((ROOMY, -1, ROOMY)):
+        leader._engine.background.room_bytes = room_bytes
+        append = append_of(b"v", idempotency_key=str(number))
+        leader.writes.submit_appends([append], outcomes.__setitem__, timeout_s=60, at=number)
+    await until(lambda: len(outcomes) == 3, "all outcomes")
+    assert outcomes[2][0].first_offset == 1
+    assert isinstance(outcomes[1][0], DiskFull)
