@@ -10,6 +10,7 @@ The limit covers all streams, because any of them may be compacted later.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from operator import attrgetter
 
 from .. import levels
 from ..state.commands import AppendBatch, Command, EndSegment, EndTransaction
@@ -18,7 +19,14 @@ from ..state.stream import Stream
 from .guards import appends_of
 
 SEGMENT_RECORDS_MAX = 3_000_000
-"""The margin to `BITMAP_RECORDS_MAX` is for the records that open Kafka transactions hold."""
+"""The margin to `BITMAP_RECORDS_MAX` is for batches that are in flight with their commit."""
+_count = attrgetter("count")
+
+
+def fits_one_segment(appends: Sequence[Command]) -> bool:
+    """Return whether the appends may be proposed together, with no seal between them."""
+    records: int = sum(map(_count, appends))
+    return records <= SEGMENT_RECORDS_MAX
 
 
 class SegmentLimit:
@@ -38,7 +46,8 @@ class SegmentLimit:
         records = fullest = 0
         name = None
         for command in commands:
-            for append in (command,) if type(command) is AppendBatch else appends_of(command):
+            appends = (command,) if type(command) is AppendBatch else self._appends_of(command)
+            for append in appends:
                 records += append.count
                 if append.stream != name:
                     name = append.stream
@@ -57,7 +66,7 @@ class SegmentLimit:
         A segment is sealed from half of the limit on, or each further append could wait again.
         """
         self._is_waiting = False
-        appends = [append for command in commands for append in appends_of(command)]
+        appends = [append for command in commands for append in self._appends_of(command)]
         records = sum(append.count for append in appends)
         active_max = max(0, SEGMENT_RECORDS_MAX // 2 - records)
         names = dict.fromkeys(append.stream for append in appends)
@@ -66,6 +75,12 @@ class SegmentLimit:
             for stream in map(self._machine.streams.get, names)
             if stream is not None and _active_records(stream) > active_max
         ]
+
+    def _appends_of(self, command: Command) -> Sequence[AppendBatch]:
+        """Return the batches that a command may add to the active segments."""
+        if type(command) is EndTransaction and command.commits:
+            return self._machine.open_transactions.appends_of(command.producer[0])
+        return appends_of(command)
 
 
 def _active_records(stream: Stream | None) -> int:
