@@ -29,6 +29,7 @@ from cute_logger.storage.errors import StorageError
 from cute_logger.storage.log.log import LogState
 
 from .archive import Archive
+from .buffer_budget import BufferBudget
 from .catalog import (
     Backup,
     BadBackup,
@@ -53,8 +54,10 @@ from .states import BackupState
 PIECE_BYTES = 16 << 20
 """Maximum bytes of a segment in one file."""
 REQUEST_BYTES = 1 << 20
-COPIERS = 6
+COPIERS = 4
 """Concurrent copies of more than `REQUEST_BYTES`: while some wait for a file, others fetch."""
+BUFFER_BYTES = COPIERS * PIECE_BYTES + 4 * REQUEST_BYTES
+"""Bytes of segments that all copies, large and small, hold in memory."""
 BYTES_PER_S = 112 << 20
 """Rate limit of the copy, since the cluster has other work."""
 PACE_SLACK_S = 0.05
@@ -209,6 +212,7 @@ class _BackupRun:
         self._discarded_history = discarded_history
         self._is_suspect = is_suspect
         self._threads = ThreadPoolExecutor(IN_FLIGHT_MAX + COPIERS)
+        self._buffers = BufferBudget(BUFFER_BYTES)
         self._sent_bytes = 0
         self._next_at = 0.0
         self._proven = set[str]()
@@ -339,7 +343,8 @@ class _BackupRun:
             while queue:
                 job = queue.popleft()
                 try:
-                    names.extend(await self._copy_segment(job))
+                    async with self._buffers.hold(min(self._bytes_to_fetch(job), PIECE_BYTES)):
+                        names.extend(await self._copy_segment(job))
                 except SegmentGone:
                     gone.append(job)
 
@@ -357,7 +362,7 @@ class _BackupRun:
         """Write a damaged piece again, if the node still has its bytes and the location lets us."""
         with suppress(SegmentGone, StorageError, OSError):
             if not await self._run_in_thread(is_intact, self._location, name):
-                data = await self._fetch(piece)
+                data = (await self._fetch(piece)).getvalue()
                 if has_digest(name, data):
                     await self._run_in_thread(self._location.write, name, data)
 
@@ -392,7 +397,7 @@ class _BackupRun:
 
         Return its name from now on; None if the node has other bytes.
         """
-        data = await self._fetch(piece)
+        data = (await self._fetch(piece)).getvalue()
         if not await self._run_in_thread(has_digest, name, data):
             return None
         self._proven.add(name)
@@ -401,9 +406,10 @@ class _BackupRun:
             return await self._run_in_thread(self._store, name.rpartition(".")[0], data)
         return name
 
-    async def _fetch(self, rest: SegmentPiece) -> bytes:
+    async def _fetch(self, rest: SegmentPiece) -> BytesIO:
         """Return the next bytes of a segment, as many as one file takes."""
-        size, parts = min(rest.end - rest.start, PIECE_BYTES), list[bytes]()
+        size = min(rest.size, PIECE_BYTES)
+        buffer = BytesIO(bytes(size))  # neither `getvalue` nor `truncate` copies it
         for at in range(rest.start, rest.start + size, REQUEST_BYTES):
             length = min(REQUEST_BYTES, rest.start + size - at)
             await self._throttle(length)
@@ -415,9 +421,9 @@ class _BackupRun:
                 raise
             if len(data) != length:
                 raise SegmentGone
-            parts.append(data)
+            buffer.write(data)
             self._progress.advance(length)
-        return b"".join(parts)
+        return buffer
 
     async def _throttle(self, length: int) -> None:
         now = time.monotonic()
@@ -425,13 +431,15 @@ class _BackupRun:
         await asyncio.sleep(self._next_at - now)
 
     def _store_batches(
-        self, rest: SegmentPiece, data: bytes, batches: ChainVerifier
+        self, rest: SegmentPiece, buffer: BytesIO, batches: ChainVerifier
     ) -> tuple[str, int]:
-        """Check and write the whole batches in `data`; return the file's name and their size."""
-        size = batches.check_batches(data, rest.label(self._cluster_id))
+        """Check and write the whole batches in `buffer`; return the file's name and their size."""
+        size = batches.check_batches(buffer.getvalue(), rest.label(self._cluster_id))
+        buffer.truncate(size)
         name = self._store(
-            rest._replace(end=rest.start + size).label(self._cluster_id), data[:size]
+            rest._replace(end=rest.start + size).label(self._cluster_id), buffer.getvalue()
         )
+        buffer.close()
         self._sent_bytes += size
         return name, size
 

@@ -560,3 +560,23 @@ async def test_a_backup_gives_up_without_a_leader(
 async def test_too_short_a_retention_error_names_the_minimum(place: Folder) -> None:
     done = await cute_here("backup", "create", place.url, "--keep", "1h")
     assert (done.code, "1h is too short, the minimum is 1d" in done.stderr) == (2, True)
+
+
+async def test_concurrent_copies_keep_to_the_buffer_budget(
+    calls: BackupCalls, place: Folder, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(create, "PIECE_BYTES", 10_000)  # it ends within a segment's second batch
+    monkeypatch.setattr(create, "BUFFER_BYTES", 25_000)
+    copy_segment = create._BackupRun._copy_segment
+    running = [0]
+
+    async def counted(*arguments: Any) -> list[str]:
+        running.append(running[-1] + 1)
+        names = await copy_segment(*arguments)
+        running.append(running[-1] - 1)
+        return names
+
+    monkeypatch.setattr(create._BackupRun, "_copy_segment", counted)
+    await create.take(calls, place, NO_PROGRESS)
+    assert max(running) == 2
+    assert checked(place) == []
