@@ -235,6 +235,7 @@ class GroupCalls(TermCalls):
             wire.build_path("v1", "groups"),
             query=query,
             wait_s=LIST_S,
+            long_list="groups",
             freshness=Freshness(checked_min_index(after)),
         )
         attempts = self._new_attempts(timeout)

@@ -9,6 +9,7 @@ from datetime import timedelta
 from msgspec import UNSET, UnsetType
 
 from ..delays import DelayedRecords, due_after, with_due_time
+from ..protocol.wire import parse_item
 from ..record import Data, Record, build_records, check_one_source
 from .conditions import Condition
 from .decoding import Decoder, field_decoder, list_decoder
@@ -192,5 +193,5 @@ position_from = Decoder(
     GroupPosition, renamed={"stream_id": "id"}, defaults={"committed_at": None, "lease": None}
 )
 group_from = Decoder(GroupInfo, parts={"streams": list_decoder(position_from)})
-groups_from = field_decoder("groups", list_decoder(group_from))
+groups_from = field_decoder("groups", list_decoder(lambda item: group_from(parse_item(item))))
 tx_receipt_from = Decoder(TxReceipt, parts={"appends": list_decoder(receipt_from)})

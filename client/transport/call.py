@@ -62,6 +62,8 @@ class Call:
     """True for a read whose callers can continue on a calling thread after the response."""
     affinity: Affinity | None = None
     """The series that the request belongs to, if one node should serve all of it."""
+    long_list: str | None = None
+    """The only field that is used of the response: a list, whose items may be left unparsed."""
     is_costly: bool = False
     """True for a read that is expected to take long, and so is never hedged."""
     freshness: Freshness | None = None

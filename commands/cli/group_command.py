@@ -31,7 +31,14 @@ from .dead_letter_commands import dead_letters, dismiss, resend
 from .deletions import delete_all
 from .global_order.log import index_at
 from .option_types import Position, PositionType, span_ms
-from .output import can_prompt, human_readable, print_json, print_result, print_table
+from .output import (
+    can_prompt,
+    human_readable,
+    print_json,
+    print_json_list,
+    print_result,
+    print_table,
+)
 
 if TYPE_CHECKING:
     from ...client import AsyncClient, GroupInfo, GroupPosition, JobCounts, JobInfo
@@ -55,7 +62,7 @@ async def ls(pattern: str | None, server: str | None, as_json: bool) -> None:
         except InvalidRequest:  # a node before 0.5.0
             groups = await client.groups(pattern)
     if as_json:
-        print_json({"groups": [asdict(each) for each in groups]})
+        print_json_list("groups", map(asdict, groups))
     else:
         _print_positions(groups)
 
@@ -305,7 +312,7 @@ def _position_rows(group: GroupInfo) -> list[tuple[str | int | None, ...]]:
 
 
 def _print_positions(groups: list[GroupInfo]) -> None:
-    rows = [row for each in groups for row in _position_rows(each)]
+    rows = (row for each in groups for row in _position_rows(each))
     columns = ("GROUP", "STREAM", "OFFSET", "HIGH WATERMARK", "LAG", "MEMBER", "EXPIRES IN MS")
     print_table(columns, rows)
     if any(position.stream.startswith("@") for each in groups for position in each.streams):

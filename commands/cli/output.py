@@ -13,8 +13,9 @@ import json
 import os
 import re
 import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from itertools import islice
 from typing import TYPE_CHECKING, Any, Protocol, TextIO, TypeAlias
 
 from ...common.moments import moment_text
@@ -24,6 +25,9 @@ from ..platforms.console import terminal_has_colors
 if TYPE_CHECKING:
     from rich.console import Console
     from rich.progress import Progress
+
+TABLE_ROWS_MAX = 2_000
+"""Rows after which a terminal gets a new table: rich needs kilobytes for each row of one."""
 
 _CONTROLS = re.compile("[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069]")
 """Characters that move the cursor, end a line, or change the text direction."""
@@ -134,29 +138,42 @@ def print_json(value: object) -> None:
     print(json.dumps(value, ensure_ascii=False), flush=True)
 
 
+def print_json_list(name: str, items: Iterable[object]) -> None:
+    """Print an object whose only member is a list, holding one item at a time."""
+    print(f"{{{json.dumps(name)}: [", end="")
+    separator = ""
+    for item in items:
+        print(separator + json.dumps(item, ensure_ascii=False), end="")
+        separator = ", "
+    print("]}", flush=True)
+
+
 def print_result(value: object, text: str, *, as_json: bool) -> None:
     """Print `value` as JSON for programs, or `text` for people."""
     print(json.dumps(value, ensure_ascii=False) if as_json else text, flush=True)
 
 
-def print_table(columns: Sequence[str], rows: Sequence[Sequence[object]]) -> None:
+def print_table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
     """Print a table, or to a pipe one line per row with tabs and no heading."""
-    is_read = sys.stdout.isatty()
-    texts = [
-        [human_readable(cell) if is_read else _format_cell(cell) for cell in row] for row in rows
-    ]
-    if not is_read:
-        for row in texts:
-            print("\t".join(row))
+    if not sys.stdout.isatty():
+        for row in rows:
+            print("\t".join(map(_format_cell, row)))
         return
+    remaining = iter(rows)
+    _draw_table(columns, islice(remaining, TABLE_ROWS_MAX))
+    while further := list(islice(remaining, TABLE_ROWS_MAX)):
+        _draw_table(columns, further)
+
+
+def _draw_table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
     from rich.table import Table
     from rich.text import Text
 
     table = Table(box=None, header_style="bold")
     for name in columns:
         table.add_column(name, overflow="fold")
-    for row in texts:
-        table.add_row(*map(Text, row))
+    for row in rows:
+        table.add_row(*(Text(human_readable(cell)) for cell in row))
     _console(sys.stdout).print(table)
 
 
