@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 import time
+from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cache, partial
@@ -17,11 +18,13 @@ from cute_logger.replication.raft.messages import SnapshotData, SnapshotOffer, S
 from cute_logger.replication.runtime.descriptors import OWN_FILES
 from cute_logger.replication.state.commands import CreateStream, encode_commands
 from cute_logger.replication.state.sections import Snapshot
+from cute_logger.replication.streams.disk import stream_files
 from cute_logger.replication.streams.disk.stream_files import SYNC_THREADS
 from cute_logger.replication.streams.snapshots import catchup, staging
 from cute_logger.replication.streams.snapshots.staging import SMALL_PIECE_BYTES, finish_install
 from cute_logger.storage.folder import checkpoint
 from cute_logger.storage.folder.data_folder import DataFolder
+from cute_logger.storage.log.log import Log
 from cute_logger.storage.segments.names import STORE_SUFFIX, store_path
 from cute_logger.testing.sim.engine.world.disk import ROOM_BYTES, SimDisk, SimFile, Stopped
 from support.applied import Applied
@@ -78,6 +81,8 @@ def _threads_and_small_requests(monkeypatch: pytest.MonkeyPatch) -> None:
 
     monkeypatch.setattr(staging, "sync_threads", sync_threads)
     monkeypatch.setattr(catchup, "PIECE_BYTES", 2000)
+    monkeypatch.setattr(staging, "STEP_FILES", 4)
+    monkeypatch.setattr(catchup, "STEP_FILES", 4)
 
 
 def disk_at(index: int, streams: int, seed: int = 0) -> SimDisk:
@@ -161,6 +166,33 @@ def test_power_loss_at_every_step_leaves_the_old_or_the_new_state() -> None:
         assert indexes[-1] == NEW or not is_committed, f"stopped at step {step}"
     assert min(indexes.count(OLD), indexes.count(NEW)) > 4 * STREAMS
     assert len(shared.syncing_threads) > 1
+
+
+def test_no_job_of_a_fetch_visits_all_streams(monkeypatch: pytest.MonkeyPatch) -> None:
+    streams = 20
+    disk = disk_at(OLD, streams)
+    jobs: list[Counter[str]] = [Counter()]
+
+    def count_calls(owner: type, name: str) -> None:
+        original = getattr(owner, name)
+
+        def counted(*arguments: Any, **options: Any) -> Any:
+            if name == "run_job":
+                jobs.append(Counter())
+            jobs[-1][name] += 1
+            return original(*arguments, **options)
+
+        monkeypatch.setattr(owner, name, counted)
+
+    monkeypatch.setattr(stream_files, "STEP_LOGS", 4)
+    monkeypatch.setattr(catchup, "STEP_WRITES", 4)
+    count_calls(InTurn, "run_job")
+    count_calls(Log, "sync")
+    for name in ("open", "exists", "listdir", "sync_folder"):
+        count_calls(SimDisk, name)
+    fetch(disk, disk, streams)
+    assert max(max(calls.values()) for calls in jobs[1:]) < streams
+    assert index_after_power_loss(disk, streams) == NEW
 
 
 def test_disk_error_on_any_thread_fails_the_install_and_the_next_start_repeats_it() -> None:

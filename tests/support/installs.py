@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from random import Random
 from typing import Any
 
@@ -81,6 +81,15 @@ def persistence_of(
         wake=lambda: None,
     )
     return Persistence(context)
+
+
+def run_steps(steps: Iterator[None]) -> Any:
+    """Run a generator to its end, and return its result."""
+    try:
+        while True:
+            next(steps)
+    except StopIteration as ending:
+        return ending.value
 
 
 def read_all(disk: SimDisk, path: str, start: int = 0) -> bytes:

@@ -374,19 +374,31 @@ class StreamFiles:
     def checkpoint_sync_steps(self, states: dict[int, LogState]) -> Iterator[None]:
         """Capture all logs, yielding between steps; then add their states to `states`."""
         yield from self._restore_deleted_steps()
-        waiting = deque(sorted(self._uncaptured))
+        yield from self._sync_in_steps(sorted(self._uncaptured), self._sync_for_checkpoint)
+        states.update(self._captured)
+        self._captured = {}
+
+    def sync_steps(self) -> Iterator[None]:
+        """Sync all streams' files, yielding between steps."""
+
+        def sync_unless_removed(stream_id: int) -> None:
+            if stream_id in self._logs:
+                self._logs[stream_id].sync()
+
+        return self._sync_in_steps(list(self._logs), sync_unless_removed)
+
+    def _sync_in_steps(self, stream_ids: list[int], sync: Callable[[int], None]) -> Iterator[None]:
+        waiting = deque(stream_ids)
         while waiting:
             cost_max = self._files.sync_cost + STEP_SYNC_COST
             with self._files.batched_syncs():
                 for _ in range(min(STEP_LOGS, len(waiting))):
-                    self._sync_for_checkpoint(waiting.popleft())
+                    sync(waiting.popleft())
                     if self._files.sync_cost >= cost_max:
                         break
             if waiting:
                 yield
         self._files.check_syncs()
-        states.update(self._captured)
-        self._captured = {}
 
     def _restore_deleted_steps(self, only_path: str | None = None) -> Iterator[None]:
         """Write the open segments again that another program has deleted, yielding between steps.

@@ -13,7 +13,7 @@ from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple, TypeAlias, TypeVar
 
 from ...raft.messages import NO_SNAPSHOT, Message, SnapshotData, SnapshotOffer, SnapshotRead
 from ...runtime import clock
@@ -26,7 +26,7 @@ from ...transport.fetcher import PIECE_BYTES, DiskJob, Fetcher, GiveUp, Pause, P
 from ..disk.local_extent import LocalExtent
 from ..disk.stream_files import StreamFiles
 from .source_choice import SourceChooser
-from .staging import BadSnapshot, Piece, Staging, plan_pieces
+from .staging import STEP_FILES, BadSnapshot, DiskSteps, Piece, Staging, StepSize, plan_pieces
 
 logger = logging.getLogger("cute_logger.replication.snapshots.catchup")  # the released name
 
@@ -49,6 +49,8 @@ PACE_SLACK_S = 0.02
 """Maximum time by which a fetch may fall behind its rate limit and still make up for it."""
 WAIT_S = 0.1
 """Polling interval while waiting for a nearby node's fetch, or for disk space."""
+
+T = TypeVar("T")
 
 
 class ByteRange(NamedTuple):
@@ -178,12 +180,12 @@ class Catchup:
     def _fetch(self, offer: SnapshotOffer) -> Steps:
         staging = self._staging
         yield staging.begin
-        for path in (yield staging.unsynced_paths):
+        for path in (yield from self._run_steps(staging.unsynced_paths())):
             yield partial(staging.make_durable, path, UNSYNCED_BYTES_MAX)
         checkpoint = _byte_ranges(None, 0, 0, offer.size)
         yield from self._receive((staging.write_checkpoint, ask) for ask in checkpoint)
-        pieces, local = yield from self._run_or_give_up(self._compare_with_local)
-        planned = yield partial(self._in_fetch_order, pieces)
+        pieces, local = yield from self._run_steps(self._compare_with_local())
+        planned = yield from self._run_steps(self._in_fetch_order(pieces))
         yield from self._receive(
             (partial(staging.write_piece, piece), ask)
             for piece, start in planned
@@ -195,14 +197,18 @@ class Catchup:
         yield from self._wait_for_space(
             max((p.end - p.start for p in pieces if p.start), default=0)
         )
-        yield from self._run_or_give_up(partial(staging.commit, pieces, local))
+        yield from self._run_steps(staging.commit_steps(pieces, local))
         size = sum(piece.end - piece.start for piece in pieces)
         logger.info("fetched a snapshot", extra={"index": offer.index, "segment_bytes": size})
         self._on_fetched()
 
-    def _in_fetch_order(self, pieces: list[Piece]) -> list[tuple[Piece, int]]:
-        """Return each piece with the position at which its fetch starts. Blocks."""
-        planned = ((piece, piece.start + self._staging.staged_bytes(piece)) for piece in pieces)
+    def _in_fetch_order(self, pieces: list[Piece]) -> DiskSteps[list[tuple[Piece, int]]]:
+        """Return each piece with the position at which its fetch starts."""
+        planned = []
+        for piece in pieces:
+            planned.append((piece, piece.start + self._staging.staged_bytes(piece)))
+            if len(planned) % STEP_FILES == 0:
+                yield
         return sorted(planned, key=_fetch_priority)
 
     def _receive(self, wanted: Iterable[tuple[Write, ByteRange]]) -> Steps:
@@ -275,17 +281,22 @@ class Catchup:
             size += len(data)
         return list(writes.values()), size
 
-    def _compare_with_local(self) -> tuple[list[Piece], dict[int, LocalExtent]]:
+    def _compare_with_local(self) -> DiskSteps[tuple[list[Piece], dict[int, LocalExtent]]]:
         """Compare the fetched checkpoint with the local files. Raises BadSnapshot.
 
         Return the segment ranges to fetch, and the extents of the local logs that they continue.
         All local logs are synced. Streams are compared one by one, to keep nothing of equal ones.
         """
-        self._stream_files.sync()
+        yield from self._stream_files.sync_steps()
         pieces: list[Piece] = []
         local: dict[int, LocalExtent] = {}
+        step = StepSize()
         try:
-            for row, state in stream_states(self._staging.checkpoint_sections()):
+            for stream in stream_states(step.counted(self._staging.checkpoint_sections())):
+                yield from step.end_if_full()
+                if stream is None:
+                    continue
+                row, state = stream
                 wanted = {row.id: state}
                 extents = self._stream_files.local_extents(wanted)
                 if missing := plan_pieces(wanted, extents, {row.id: row.chain}):
@@ -295,20 +306,24 @@ class Catchup:
             raise BadSnapshot(str(error)) from error
         return pieces, local
 
-    def _run_or_give_up(self, job: DiskJob) -> Generator[DiskJob, Any, Any]:
-        """Run a disk job; on BadSnapshot give up, so that the next offer starts over."""
+    def _run_steps(self, steps: DiskSteps[T]) -> Generator[DiskJob, Any, T]:
+        """Run each step as a job; on BadSnapshot give up, so that the next offer starts over."""
 
-        def run_checked() -> Any:
+        def run_step() -> StopIteration | BadSnapshot | None:
             try:
-                return job()
-            except BadSnapshot as error:
-                return error
+                next(steps)
+            except (StopIteration, BadSnapshot) as ending:
+                return ending.with_traceback(None)  # its frames would form a cycle
+            return None
 
-        result = yield run_checked
-        if isinstance(result, BadSnapshot):
-            logger.error("fetched snapshot is invalid", extra={"reason": str(result)})
+        ending = None
+        while ending is None:
+            ending = yield run_step
+        if isinstance(ending, BadSnapshot):
+            logger.error("fetched snapshot is invalid", extra={"reason": str(ending)})
             self._neighbours = None  # one of them may be the cause
             raise GiveUp
+        result: T = ending.value
         return result
 
     def _request_range(self, ask: ByteRange, source: str) -> PendingRequest:

@@ -18,10 +18,11 @@ file system makes that atomic across a power loss.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import closing
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from functools import partial
+from typing import TypeAlias, TypeVar
 
 from cute_logger.storage.batches.batch import CHAIN_START
 from cute_logger.storage.errors import CorruptBatch, Damaged, StorageError
@@ -48,7 +49,15 @@ FETCHED = ".fetched"
 PIECE_SUFFIX = ".piece"
 SMALL_PIECE_BYTES = 1 << 20
 """The size up to which pieces are installed concurrently."""
+STEP_FILES = 256
+STEP_BYTES = 4 << 20
+"""A step ends after `STEP_FILES` files or folders, or with the piece that reaches this size."""
+_STEP_REMOVALS = 32
 _COPY_BYTES = 1 << 20
+
+T = TypeVar("T")
+DiskSteps: TypeAlias = Generator[None, None, T]
+"""Blocking work that yields between its steps, so that other jobs of the thread can run."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,6 +79,26 @@ class Piece:
         return f"{stem(self.base_offset, self.generation)}-{self.start:020d}{PIECE_SUFFIX}"
 
 
+class StepSize:
+    """The work of the current step, in files or sections."""
+
+    def __init__(self) -> None:
+        self._bytes = 0
+
+    def add(self, size: int) -> None:
+        self._bytes += max(size, STEP_BYTES // STEP_FILES)
+
+    def counted(self, sections: Iterable[bytes]) -> Iterator[bytes]:
+        for section in sections:
+            self.add(len(section))
+            yield section
+
+    def end_if_full(self) -> DiskSteps[None]:
+        if self._bytes >= STEP_BYTES:
+            self._bytes = 0
+            yield
+
+
 class BadSnapshot(StorageError):
     """The fetched bytes do not match the checkpoint, or do not continue this node's own."""
 
@@ -78,7 +107,7 @@ class Staging:
     """The fetched parts of a snapshot. Everything blocks and runs on the streams thread.
 
     The node's own segments and checkpoint are not touched until the snapshot is installed, and
-    `commit` succeeds only once every piece is verified and durable.
+    `commit_steps` succeeds only once every piece is verified and durable.
     """
 
     def __init__(self, files: FileSystem, folder: DataFolder) -> None:
@@ -104,9 +133,16 @@ class Staging:
     def checkpoint_sections(self) -> Iterator[bytes]:
         """Yield the fetched checkpoint's sections, one at a time. Raises BadSnapshot."""
         try:
-            yield from checkpoint.read_lazily(self._files, self._fetching)
+            yield from checkpoint.parse_lazily(self._checkpoint_parts(), self._fetching)
         except (Damaged, FileNotFoundError) as error:
             raise BadSnapshot(str(error)) from error
+
+    def _checkpoint_parts(self) -> Iterator[bytes]:
+        """Yield the file's bytes. It is closed in between, since a fetch can end at any step."""
+        for position in range(0, file_size(self._files, self._fetching), _COPY_BYTES):
+            with closing(self._files.open(self._fetching)) as file:
+                part = file.read_at(position, _COPY_BYTES)
+            yield part
 
     def _path(self, piece: Piece) -> str:
         return f"{self._folder.stream_folder(piece.stream_id)}/{piece.name}"
@@ -119,12 +155,22 @@ class Staging:
         with closing(self._files.open(path)) as file:
             return min(file.size(), piece.end - piece.start)
 
-    def unsynced_paths(self) -> list[str]:
+    def unsynced_paths(self) -> DiskSteps[list[str]]:
         """Return the paths of pieces left by an earlier process, which may not be durable.
 
         Call `make_durable` on each before appending to it.
         """
-        return [path for path in _pieces(self._files, self._folder) if path not in self._sure]
+        paths = yield from self._list_pieces()
+        return [path for path in paths if path not in self._sure]
+
+    def _list_pieces(self) -> DiskSteps[list[str]]:
+        paths: list[str] = []
+        for count, folder in enumerate(_stream_folders(self._files, self._folder), 1):
+            with suppress(FileNotFoundError):  # a deleted stream's, removed between two steps
+                paths += _pieces_in(self._files, folder)
+            if count % STEP_FILES == 0:
+                yield
+        return paths
 
     def make_durable(self, path: str, length: int) -> None:
         """Rewrite the last `length` bytes of a piece left by an earlier process, and sync it.
@@ -167,42 +213,53 @@ class Staging:
         for path in _pieces(self._files, self._folder):
             self._files.remove(path)
 
-    def commit(self, pieces: Sequence[Piece], local: Mapping[int, LocalExtent]) -> None:
+    def commit_steps(
+        self, pieces: Sequence[Piece], local: Mapping[int, LocalExtent]
+    ) -> DiskSteps[None]:
         """Verify every piece, make all of it durable, and let the next start install it.
 
-        Raises BadSnapshot, with everything fetched discarded, or OSError.
+        Only the last step commits. Raises BadSnapshot, with everything fetched discarded, or
+        OSError.
         """
         try:
-            self._verify(pieces, local)
+            yield from self._verify(pieces, local)
         except BadSnapshot:
             self.discard()
             raise
-        self._remove_others(pieces)
-        stream_ids = {piece.stream_id for piece in pieces}
-        _sync_folders(self._files, map(self._folder.stream_folder, stream_ids))
+        yield from self._remove_others(pieces)
+        folders = [*map(self._folder.stream_folder, {piece.stream_id for piece in pieces})]
+        for start in range(0, len(folders), STEP_FILES):
+            if start:
+                yield
+            _sync_folders(self._files, folders[start : start + STEP_FILES])
         self._files.sync_folder(self._folder.streams_folder)
         with closing(self._files.open(self._fetching)) as file:
             file.sync()
         self._files.rename(self._fetching, self._fetched)
         self._files.sync_folder(self._folder.path)
 
-    def _remove_others(self, pieces: Sequence[Piece]) -> None:
+    def _remove_others(self, pieces: Sequence[Piece]) -> DiskSteps[None]:
         """Remove piece files that are not in `pieces`, which would be installed unverified."""
         wanted = {self._path(piece) for piece in pieces}
-        for path in _pieces(self._files, self._folder):
-            if path not in wanted:
-                self._files.remove(path)
-                self._files.sync_folder(path.rpartition("/")[0])
+        paths = yield from self._list_pieces()
+        for count, path in enumerate((path for path in paths if path not in wanted), 1):
+            self._files.remove(path)
+            self._files.sync_folder(path.rpartition("/")[0])
+            if count % _STEP_REMOVALS == 0:
+                yield
 
-    def _verify(self, pieces: Sequence[Piece], local: Mapping[int, LocalExtent]) -> None:
+    def _verify(self, pieces: Sequence[Piece], local: Mapping[int, LocalExtent]) -> DiskSteps[None]:
         """Verify each stream's pieces in order: checksums, offsets, and the chain of digests."""
         stream_id, due = -1, -1
         chain: bytes | None = None
+        step = StepSize()
         for piece in pieces:
             if piece.stream_id != stream_id or piece.start or piece.base_offset != due:
                 stream_id = piece.stream_id
                 chain, due = _expected_link(piece, local.get(stream_id))
             chain, due = self._verify_piece(piece, chain, due)
+            step.add(piece.end - piece.start)
+            yield from step.end_if_full()
 
     def _verify_piece(self, piece: Piece, chain: bytes | None, due: int) -> tuple[bytes, int]:
         """Verify a piece, and return the chain digest and offset of the batch after it."""
@@ -313,8 +370,7 @@ def finish_install(files: FileSystem, folder: DataFolder) -> None:
         return
     _install_pieces(files, folder)
     # All streams' folders: an interrupted start may have installed pieces already.
-    streams = filter(str.isdecimal, files.listdir(folder.streams_folder))
-    _sync_folders(files, (f"{folder.streams_folder}/{stream}" for stream in streams))
+    _sync_folders(files, _stream_folders(files, folder))
     files.rename(fetched, checkpoint.path_in(folder.path))
     files.sync_folder(folder.path)
 
@@ -339,12 +395,18 @@ def _sync_folders(files: FileSystem, paths: Iterable[str]) -> None:
     call_all([partial(files.sync_folder, path) for path in paths], sync_threads(files))
 
 
+def _stream_folders(files: FileSystem, folder: DataFolder) -> list[str]:
+    names = filter(str.isdecimal, files.listdir(folder.streams_folder))
+    return [f"{folder.streams_folder}/{name}" for name in names]
+
+
 def _pieces(files: FileSystem, folder: DataFolder) -> Iterator[str]:
-    for stream in filter(str.isdecimal, files.listdir(folder.streams_folder)):
-        path = f"{folder.streams_folder}/{stream}"
-        for name in files.listdir(path):
-            if name.endswith(PIECE_SUFFIX):
-                yield f"{path}/{name}"
+    for path in _stream_folders(files, folder):
+        yield from _pieces_in(files, path)
+
+
+def _pieces_in(files: FileSystem, path: str) -> list[str]:
+    return [f"{path}/{name}" for name in files.listdir(path) if name.endswith(PIECE_SUFFIX)]
 
 
 def parse_piece_name(name: str) -> tuple[SegmentName, int]:

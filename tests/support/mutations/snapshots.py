@@ -94,10 +94,12 @@ def _(patch: pytest.MonkeyPatch) -> None:
 
     original = Staging._verify
 
-    def verify(self: Staging, pieces: Sequence[Piece], held: Mapping[int, LocalExtent]) -> None:
+    def verify(
+        self: Staging, pieces: Sequence[Piece], held: Mapping[int, LocalExtent]
+    ) -> list[None]:
         with pytest.MonkeyPatch.context() as inner:
             inner.setattr(Store, "sync", lambda self: None)
-            original(self, pieces, held)
+            return list(original(self, pieces, held))
 
     patch.setattr(Staging, "write_piece", write_piece)
     patch.setattr(Staging, "_verify", verify)

@@ -11,13 +11,13 @@ from cute_logger.replication.streams.disk.local_extent import LocalExtent
 from cute_logger.replication.streams.snapshots.staging import BadSnapshot, Piece, plan_pieces
 from cute_logger.storage.log.log import LogState
 from cute_logger.testing.sim.engine.world.disk import Stopped
-from support.installs import CONFIG, HERE, THERE, fetched, is_whole
+from support.installs import CONFIG, HERE, THERE, fetched, is_whole, run_steps
 
 
 def changes_in_all() -> int:
     disk, staging, pieces, held = fetched(0)
     before = disk.changes
-    staging.commit(pieces, held)
+    run_steps(staging.commit_steps(pieces, held))
     disk.end_process()
     recover(CONFIG, disk)
     return disk.changes - before
@@ -33,7 +33,7 @@ def test_interrupted_install_leaves_the_old_or_the_new_state(power: bool) -> Non
         disk.stop_after = change
         is_committed = False
         try:
-            staging.commit(pieces, held)
+            run_steps(staging.commit_steps(pieces, held))
             is_committed = True
             left = disk.stop_after
             disk.end_process()
@@ -57,7 +57,7 @@ def test_installed_files_survive_a_power_loss_after_an_interrupted_start() -> No
     for change in range(changes_in_all()):
         for seed in range(5):
             disk, staging, pieces, held = fetched(seed)
-            staging.commit(pieces, held)
+            run_steps(staging.commit_steps(pieces, held))
             disk.end_process()
             disk.stop_after = change
             with suppress(Stopped):
@@ -73,7 +73,7 @@ def test_a_piece_of_an_earlier_fetch_that_is_not_wanted_any_more_is_not_installe
     disk, staging, pieces, held = fetched(0)
     base_offset, size = held[1].state.segments[0]
     staging.write_piece(Piece(1, base_offset, 0, size), 0, b"torn")
-    staging.commit(pieces, held)
+    run_steps(staging.commit_steps(pieces, held))
     disk.lose_power()
     assert is_whole(recover(CONFIG, disk), THERE)
 
@@ -81,7 +81,7 @@ def test_a_piece_of_an_earlier_fetch_that_is_not_wanted_any_more_is_not_installe
 def test_a_snapshot_that_is_given_up_although_it_was_complete_leaves_the_old_state() -> None:
     """During verification, another offer arrived, or the log turned out to be sufficient."""
     disk, staging, pieces, held = fetched(0)
-    staging.commit(pieces, held)
+    run_steps(staging.commit_steps(pieces, held))
     before = disk.changes
     staging.discard()
     changes = disk.changes - before
@@ -89,7 +89,7 @@ def test_a_snapshot_that_is_given_up_although_it_was_complete_leaves_the_old_sta
     assert is_whole(recover(CONFIG, disk), HERE)
     for change in range(changes):
         disk, staging, pieces, held = fetched(change)
-        staging.commit(pieces, held)
+        run_steps(staging.commit_steps(pieces, held))
         disk.stop_after = change
         with pytest.raises(Stopped):
             staging.discard()
@@ -100,7 +100,7 @@ def test_a_snapshot_that_is_given_up_although_it_was_complete_leaves_the_old_sta
 
 def test_restarted_fetch_does_not_write_into_a_complete_one() -> None:
     disk, staging, pieces, held = fetched(0)
-    staging.commit(pieces, held)
+    run_steps(staging.commit_steps(pieces, held))
     staging.begin()
     staging.write_piece(pieces[-1], pieces[-1].start, b"of another snapshot")
     disk.end_process()
@@ -121,7 +121,7 @@ def test_a_flipped_bit_is_noticed_and_nothing_is_kept() -> None:
         piece = pieces[number]
         staging.write_piece(piece, piece.start + 700, b"\xff")
         with pytest.raises(BadSnapshot):
-            staging.commit(pieces, held)
+            run_steps(staging.commit_steps(pieces, held))
         assert staging.staged_bytes(piece) == 0
         disk.end_process()
         assert is_whole(recover(CONFIG, disk), HERE)
@@ -132,7 +132,7 @@ def test_bytes_that_break_the_digest_chain_are_detected() -> None:
     _, staging, pieces, held = fetched(0)
     strange = {1: LocalExtent(held[1].state, bytes(15) + b"\1")}
     with pytest.raises(BadSnapshot, match="does not follow"):
-        staging.commit(pieces, strange)
+        run_steps(staging.commit_steps(pieces, strange))
 
 
 def test_a_log_that_disagrees_is_fetched_whole() -> None:

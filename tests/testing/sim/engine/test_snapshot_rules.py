@@ -35,6 +35,7 @@ from support.installs import (
     is_whole,
     payload,
     persistence_of,
+    run_steps,
 )
 from support.mutations.registry import Break
 from support.mutations.snapshots import (
@@ -50,7 +51,7 @@ PINNED = 12
 def a_stop_in_the_middle_leaves_the_old_state_or_the_new_one() -> bool:
     for change in range(60):
         disk, staging, pieces, held = fetched(change)
-        staging.commit(pieces, held)
+        run_steps(staging.commit_steps(pieces, held))
         disk.end_process()
         disk.stop_after = change
         try:
@@ -71,7 +72,7 @@ def a_flipped_bit_is_noticed() -> bool:
     _, staging, pieces, held = fetched(0)
     staging.write_piece(pieces[1], pieces[1].start + 700, b"\xff")
     try:
-        staging.commit(pieces, held)
+        run_steps(staging.commit_steps(pieces, held))
     except BadSnapshot:
         return True
     return False
@@ -80,7 +81,7 @@ def a_flipped_bit_is_noticed() -> bool:
 def a_log_that_does_not_follow_is_noticed() -> bool:
     _, staging, pieces, held = fetched(0)
     try:
-        staging.commit(pieces, {1: LocalExtent(held[1].state, bytes(15) + b"\1")})
+        run_steps(staging.commit_steps(pieces, {1: LocalExtent(held[1].state, bytes(15) + b"\1")}))
     except BadSnapshot:
         return True
     return False
@@ -90,14 +91,14 @@ def test_sound_pieces_that_end_in_another_batch_are_noticed() -> None:
     """A node that rejoins may have such pieces in its folder."""
     _, staging, (*pieces, last), held = fetched(0)
     with pytest.raises(BadSnapshot, match="its last batch"):
-        staging.commit([*pieces, replace(last, digest=bytes(15) + b"\1")], held)
+        run_steps(staging.commit_steps([*pieces, replace(last, digest=bytes(15) + b"\1")], held))
 
 
 def a_piece_of_an_earlier_fetch_is_not_installed() -> bool:
     disk, staging, pieces, held = fetched(0)
     base_offset, size = held[1].state.segments[0]
     staging.write_piece(Piece(1, base_offset, 0, size), 0, b"torn")
-    staging.commit(pieces, held)
+    run_steps(staging.commit_steps(pieces, held))
     disk.end_process()
     return is_whole(recover(CONFIG, disk), THERE)
 
@@ -224,6 +225,8 @@ def an_answer_for_the_former_snapshot_is_not_taken() -> bool:
     runtime.run_jobs()
     catchup.on_offer("n2", SnapshotOffer(1, 2, 60, 1, size=200))
     catchup.on_data("n2", SnapshotData(sent[-1].request, b"f" * 100))
+    if len(runtime._waiting) != 1:  # the response has advanced the new fetch
+        return False
     runtime.run_jobs()
     asked = [(read.index, read.position) for read in sent]
     return asked == [(50, 0), (60, 0)]
@@ -234,11 +237,11 @@ def _questions_kept(patch: pytest.MonkeyPatch) -> None:
 
 
 def _not_verified(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Staging, "_verify", lambda self, pieces, held: None)
+    patch.setattr(Staging, "_verify", lambda self, pieces, held: ())
 
 
 def _others_stay(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Staging, "_remove_others", lambda self, pieces: None)
+    patch.setattr(Staging, "_remove_others", lambda self, pieces: ())
 
 
 def _pin_forgotten(patch: pytest.MonkeyPatch) -> None:
