@@ -138,6 +138,6 @@ class Poisoned(StorageError):
     """
 
     def __init__(self, path: str, cause: BaseException) -> None:
-        super().__init__(f"{path}: an earlier write failed: {cause}")
+        super().__init__(f"{path}: an earlier write failed: {str(cause) or type(cause).__name__}")
         self.path = path
         self.cause = cause

@@ -15,6 +15,7 @@ import errno
 import mmap
 import os
 import shutil
+import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from typing import Protocol, TypeAlias, runtime_checkable
@@ -241,6 +242,39 @@ class OsFile:
         fd, self._fd = self._fd, -1
         if fd >= 0:
             os.close(fd)
+
+
+class CollectedFile(OsFile):
+    """An `OsFile` that is also closed when it is garbage collected."""
+
+    _closer: _Closer | None = None
+    _pid = 0
+    _is_finalizing = staticmethod(sys.is_finalizing)  # at exit, the module's names may be gone
+
+    def __init__(self, file: OsFile) -> None:
+        """Take over the descriptor of `file`."""
+        super().__init__(file._fd)
+        self._pid = os.getpid()
+
+    def close(self) -> None:
+        if self._closer is None:
+            super().close()
+        else:
+            self._fd = -1
+            self._closer = None
+
+    def __del__(self) -> None:
+        # A forked daemon closes all descriptors, so there the number may be another file's.
+        if not self._is_finalizing() and self._pid == os.getpid():
+            # In a reference cycle, the `__del__` of the file's owner may still use it. A new object
+            # is released only after all finalizers of that cycle have run.
+            self._closer = _Closer(self._fd)
+
+
+class _Closer(OsFile):
+    def __del__(self) -> None:
+        with suppress(OSError):
+            self.close()
 
 
 def _iov_groups(buffers: Sequence[Buffer]) -> Iterator[list[Buffer]]:

@@ -9,15 +9,24 @@ from __future__ import annotations
 import os
 import weakref
 from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager
-from typing import TypeAlias
+from functools import partial
+from typing import Any, TypeAlias, TypeVar, cast
 
 from ..errors import IndexWriteDeclined
-from ..filesystem import OS_FILES, Buffer, File, FileSystem, FileSystemWrapper, OsFile
+from ..filesystem import (
+    OS_FILES,
+    Buffer,
+    CollectedFile,
+    File,
+    FileSystem,
+    FileSystemWrapper,
+    OsFile,
+)
 from ..segments.names import INDEX_SUFFIX, TIME_INDEX_SUFFIX
 
-Permit: TypeAlias = Callable[[], AbstractContextManager[None]]
-"""A function whose context allows a change to an index file, or raises IndexWriteDeclined."""
+T = TypeVar("T")
+Permit: TypeAlias = Callable[[Callable[[], Any]], Any]
+"""A function that runs a change to an index file, or raises IndexWriteDeclined."""
 
 _INDEX_SUFFIXES = (INDEX_SUFFIX, TIME_INDEX_SUFFIX)
 
@@ -48,11 +57,12 @@ class LogFiles(FileSystemWrapper):
     def open(self, path: str, *, create: bool = False) -> File:
         if not path.endswith(_INDEX_SUFFIXES):
             self.has_changed_names |= create
-            return self._open(path, create=create)
+            file = self._open(path, create=create)
+            return CollectedFile(file) if self.is_native and type(file) is OsFile else file
         if not create:
             return _IndexFile(self._open(path, create=False), self._index_write)
-        with self._index_write():
-            return _IndexFile(self._open(path, create=True), self._index_write)
+        file = self._index_write(partial(self._open, path, create=True))
+        return _IndexFile(file, self._index_write)
 
     def exists(self, path: str) -> bool:
         return self._files.exists(self.resolve(path))
@@ -69,8 +79,7 @@ class LogFiles(FileSystemWrapper):
 
     def remove(self, path: str) -> None:
         if path.endswith(_INDEX_SUFFIXES):
-            with self._index_write():
-                self._files.remove(self.resolve(path))
+            self._index_write(partial(self._files.remove, self.resolve(path)))
         else:
             self.has_changed_names = True
             self._files.remove(self.resolve(path))
@@ -83,11 +92,11 @@ class LogFiles(FileSystemWrapper):
             return OsFile(os.open(self.resolve(path), os.O_RDONLY))
         return self._files.open(self.resolve(path), create=create)
 
-    def _index_write(self) -> AbstractContextManager[None]:
+    def _index_write(self, change: Callable[[], T]) -> T:
         permit = self._permit()
         if permit is None:
             raise IndexWriteDeclined
-        return permit()
+        return cast("T", permit(change))
 
 
 class _IndexFile:
@@ -104,12 +113,10 @@ class _IndexFile:
         return self._file.read_at(position, length)
 
     def write_at(self, position: int, buffers: Sequence[Buffer]) -> None:
-        with self._permit():
-            self._file.write_at(position, buffers)
+        self._permit(partial(self._file.write_at, position, buffers))
 
     def truncate(self, size: int) -> None:
-        with self._permit():
-            self._file.truncate(size)
+        self._permit(partial(self._file.truncate, size))
 
     def sync(self) -> None:
         self._file.sync()

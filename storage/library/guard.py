@@ -12,8 +12,8 @@ import random
 import threading
 import time
 import weakref
-from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager
+from collections.abc import Callable
+from contextlib import closing
 from typing import TypeVar
 
 from ..errors import FolderLocked, IndexWriteDeclined, LogMisuse, LogOutdated
@@ -66,7 +66,11 @@ class Guard:
             return action()
         finally:
             self.is_locked = False
-            self._lock.release()
+            try:
+                self._lock.release()
+            except BaseException:  # an interrupt must not keep other writers out
+                self._lock.release()
+                raise
 
     def _acquire(self) -> None:
         try:
@@ -153,25 +157,27 @@ class Guard:
         self.is_writer = False
         self._lock.close()
 
-    @contextmanager
-    def _index_write(self) -> Iterator[None]:
-        """Allow a change to an index file if this is the current writer. Never waits."""
+    def _index_write(self, change: Callable[[], T]) -> T:
+        """Run a change to an index file if this is the current writer. Never waits."""
         if self.is_changing or self._saves_indexes:
-            yield
-            return
+            return change()
         if not self.is_writer or self.is_locked:
             raise IndexWriteDeclined
         try:
             self.is_locked = True
             if not (self._lock.try_acquire() and self.is_current()):
                 raise IndexWriteDeclined
-            yield
+            return change()
         except (FileExistsError, FileNotFoundError) as error:
             # The caller looked for the file before this lock was taken.
             raise IndexWriteDeclined from error
         finally:
             self.is_locked = False
-            self._lock.release()
+            try:
+                self._lock.release()
+            except BaseException:  # an interrupt must not keep other writers out
+                self._lock.release()
+                raise
 
     def reset_after_fork(self) -> None:
         """Release what the parent's other threads held: they do not exist in the child."""

@@ -7,6 +7,7 @@ then that nobody else has changed the log (`guard.py`).
 from __future__ import annotations
 
 import errno
+import logging
 import os
 import time
 from collections.abc import Callable, Iterable, Sequence
@@ -31,6 +32,9 @@ from ..segments.names import SegmentName
 from ..segments.sealed import SealedSegment
 from . import arguments
 from .guard import Guard
+from .interrupts import is_interrupt
+
+_logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 Method = TypeVar("Method", bound=Callable[..., Any])
@@ -70,7 +74,7 @@ def _compacting(method: Method) -> Method:
     def guarded(self: Log, *args: Any, **options: Any) -> Any:
         step = partial(method, self, *args, **options)
         with self._guard.mutex:
-            return step() if self._guard.is_changing else self._change(step)
+            return step() if self._guard.is_changing else self._change(step, can_resume=False)
 
     return cast("Method", guarded)
 
@@ -79,9 +83,12 @@ class Log(UnguardedLog):
     """An append-only sequence of batches in a folder. Create it with `open`.
 
     Offsets have no gaps, appends are durable only after `sync`, and after a failed write further
-    reads and writes raise `Poisoned`. Threads may share an object. Several objects and processes
-    may open one folder, but once one has changed the log, changes by the others raise
-    `LogOutdated`. The removal of the oldest segments does not count as such a change.
+    reads and writes raise `Poisoned`. An append that is interrupted, as by Ctrl-C, leaves the log
+    usable; `log_end_offset` shows whether it was stored.
+
+    Threads may share an object. Several objects and processes may open one folder, but once one has
+    changed the log, changes by the others raise `LogOutdated`. The removal of the oldest segments
+    does not count as such a change.
     """
 
     def __init__(
@@ -130,6 +137,12 @@ class Log(UnguardedLog):
         if vouched is not None and not isinstance(vouched, LogState):
             kind = type(vouched).__name__
             raise TypeError(f"vouched: expected a LogState, got {kind}; use LogState.from_list")
+        if folder.partition("/")[0] == "~":
+            _logger.warning(
+                "%s: ~ is not expanded, and names a folder in the current one;"
+                " for the home folder, use os.path.expanduser",
+                folder,
+            )
         if not files.exists(folder):
             if read_only:
                 raise FileNotFoundError(errno.ENOENT, "the log's folder does not exist", folder)
@@ -183,7 +196,7 @@ class Log(UnguardedLog):
             active.append([batch])
             self._end_at(active)
         except BaseException as error:
-            self._failure = error
+            self._failure = self._failure or error
             raise
         return batch
 
@@ -192,7 +205,10 @@ class Log(UnguardedLog):
 
         Raises ValueError, with nothing written, if one does not begin where the previous one ended.
         """
-        self._change(partial(super().append, arguments.to_batches(batches)))
+        batches = arguments.to_batches(batches)
+        # Some of several batches would make a wrong checkpoint.
+        can_resume = self._vouched is None or len(batches) <= 1
+        self._change(partial(super().append, batches), can_resume=can_resume)
 
     @_same_docstring
     def roll(self, *, begins: bool = False) -> None:
@@ -204,7 +220,8 @@ class Log(UnguardedLog):
         before = arguments.to_offset(before, "before")
         if before > self.log_end_offset:
             raise OffsetOutOfRange(before, self.log_start_offset, self.log_end_offset)
-        self._change(partial(super().trim, before, keeps_newest=keeps_newest))
+        trim = partial(super().trim, before, keeps_newest=keeps_newest)
+        self._change(trim, can_resume=keeps_newest)
 
     @_same_docstring
     def remove_trimmed(
@@ -236,7 +253,7 @@ class Log(UnguardedLog):
                 # A failed merge leaves the log usable, with the segments of earlier merges.
                 self._guard.view.capture(is_writer=True)
 
-        return self._change(compact_all)
+        return self._change(compact_all, can_resume=False)
 
     new_segment = _compacting(UnguardedLog.new_segment)
     swap = _compacting(UnguardedLog.swap)
@@ -265,7 +282,7 @@ class Log(UnguardedLog):
                 if not guard.is_changing:
                     return self._sync()
                 if self._vouched is None:  # half an append would make a wrong checkpoint
-                    return self._with_all_seams(super().sync())
+                    return self._sync_all()
             return self._sync_appends() or self._with_write_lock(self._sync)
 
     def _sync_appends(self) -> LogState | None:
@@ -285,17 +302,13 @@ class Log(UnguardedLog):
         if segments.active is not active or state.log_end_offset != end:
             return None  # a signal handler has made the state inconsistent
         active.index_lag_max = _INDEX_LAG_MAX
-        try:
-            active.sync()
-        except BaseException as error:
-            self._failure = error
-            raise
+        self._run_sync(active.sync)
         return state
 
     def _sync(self) -> LogState:
         guard = self._guard
         if self._is_current():
-            return self._with_all_seams(guard.saving_indexes(super().sync))
+            return guard.saving_indexes(self._sync_all)
         if self._vouched is not None:
             raise guard.outdated()
         try:
@@ -303,7 +316,22 @@ class Log(UnguardedLog):
         except OSError as error:
             self._failure = error
             raise
-        return self._with_all_seams(super().sync())
+        return self._sync_all()
+
+    def _sync_all(self) -> LogState:
+        self._check_usable()
+        self._run_sync(self._segments.sync)
+        return self._with_all_seams(self._state())
+
+    def _run_sync(self, sync: Callable[[], None]) -> None:
+        """Poison the log if `sync` fails. One that was interrupted can simply be repeated."""
+        try:
+            sync()
+        except BaseException as error:
+            self._failure = self._failure or error
+            if self._failure is error and self._is_interrupt(error):
+                self._failure = None
+            raise
 
     def close(self) -> None:
         """Close all files. This does not sync. Closing twice is allowed."""
@@ -319,11 +347,14 @@ class Log(UnguardedLog):
                 self._guard.close()
                 super().close()
 
-    def _change(self, action: Callable[[], T]) -> T:
-        """Call `action` as the folder's only writer, or raise with nothing changed."""
-        return self._with_write_lock(partial(self._change_if_current, action))
+    def _change(self, action: Callable[[], T], *, can_resume: bool = True) -> T:
+        """Call `action` as the folder's only writer, or raise with nothing changed.
 
-    def _change_if_current(self, action: Callable[[], T]) -> T:
+        `can_resume` says that `_reload_end` repairs the object wherever `action` is interrupted.
+        """
+        return self._with_write_lock(partial(self._change_if_current, action, can_resume))
+
+    def _change_if_current(self, action: Callable[[], T], can_resume: bool) -> T:
         guard = self._guard
         if not self._is_current():
             raise guard.outdated()
@@ -335,7 +366,27 @@ class Log(UnguardedLog):
                 # Another writer has replaced a torn tail by a batch of the same size.
                 guard.is_abandoned = True
                 raise guard.outdated()
-        return guard.change(action)
+        try:
+            return guard.change(action)
+        except BaseException as error:
+            with suppress(OSError, Damaged):  # the next call reports it, and this one its own error
+                self._resume_after(error, can_resume)
+            raise
+
+    def _resume_after(self, error: BaseException, can_resume: bool) -> None:
+        """Keep the log usable after a change has raised, unless a write failed. Needs the lock."""
+        is_exit = not isinstance(error, Exception)
+        if can_resume and is_exit and not self._is_interrupt(error):
+            self._failure = self._failure or error  # it came before a disk's error was recorded
+        if self._failure is not None:
+            if not (can_resume and self._is_interrupt(self._failure)):
+                return
+            self._guard.change(self._reload_end)
+            self._failure = None
+        self._guard.view.capture(is_writer=True)
+
+    def _is_interrupt(self, error: BaseException) -> bool:
+        return is_interrupt(error, is_native=self._guard.files.is_native)
 
     def _is_current(self) -> bool:
         """Return whether nobody else has changed the log, except by removing old segments."""
@@ -444,6 +495,22 @@ class Log(UnguardedLog):
             self._load_view()  # refuses another log's state before anything is truncated
         self._clear_segments()
         self._guard.change(partial(self._recover, self._vouched, self._on_damage))
+
+    def _reload_end(self) -> None:
+        """Load the active segment again. Unlike `open`, this keeps trims, and removes no file."""
+        old = self._segments
+        old.sync()  # the error of an earlier write may be reported only to its own descriptor
+        if sealed := old.sealed.all_segments():
+            base_offset = sealed[-1].next_offset
+        else:
+            base_offset = self.first_offset
+        self._clear_segments()
+        segments = self._segments
+        segments.continue_from(old)
+        opening.reload_active(segments, base_offset, self.log_end_offset)
+        if segments.active is not None and segments.active.size:
+            self._end_at(segments.active)
+        self._drop_trimmed()
 
     def _load_beside_writer(self) -> None:
         for _ in range(_UNLOCKED_LOADS_MAX):

@@ -10,8 +10,8 @@ import posixpath
 from collections.abc import Callable, Sequence
 from typing import TypeAlias
 
-from ..errors import DamagedBatch
-from ..segments.names import SegmentName, remove_new, segment_names
+from ..errors import Damaged, DamagedBatch
+from ..segments.names import SegmentName, remove_new, segment_names, store_path
 from ..segments.offset_index import POSITION_MAX
 from ..segments.segment import Segment
 from .recovery import (
@@ -77,6 +77,24 @@ def _list_segments(
     segments.active = recover_last(files, folder, names[-1], interval, repairs=repairs)
     segments.register_sealed(names[:-1], sizes, names[-1].base_offset, {})
     return names[0].base_offset, segments.active.next_offset
+
+
+def reload_active(segments: SegmentList, base_offset: int, end_offset: int) -> None:
+    """Load the active segment after an interrupted write, if that has left one.
+
+    Raises Damaged, with nothing truncated, unless it has all records below `end_offset`.
+    """
+    files, folder, interval = segments.files, segments.folder, segments.interval_bytes
+    if base_offset == end_offset and not files.exists(store_path(folder, base_offset)):
+        return
+    name = SegmentName(base_offset)
+    active = segments.active = recover_last(files, folder, name, interval, repairs=False)
+    if active.next_offset < end_offset:
+        reason = f"expected the segment to reach offset {end_offset}, got {active.next_offset}"
+        raise Damaged(active.path, active.size, reason)
+    if active.size < active.file_size():
+        active.close()
+        segments.active = recover_last(files, folder, name, interval)
 
 
 def load_known_durable(

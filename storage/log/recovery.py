@@ -167,8 +167,14 @@ def _check_is_tail(store: Store, walk: Walk, error: CorruptBatch) -> None:
 
 
 def _truncate_tail(store: Store, walk: Walk) -> None:
-    facts = {"path": store.path, "position": walk.position, "cut": store.size - walk.position}
-    _logger.warning("truncated the torn tail of %s", store.path, extra=facts)
+    size = store.size - walk.position
+    _logger.warning(
+        "truncated the torn tail of %s: removed %d bytes, with any records from offset %d on",
+        store.path,
+        size,
+        walk.next_offset,
+        extra={"path": store.path, "position": walk.position, "cut": size},
+    )
     store.cut(walk.position)
 
 

@@ -171,6 +171,15 @@ class SegmentList:
         """True if files of trimmed or replaced segments may still exist."""
         return self._has_trimmed or bool(self._replaced)
 
+    def continue_from(self, old: SegmentList) -> None:
+        """Adopt the sealed segments and the obsolete files of a synced list of the same folder."""
+        for known in old.sealed.all_segments():
+            self.sealed.register(known)
+        self.unsynced_max = old.unsynced_max
+        self._has_trimmed = True  # `old` may have been interrupted before it noted that
+        self._replaced = old._replaced
+        self.mark_folder_dirty()
+
     def remove_obsolete_files(self, kept: Sequence[SegmentName] = ()) -> None:
         """Remove the files of trimmed and replaced segments, except those in `kept`."""
         # Replaced segments go first: without a checkpoint, only their successor shows that they

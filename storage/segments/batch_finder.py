@@ -139,12 +139,16 @@ class BatchFinder:
             offset=offset,
         )
 
-    def check_index(self, walk: Walk) -> None:
-        """Replace the offset index if it differs from the entries that a full scan collected."""
+    def check_index(self, walk: Walk, *, may_be_unsaved: bool = False) -> None:
+        """Replace the offset index if it differs from the entries that a full scan collected.
+
+        With `may_be_unsaved`, a missing index is normal, and is not logged.
+        """
         found = self._index.entries()
         if found == walk.entries:
             return
-        if found and found == walk.entries[: len(found)]:
+        is_unsaved = may_be_unsaved and self._index.invalid_reason is None
+        if (found or is_unsaved) and found == walk.entries[: len(found)]:
             # Merely short: its newest page did not reach the disk before a crash.
             self._index.replace(walk.entries)
         else:

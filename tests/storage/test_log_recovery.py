@@ -92,7 +92,9 @@ def test_a_torn_tail_is_logged(tmp_path: Path, caplog: pytest.LogCaptureFixture)
     os.truncate(store(tmp_path, 0), 3 * SIZE - 1)
     Log.open(str(tmp_path), SMALL).close()
     [record] = caplog.records
-    assert record.message == f"truncated the torn tail of {store(tmp_path, 0)}"
+    assert record.message.startswith(
+        f"truncated the torn tail of {store(tmp_path, 0)}: removed {SIZE - 1} bytes, with any"
+    )
     assert (record.__dict__["position"], record.__dict__["cut"]) == (2 * SIZE, SIZE - 1)
 
 
@@ -325,3 +327,12 @@ def test_checkpointed_log_may_start_at_any_offset(tmp_path: Path) -> None:
     with Log.open(str(tmp_path), SMALL, vouched=empty) as log:
         log.append(batches(40, 42))
         assert log.sync() == LogState(40, 42, ((40, 2 * SIZE),))
+
+
+def test_tilde_keeps_its_meaning_and_is_reported(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    Log.open("~/events").close()
+    assert (tmp_path / "~" / "events").is_dir()
+    assert "expanduser" in caplog.text
