@@ -168,6 +168,7 @@ def ship(
         on_compose_lines=None if compose else cache(_suggest_compose),  # once per run
         is_container_logs=container_logs,
         on_container_lines=None if container_logs else cache(_suggest_container_logs),
+        on_missed_level=cache(_suggest_level_pattern),
     )
     try:
         checked_stream(stream)
@@ -246,6 +247,14 @@ def _suggest_container_logs() -> None:
     _warn(
         "some lines seem to have the prefix of `kubectl logs` or `docker logs`;"
         " use --container-logs to get all their levels, fields and tracebacks"
+    )
+
+
+def _suggest_level_pattern() -> None:
+    _warn(
+        "some lines look like errors or warnings but got no level, so --level will not find them;"
+        " for text in an unknown format, use an option such as"
+        r" --pattern '(?i)\b(?P<level>DEBUG|INFO|WARN|ERROR|CRIT|FATAL)'"
     )
 
 

@@ -10,6 +10,8 @@ from typing import Final
 from cute_logger.node.log_lines.formats import CRASH, EXCEPTION, Header
 from cute_logger.node.log_lines.parsing import Entry
 
+from .decorations import is_boxed, undecorated
+
 CHAINED: Final = (b"During handling of the above", b"The above exception was")
 _PYTHON: Final = (b"Traceback ", b"  + Exception Group ")
 _SYNTAX_ERROR: Final = re.compile(rb'  File "[^"]*+", line \d++\s*+$')
@@ -17,6 +19,8 @@ _FRAME: Final = re.compile(rb"\s++at \S")
 _PYTHON_FRAME: Final = re.compile(rb'[ |]++File "[^"]*+", line \d++, in (\S++)')
 _OUTERMOST: Final = (b"<module>", b"_run_module_as_main", b"_bootstrap_inner", b"Greenlet.run")
 """The functions in which a Python script, module, thread or greenlet begins."""
+_BOXED_FRAME_LINES: Final = 3
+"""Number of lines over which a box may wrap a frame's path and function."""
 
 
 def split_crashes(group: list[Entry]) -> Iterator[list[Entry]]:
@@ -31,7 +35,7 @@ def split_crashes(group: list[Entry]) -> Iterator[list[Entry]]:
         first.is_crash = bool(_crash_starts(group)) or has_stack_trace(group)
     elif header and level not in ("ERROR", "CRITICAL"):
         starts = [each for each in _crash_starts(group) if each]
-        if starts and level == "WARNING" and group[starts[0]].raw.startswith(_PYTHON):
+        if starts and level == "WARNING" and _is_python_heading(group[starts[0]]):
             del starts[0]
         spans = pairwise([*starts, len(group)])
         starts = [start for start, end in spans if not _was_caught(group[start:end])]
@@ -47,11 +51,16 @@ def split_crashes(group: list[Entry]) -> Iterator[list[Entry]]:
 def _crash_starts(group: list[Entry]) -> list[int]:
     starts, previous = [], b""
     for number, entry in enumerate(group):
-        is_start = CRASH.match(entry.raw) or (number <= 1 and _SYNTAX_ERROR.match(entry.raw))
+        raw = undecorated(entry.raw)
+        is_start = CRASH.match(raw) or (number <= 1 and _SYNTAX_ERROR.match(raw))
         if is_start and not previous.startswith(CHAINED):
             starts.append(number)
-        previous = entry.raw.rstrip() or previous
+        previous = raw.rstrip() or previous
     return starts
+
+
+def _is_python_heading(entry: Entry) -> bool:
+    return undecorated(entry.raw).startswith(_PYTHON)
 
 
 def _was_caught(lines: list[Entry]) -> bool:
@@ -59,10 +68,16 @@ def _was_caught(lines: list[Entry]) -> bool:
 
     The first frame is the one that caught the exception. In a chain, the last traceback counts.
     """
-    frames = [below for above, below in pairwise(lines) if above.raw.startswith(_PYTHON)]
-    if not (frames and lines[0].raw.startswith(_PYTHON)):
+    starts = [number for number, line in enumerate(lines[:-1], 1) if _is_python_heading(line)]
+    if not (starts and _is_python_heading(lines[0])):
         return False
-    frame = _PYTHON_FRAME.match(frames[-1].raw)
+    below = [line.raw for line in lines[starts[-1] : starts[-1] + _BOXED_FRAME_LINES]]
+    if is_boxed(below[0]):
+        return not any(name in raw for raw in below for name in _OUTERMOST)
+    is_spaced = not below[0].strip(b" |")
+    if is_spaced or any(line.raw.startswith(b'> File "') for line in lines):
+        return True  # loguru's forms, which also show the frames above the one that caught it
+    frame = _PYTHON_FRAME.match(below[0])
     return frame is not None and not frame[1].endswith(_OUTERMOST)
 
 

@@ -39,6 +39,8 @@ class Source:
     """Whether the lines are the output of `kubectl logs`, `docker logs` or `podman logs`."""
     on_container_lines: Callable[[], None] | None = None
     """A function to call when lines seem to have the prefix of those commands."""
+    on_missed_level: Callable[[], None] | None = None
+    """A function to call when a line gets no level, but seems to be a warning or an error."""
 
 
 class Flush(IntEnum):

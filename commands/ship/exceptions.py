@@ -7,6 +7,8 @@ from typing import Final
 
 from cute_logger.node.log_lines.formats import COLOR
 
+from .decorations import BOX_EDGE, BOX_HEADING
+
 TRACEBACK_FIELDS: Final = ("exception", "exc_info", "stack_trace", "stack")
 """The fields of JSON and logfmt in which logging libraries write a traceback."""
 
@@ -15,8 +17,16 @@ _HEAD_CHARS: Final = 65_536
 _NAME: Final = r"[^\W\d][\w.$<>]{0,249}+"
 _PYTHON: Final = "Traceback (most recent call last):\n"
 _PYTHON_CHAINS: Final = ("\nDuring handling of the above", "\nThe above exception was")
-_AFTER_FRAMES: Final = re.compile(rf"(?>[ \t].*+\n|\n)*+({_NAME})(?::|$)", re.MULTILINE)
-_AFTER_GROUP_FRAMES: Final = re.compile(rf"(?>  \|  .*+\n)*+  \| ({_NAME})(?::|$)", re.MULTILINE)
+_AFTER_FRAMES: Final = re.compile(rf"(?>[ \t>].*+\n|\n)*+({_NAME})(?::|$)", re.MULTILINE)
+_AFTER_GROUP_FRAMES: Final = re.compile(
+    rf"(?>  \|(?: [ >].*+)?\n)*+  \| ({_NAME})(?::|$)", re.MULTILINE
+)
+_BOXES: Final = re.compile(
+    rf"^ *+{BOX_HEADING}.*+\n(?> *+{BOX_EDGE}.*+\n)*+(?: *+({_NAME})(?::|$))?", re.MULTILINE
+)
+"""A traceback of rich, and the exception below it."""
+_MONOLOG: Final = re.compile(r'"exception":"\[object\] \(([\w\\]{1,250}+)\(code: ')
+"""An exception in Laravel's log. It is within JSON, so its backslashes are doubled."""
 _SYNTAX_ERROR: Final = re.compile(r"\n((?:Syntax|Indentation|Tab)Error): ")
 
 _CRASH: Final = re.compile(
@@ -56,6 +66,10 @@ def exception_type(text: str) -> str | None:
         text = COLOR.sub("", text)
     if " \n" in text or "\t\n" in text or text[-1:] == " ":
         text = "\n".join(line.rstrip(" \t") for line in text.split("\n"))
+    if found := _MONOLOG.search(text):
+        return found[1].replace("\\\\", "\\")
+    if "─ Traceback" in text and (names := _BOXES.findall(text)):
+        return names[-1] or None
     found = _CRASH.match(text) or _find_in_python(text) or _find_before_frames(text)
     return found[found.lastindex or 0] if found else None
 

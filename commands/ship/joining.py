@@ -14,12 +14,12 @@ from cute_logger.node.log_lines.formats import Header
 from cute_logger.node.log_lines.parsing import Entry, LineParser
 
 from .crashes import split_crashes
+from .decorations import FRAME, HEADING, is_boxed, undecorated
 from .entries import Flush
 from .messages import Group, MessageSearch, is_same_output
 from .text_fields import Pattern
 
-_PYTHON: Final = b"Traceback (most recent call last):"
-_HEADINGS: Final = (_PYTHON, b"  + Exception Group " + _PYTHON)
+_HEADINGS: Final = (HEADING, b"  + Exception Group " + HEADING)
 _FRAME: Final = re.compile(rb'\s++(?:at \S|File "|\.\.\. \d++ )|Caused by: ')
 """A line that continues any text."""
 _TRACE: Final = re.compile(
@@ -28,11 +28,17 @@ _TRACE: Final = re.compile(
     rb"|[\w.$]++(?:(?<=.Error)|(?<=Exception)|(?<=Throwable))(?::|$)|Error: "
     rb"|(?:DETAIL|HINT|CONTEXT|LINE \d++|\[SQL|\[parameters): |\(Background on this error"
     rb"|(?:[\w/-]++\.[\w./-]*+|panic)\(.*+(?<=\))"
+    rb'|\[stacktrace\]|\[previous exception\] |"\}(?: \[\]| \{.*)? ?$'  # Laravel
 )
 """A line that continues a logger's line, or a traceback."""
-_RESUMED: Final = re.compile(rb"\s++at \S|During handling of the above|The above exception was")
+_RESUMED: Final = re.compile(
+    rb"\s++at \S|During handling of the above|The above exception was|\[stacktrace\]"
+)
 """A line that shows that the text before it was an exception's message."""
+_EXCEPTION_NAME: Final = re.compile(rb"[\w.<>\x80-\xff]++(?::|\s*+$)")
 _MESSAGE_LINES_MAX: Final = 10
+_FRAME_LINES_MAX: Final = 200
+"""Most lines of one frame in loguru, which prints the values of its variables."""
 
 
 class Joiner:
@@ -87,7 +93,7 @@ class Joiner:
                 is_continuation = _continues(groups[-1], entry)
             elif header and header.us is None and groups:
                 is_continuation = _completes_caption(groups[-1], header)
-            if may_resume and _RESUMED.match(entry.raw):
+            if may_resume and _RESUMED.match(undecorated(entry.raw)):
                 groups[complete].extend(chain(*groups[complete + 1 :], [entry]))
                 del groups[complete + 1 :]
             elif is_continuation:
@@ -165,16 +171,38 @@ def _completes_caption(group: list[Entry], header: Header) -> bool:
 
 def _continues(group: list[Entry], entry: Entry) -> bool:
     """Return whether a line without a time and level belongs to the lines before it."""
-    first, last, text = group[0], group[-1].raw, entry.raw
+    first = group[0]
     if first.fields is not None or not first.raw:
         return False
     if (first.wrapper or entry.wrapper) and not is_same_output(first, entry):
         return False
-    if first.header is None and len(group) == 1 and first.raw.rstrip() not in _HEADINGS:
-        return bool(_FRAME.match(text))
-    if first.header is None and text.rstrip() == _PYTHON:
-        return not last.strip()  # a chained exception follows a blank line
+    is_after_text = first.header is None and len(group) == 1
+    if is_after_text and undecorated(first.raw).rstrip() not in _HEADINGS:
+        return bool(_FRAME.match(entry.raw))
+    last = group[-1].raw
+    text = undecorated(entry.raw)
+    if text.rstrip() == HEADING:
+        return first.header is not None or not last.strip()  # a chained one follows a blank line
+    if text != entry.raw and is_boxed(entry.raw):
+        return is_boxed(last) or b" Sub-exception #" in entry.raw
     if not text or _TRACE.match(text):
         return True
-    # Python's exception, of any name, follows the last frame and its source.
-    return last[:2] == b"  " and any(each.raw.startswith(b'  File "') for each in group[-9:])
+    if text.startswith(b"[NOTE] "):  # rich's form of an exception's note
+        return any(is_boxed(line.raw) for line in group[-_MESSAGE_LINES_MAX:])
+    return _is_python_exception(group, text)
+
+
+def _is_python_exception(group: list[Entry], text: bytes) -> bool:
+    """Return whether `text` is in the place of an exception of any name: after the last frame."""
+    last = group[-1].raw
+    if last[:2] == b"  " and any(line.raw.startswith(FRAME) for line in group[-9:]):
+        return True
+    if not _EXCEPTION_NAME.match(text):
+        return False
+    for line in reversed(group[-_FRAME_LINES_MAX:]):
+        above = undecorated(line.raw)
+        if above.startswith(FRAME) or is_boxed(line.raw):
+            return True
+        if above[:1].strip():
+            break
+    return False

@@ -16,6 +16,7 @@ from cute_logger.node.log_lines.formats import CRASH
 from cute_logger.node.log_lines.parsing import Entry
 
 from .crashes import CHAINED, has_stack_trace
+from .decorations import FRAME, HEADING, undecorated
 from .text_fields import Pattern
 
 Group = list[Entry]
@@ -91,8 +92,9 @@ class MessageSearch:
         """Return the number of groups that continue the traceback at `index`."""
         text, is_bounded = self._text_after(index, is_python=True)
         after = self._at(index + 1 + len(text))
-        lines = [entry.raw for group in text for entry in group if entry.raw.strip()]
-        if lines and lines[-1].startswith(CHAINED) and after and CRASH.match(after[0].raw):
+        lines = [undecorated(entry.raw) for group in text for entry in group if entry.raw.strip()]
+        is_chained = bool(lines) and lines[-1].startswith(CHAINED)
+        if is_chained and after and CRASH.match(undecorated(after[0].raw)):
             return len(text) + 1
         if b":" not in exception:  # it has no message
             return 0
@@ -118,7 +120,7 @@ class MessageSearch:
         end = index + 1 + len(text)
         if not ((after := self._at(end)) and self._may_continue(group, after[0])):
             return 0
-        if _EXCEPTION.match(after[0].raw):
+        if _EXCEPTION.match(undecorated(after[0].raw)):
             if not header:
                 return 0
             is_own = _quotes(group, after) if text else self._is_logged_exception(end)
@@ -147,9 +149,10 @@ class MessageSearch:
         while group := self._at(index + 1 + len(text)):
             raw = group[0].raw
             if is_python:
-                is_end = CRASH.match(raw) or (len(group) > 1 and has_stack_trace(group))
+                has_frames = len(group) > 1 and has_stack_trace(group)
+                is_end = CRASH.match(undecorated(raw)) or has_frames
             else:
-                is_end = _EXCEPTION.match(raw) or _has_frames(group)
+                is_end = _EXCEPTION.match(undecorated(raw)) or _has_frames(group)
             if is_end or not self._may_continue(self._groups[index], group[0]):
                 if group is self._groups[-1] and is_end:  # its further lines may decide
                     self.unfinished = min(self.unfinished, index)
@@ -202,8 +205,8 @@ def _written_us(entry: Entry) -> int:
 
 def _python_exception(group: Group) -> tuple[bytes, bytes] | None:
     """Return the line that names a traceback's last exception, and the source that raised it."""
-    lines = (entry.raw for entry in reversed(group))
-    tail = [*takewhile(lambda raw: not raw.startswith(b'  File "'), lines)][::-1]
+    lines = (undecorated(entry.raw) for entry in reversed(group))
+    tail = [*takewhile(lambda raw: not raw.startswith((FRAME, HEADING)), lines)][::-1]
     if len(tail) == len(group):
         return None
     for number, raw in enumerate(tail):
@@ -258,6 +261,7 @@ def _quotes(logged: Group, traceback: Group) -> bool:
     if _has_frames(logged):
         return False
     first = logged[0].raw.rstrip()
-    unindented = (entry.raw for entry in traceback if entry.raw[:1].strip())
+    lines = (undecorated(entry.raw) for entry in traceback)
+    unindented = (raw for raw in lines if raw[:1].strip())
     messages = (raw.partition(b": ")[2].rstrip() for raw in unindented)
     return any(message and first.endswith(b" " + message) for message in messages)

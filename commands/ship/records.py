@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from functools import partial
 from typing import Any, Final
@@ -30,6 +31,12 @@ from .exceptions import TRACEBACK_FIELDS, exception_type
 from .prefixes import CERTAIN_PREFIX
 
 _PIECE_BYTES_MIN: Final = 64
+_SEVERE_WORD: Final = re.compile(
+    rb"(?:ERR(?:OR?)?|WARN(?:I|ING)?|CRIT(?:I|ICAL)?|FATAL|SEVERE)(?![A-Za-z_])"
+)
+_SEVERE_COLUMN: Final = re.compile(rb"[\[<|-] ?(?i:error|warn|warning|critical|fatal) *+[\]>|-]")
+_LEVEL_BYTES_MAX: Final = 200
+"""Length of a line's beginning in which an unknown format may have its level."""
 
 
 class RecordBuilder:
@@ -73,6 +80,9 @@ class RecordBuilder:
             _add_defaults(fields, entry.origin)
         if "level" not in fields and (prefix := CERTAIN_PREFIX.match(entry.raw)):
             self._add_stated_level(entry.raw[prefix.end() :], line)
+        may_lack_level = "level" not in fields and "status" not in fields  # a request has none
+        if may_lack_level and source.on_missed_level and _seems_severe(entry.raw):
+            source.on_missed_level()
         if source.dates_by_file:
             self._date_by_file(line)
         self._writer.write(line, is_cut)
@@ -124,6 +134,12 @@ class RecordBuilder:
             line.ms = min(self._previous_ms or written_ms, written_ms)
             line.fields["time"] = EPOCH + line.ms * 1000 * MICROSECOND
         self._previous_ms = line.ms
+
+
+def _seems_severe(raw: bytes) -> bool:
+    """Return whether a line names a level from WARNING up, in capitals or in a column."""
+    head = raw[:_LEVEL_BYTES_MAX]
+    return bool(_SEVERE_WORD.search(head) or _SEVERE_COLUMN.search(head))
 
 
 def _add_defaults(fields: dict[str, Any], defaults: Mapping[str, Any]) -> None:
