@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import unquote
 
 from .import_hooks import after_import
+from .producer_watch import PRODUCER_MODULE, producer_hooks
 from .request_fault import (
     APPEND,
     BEFORE_COMMIT,
@@ -43,7 +44,12 @@ def watch_program(path: str) -> None:
         caller = module.ClusterCaller
         caller.call = with_notes(caller.call, lambda _: faults.load_active())
 
+    def patch_producer(module: ModuleType) -> None:
+        for owner, name, hook in producer_hooks(module, faults):
+            setattr(owner, name, hook)
+
     after_import(CALLER_MODULE, patch)
+    after_import(PRODUCER_MODULE, patch_producer)
 
 
 def with_notes(

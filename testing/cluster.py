@@ -35,9 +35,11 @@ from typing import Any, Final, Self, TypeVar
 
 from ..client import Client, LeaseLost
 from ..client.arguments import checked_choice, checked_count, checked_group, checked_stream
+from ..client.internal import caller_of
 from ..commands.local_cluster import HOST, MAIN, NodeLayout, query_readiness
 from ..common.platforms import require_unix
 from ..replication.model.partitions import base_stream_name
+from .checking_clients import CheckingClients
 from .conditions import evaluate
 from .doubts import why_unmet, why_unnoticed
 from .local_clients import LocalClients
@@ -102,7 +104,8 @@ class CuteCluster:
         self._last_leader: str | None = None
         self._request_faults: list[RequestFault] = []
         self._fault_list = FaultList(f"{folder}/faults.jsonl")
-        self._local_clients = LocalClients(self.urls, self._fault_list)
+        self._checks = CheckingClients(self._fault_list, self._find_leader)
+        self._local_clients = LocalClients(self.urls, self._fault_list, self._checks)
         self._earlier_doubts: list[str] = []
         """Doubts about this test that its present faults and programs do not show."""
         self._is_strict = False
@@ -142,6 +145,8 @@ class CuteCluster:
                 fault.end()
         while self._clients:
             self._clients.pop().close()
+        self._checks.clear()
+        self._local_clients.unwatch_producers()
 
     def check_faults(self) -> None:
         """Raise AssertionError if a fault has met no request; the fixture calls it for you."""
@@ -204,21 +209,27 @@ class CuteCluster:
         """Return a new client, which is closed when the test ends.
 
         It gets the addresses of `nodes`, by default all, and discovers the others. `options` are
-        those of `Client`, such as `timeout`.
+        those of `Client`, such as `timeout`. During `hold_back`, a client without `nodes` or
+        `read_from` reads at the leader once the application has made its read with another client.
         """
         every_url = (
             self._followers_first() if options.get("read_from") == "followers" else self.urls
         )
         urls = [self.url(node) for node in nodes] or every_url
-        self._clients.append(Client(urls, **options))
-        return self._clients[-1]
+        client = Client(urls, **options)
+        self._clients.append(client)
+        if not nodes and options.get("read_from") is None:
+            self._checks.add(caller_of(client._client)._endpoints)
+        return client
 
     def new_sessions(self) -> None:
         """Make this process's idle Python clients forget what they have written and read.
 
         The application then handles its next request as another web worker would, and reads at a
-        follower. The fixture does this before each test.
+        follower. Call it before each request, because one fresh read restores a session. The
+        fixture does this before each test.
         """
+        self._checks.begin_request()
         self._local_clients.new_sessions(self._followers_first()[-1])
 
     @property
@@ -322,6 +333,7 @@ class CuteCluster:
         self._catch_up_followers()
         description = f"hold_back({', '.join(map(repr, nodes))})"
         self._inject(RequestFault(HOLD_BACK, self._new_folder("fault-"), description, nodes=nodes))
+        self._checks.begin_request()
 
     def kill_leader(self) -> str:
         """Kill the node that leads, as `kill` does, and return its name."""
@@ -434,6 +446,13 @@ class CuteCluster:
                 " Return a list or a bool from its condition."
             )
 
+    def _find_leader(self) -> tuple[str, str] | None:
+        """Return the leader's name and URL; None without a majority."""
+        if not self._can_have_leader():
+            return None
+        leader = self.leader
+        return leader, self.url(leader)
+
     def _followers_first(self) -> list[str]:
         """Return all URLs, the leader's last: a new client may send a read to the first."""
         nodes = sorted(self._nodes, key=lambda node: node == self._last_leader)
@@ -444,6 +463,7 @@ class CuteCluster:
         checked_choice("http", http, HTTP_SYMPTOMS)
         if seconds is not None:
             _checked_delay(seconds)
+        self._local_clients.watch_producers()
         losses = [each for each in self._request_faults if each.kind in LOSSES]
         folder = self._new_folder("fault-")
         self._inject(

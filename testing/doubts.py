@@ -90,6 +90,12 @@ def _of_loss(fault: RequestFault) -> Iterator[str]:
         )
 
 
+def was_noticed_by_a_read(fault: RequestFault) -> bool:
+    """Return whether a request, not only a waiting subscriber, has made `hold_back` conclusive."""
+    paths = fault.notes(Note.NOTICED) - {""}
+    return bool(paths) or not any(_of_hold_back(fault))
+
+
 def _of_hold_back(fault: RequestFault) -> Iterator[str]:
     waited = fault.notes(Note.READ_WAITED)
     for_own_session = fault.notes(Note.SESSION_READ) - fault.notes(Note.EXPLICIT_READ)

@@ -95,7 +95,7 @@ def _note_read(fault: RequestFault, request: Request, query: LevelQuery) -> None
     if waits and query.consistency != "linearizable" and is_from_python_client(request):
         fault.note(Note.READ_WAITED, request.path)  # only the client knows who asked for that
     else:
-        fault.note(Note.NOTICED)
+        fault.note(Note.NOTICED, request.path)
 
 
 def _is_withheld(fault: RequestFault, subject: str | Patterns | None) -> bool:

@@ -3,17 +3,24 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from functools import wraps
+from importlib import import_module
 from typing import Any, Final
 from unittest import mock
 from weakref import WeakSet
 
 from ..client.api.base import Calls
 from ..client.internal import caller_of
+from ..client.transport.call import Call
 from ..client.transport.caller import ClusterCaller
+from ..client.transport.endpoints import Endpoints
+from ..client.transport.subscriptions import Subscriptions
+from .checking_clients import CheckingClients
 from .client_watch import with_notes
 from .conditions import running_loop
+from .producer_watch import PRODUCER_MODULE, producer_hooks
 from .request_fault import FaultList, RequestFault
 
 _callers: Final[WeakSet[ClusterCaller]] = WeakSet()
@@ -27,7 +34,7 @@ _patches: Final = ExitStack()
 class LocalClients:
     """One cluster's watch over this process's clients. The client is patched while any is open."""
 
-    def __init__(self, urls: Sequence[str], faults: FaultList) -> None:
+    def __init__(self, urls: Sequence[str], faults: FaultList, checks: CheckingClients) -> None:
         self.other_addresses: set[str] = set()
         """Addresses of other clusters that clients have used since `clear`."""
         self.inherited_addresses: set[str] = set()
@@ -36,6 +43,8 @@ class LocalClients:
         """An event loop on which a client was created; it is replaced once it has stopped."""
         self._addresses = {address_of(url) for url in urls}
         self._faults = faults
+        self._checks = checks
+        self._producer_patches = ExitStack()
         if not _watches:
             _patch_client()
         _watches.append(self)
@@ -51,6 +60,15 @@ class LocalClients:
         self.inherited_addresses.clear()
         _created.clear()
 
+    def watch_producers(self) -> None:
+        """Note the waits for producers that are given up, until `unwatch_producers`."""
+        self.unwatch_producers()
+        for owner, name, hook in producer_hooks(import_module(PRODUCER_MODULE), self._faults):
+            self._producer_patches.enter_context(mock.patch.object(owner, name, hook))
+
+    def unwatch_producers(self) -> None:
+        self._producer_patches.close()
+
     def new_sessions(self, leader_url: str) -> None:
         """Make the cluster's clients forget their session and nodes; they try followers first."""
         leader = address_of(leader_url)
@@ -63,8 +81,8 @@ class LocalClients:
                 new.partitioned = caller.partitioned
                 caller.inherit_from(new)
 
-    def _is_own(self, caller: ClusterCaller) -> bool:
-        return not self._addresses.isdisjoint(map(address_of, caller.urls))
+    def _is_own(self, client: ClusterCaller | Endpoints) -> bool:
+        return not self._addresses.isdisjoint(map(address_of, client.urls))
 
     def _record_call(self, caller: ClusterCaller) -> list[RequestFault]:
         """Record which cluster the client uses; return the faults that its call can meet."""
@@ -97,6 +115,15 @@ def _faults_of(caller: ClusterCaller) -> list[RequestFault]:
     return [fault for watch in _watches for fault in watch._record_call(caller)]
 
 
+@contextmanager
+def _routing(client: Endpoints, *, writes: bool) -> Iterator[None]:
+    with ExitStack() as stack:
+        for watch in _watches:
+            if watch._is_own(client):
+                stack.enter_context(watch._checks.routing(client, writes=writes))
+        yield
+
+
 def _patch_client() -> None:
     initialize: Callable[..., None] = ClusterCaller.__init__
 
@@ -104,7 +131,20 @@ def _patch_client() -> None:
         initialize(caller, *args, **options)
         register(caller)
 
-    call = with_notes(ClusterCaller.call, _faults_of)
+    noted_call = with_notes(ClusterCaller.call, _faults_of)
+    true_follow = Subscriptions.follow
+
+    @wraps(noted_call)
+    async def routed_call(caller: ClusterCaller, call: Call, *args: Any, **options: Any) -> Any:
+        with _routing(caller._endpoints, writes=call.writes):
+            return await noted_call(caller, call, *args, **options)
+
+    @wraps(true_follow)
+    async def routed_follow(subscriptions: Subscriptions, *args: Any, **options: Any) -> Any:
+        with _routing(subscriptions._endpoints, writes=False):
+            return await true_follow(subscriptions, *args, **options)
+
+    _patches.enter_context(mock.patch.object(Subscriptions, "follow", routed_follow))
     _patches.enter_context(
-        mock.patch.multiple(ClusterCaller, __init__=initialize_and_register, call=call)
+        mock.patch.multiple(ClusterCaller, __init__=initialize_and_register, call=routed_call)
     )

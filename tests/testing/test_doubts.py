@@ -140,6 +140,89 @@ def test_strict_hold_back_does_not_use_up_a_short_timeout(
     assert_doubt(cluster, None)
 
 
+@pytest.mark.parametrize("consistency", ["local", "linearizable"])
+@pytest.mark.parametrize("is_handed", [False, True])
+def test_check_after_the_application_sees_its_writes(
+    cluster: CuteCluster, log: Client, consistency: str, is_handed: bool
+) -> None:
+    cluster._begin_test(is_strict=True)
+    check, tailing = cluster.client(), cluster.client()
+    application = cluster.client() if is_handed else log
+    cluster.hold_back()
+    application.produce("orders", "a")
+    for count in (2, 3):
+        cluster.new_sessions()
+        seen = application.read("orders", consistency=consistency)
+        assert len(seen) == (1 if consistency == "local" else count)
+        application.produce("orders", "b")
+        assert len(check.read("orders")) == count + 1
+    assert next(tailing.tail("orders", -1)).offset == 3
+    assert len(cluster.client().read("orders")) == 4
+    assert len(cluster.client(cluster.followers[0]).read("orders")) == 1
+    assert len(cluster.client(read_from="followers").read("orders")) == 1
+
+
+def test_check_sees_the_log_after_a_read_from_elsewhere(cluster: CuteCluster) -> None:
+    check = cluster.client()
+    cluster.hold_back()
+    check.produce("orders", "a")
+    cluster.new_sessions()
+    url = f"{cluster.url(cluster.followers[0])}/v1/streams/orders/records"
+    assert len(httpx.get(url, timeout=DEADLINE_S, trust_env=False).json()["records"]) == 1
+    assert len(check.read("orders")) == 2
+
+
+def test_clients_that_are_handed_to_the_application_stay_stale(
+    cluster: CuteCluster, log: Client
+) -> None:
+    cluster._begin_test(is_strict=True)
+    workers = [cluster.client(), cluster.client()]
+    cluster.hold_back()
+    for _ in range(2):
+        log.produce("orders", "a")
+        cluster.client(read_from="followers").read("orders", consistency="linearizable")
+        cluster.new_sessions()
+        for worker in workers:
+            assert len(worker.read("orders")) == 1
+            log.produce("orders", "a")
+
+
+def test_timeout_of_a_future_is_an_unknown_outcome(cluster: CuteCluster, log: Client) -> None:
+    cluster.lose_responses("orders")
+    with log.producer("orders") as producer:
+        future = producer.send("a")
+        cluster.wait_until(lambda: len(log.read("orders")) == 2)
+        assert_doubt(cluster, "own retries")
+        with pytest.raises(TimeoutError):
+            future.result(timeout=0.01)
+        cluster.heal()
+    assert_doubt(cluster, None)
+
+
+IMPATIENT = """
+import asyncio, os
+from cute_logger import AsyncClient
+async def main():
+    log = AsyncClient()
+    producer = log.producer("orders")
+    future = await producer.send("a")
+    while len(await log.read("orders")) < 2:
+        await asyncio.sleep(0.02)
+    try:
+        await asyncio.wait_for({}, 0.01)
+    except TimeoutError:
+        os._exit(0)
+asyncio.run(main())
+"""
+
+
+@pytest.mark.parametrize("awaited", ["future", "producer.flush()"])
+def test_cancelled_wait_is_an_unknown_outcome(cluster: CuteCluster, awaited: str) -> None:
+    cluster.lose_responses("orders")
+    assert cluster.run(sys.executable, "-c", IMPATIENT.format(awaited)).wait() == 0
+    assert_doubt(cluster, None)
+
+
 WORKER = """
 import asyncio, threading
 from concurrent.futures import ThreadPoolExecutor
