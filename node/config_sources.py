@@ -9,12 +9,13 @@ from __future__ import annotations
 import dataclasses
 import difflib
 import logging
+import os
 from collections.abc import Mapping
 from typing import Any, Final
 
 from ..common.plain_text import read_plain
 from .config import SETTINGS, VARIABLE_PREFIX, ConfigError, NodeConfig, Setting
-from .setting_values import Number
+from .setting_values import Number, parse_path
 from .suggestions import unknown_name_message
 
 logger = logging.getLogger(__name__)
@@ -33,14 +34,40 @@ def load_config(flags: Mapping[str, object], environment: Mapping[str, str]) -> 
     TOML file. Raises ConfigError.
     """
     values: dict[str, Any] = {}
-    path = flags.get("config") or environment.get(VARIABLE_PREFIX + "CONFIG", "").strip("\r\n")
+    path = _config_path(flags, environment)
     for source, given in (
-        (f"file {path}", _from_file(str(path)) if path else {}),
+        (f"file {path}", _from_file(path) if path else {}),
         ("environment", _from_environment(environment)),
         ("flag", {n: v for n, v in flags.items() if v is not None and n != "config"}),
     ):
         values |= _parse_settings(given, source)
     return _build_config(values)
+
+
+def relative_path_notes(flags: Mapping[str, object], environment: Mapping[str, str]) -> list[str]:
+    """Return a note for each relative path in the file, unless that is in the current folder."""
+    path = _config_path(flags, environment)
+    if not os.path.isfile(path):  # a pipe cannot be read again, and has no folder
+        return []
+    notes = []
+    for name, value in _from_file(path).items():
+        setting = SETTINGS[name]
+        is_overridden = flags.get(name) is not None or setting.variable in environment
+        if setting.parse is not parse_path or is_overridden:
+            continue
+        given = parse_path(value)
+        used = os.path.realpath(given)
+        if used != os.path.realpath(os.path.join(os.path.dirname(path), given)):
+            notes.append(
+                f"{name} in {path} is relative to the current folder, not to the file's,"
+                f" and means {used}; write an absolute path"
+            )
+    return notes
+
+
+def _config_path(flags: Mapping[str, object], environment: Mapping[str, str]) -> str:
+    """Return the path of the TOML file; empty without one."""
+    return str(flags.get("config") or environment.get(VARIABLE_PREFIX + "CONFIG", "").strip("\r\n"))
 
 
 def _parse_settings(given: Mapping[str, object], source: str) -> dict[str, Any]:

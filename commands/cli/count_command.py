@@ -33,7 +33,6 @@ from .filters import (
     build_filters,
     explain_no_match,
     filter_options,
-    last_value,
     option_time_ms,
     parse_terms,
     read_sample,
@@ -96,8 +95,6 @@ def _parse_step_ms(_: click.Context, __: click.Parameter, text: str | None) -> i
 @click.option(
     "--by",
     metavar="NAME",
-    multiple=True,
-    callback=last_value,
     help="Count each value of this field.",
 )
 @strict_option

@@ -45,13 +45,6 @@ def _checked_level(_: click.Context, __: click.Parameter, level: str | None) -> 
     return level
 
 
-def last_value(_: click.Context, option: click.Parameter, values: Sequence[str]) -> str | None:
-    """Return the last value of an option, and warn if there are others: they do not combine."""
-    if len({*values}) > 1:
-        click.echo(f"cute: only the last {option.opts[0]} applies", err=True)
-    return values[-1] if values else None
-
-
 def _checked_excludes(
     _: click.Context, __: click.Parameter, texts: tuple[str, ...]
 ) -> tuple[str, ...] | None:
@@ -82,8 +75,6 @@ _OPTIONS = (
     click.option(
         "--contains",
         metavar="TEXT",
-        multiple=True,
-        callback=last_value,
         help="Only records whose value contains this text.",
     ),
     click.option(

@@ -23,6 +23,7 @@ from ...commands.platforms.console import prepare_output  # this file also runs 
 from ...common.platforms import UnsupportedPlatform, is_unix, require_unix
 from .connect import SKIP_GAPS_HINT, ca_option, token_option
 from .output import escape_terminal_output
+from .repeated_options import REPEATED, find_repetitions, print_notes
 
 FAILED, WRONG_USAGE, OUTCOME_UNKNOWN, UNREACHABLE, INTERRUPTED = 1, 2, 3, 4, 130
 
@@ -139,8 +140,17 @@ _CONSUMER_OPTIONS = _CLIENT_OPTIONS | {
     "--max-messages": "For the newest N records, use -n N; for the first, pipe to `head`.",
     "--offset": "To start at an offset, use --from OFFSET.",
 }
-OTHER_OPTIONS = {"produce": _CLIENT_OPTIONS, "read": _CONSUMER_OPTIONS, "tail": _CONSUMER_OPTIONS}
-"""Advice on the options of Kafka's console tools, by command."""
+_NODE_OPTIONS = dict.fromkeys(
+    ("--port", "--host", "--bind", "--listen"),
+    "Set the address for clients with --http HOST:PORT, and those between nodes with --cluster.",
+)
+OTHER_OPTIONS = {
+    "node": _NODE_OPTIONS,
+    "produce": _CLIENT_OPTIONS,
+    "read": _CONSUMER_OPTIONS,
+    "tail": _CONSUMER_OPTIONS,
+}
+"""Advice on the options of other servers and of Kafka's console tools, by command."""
 
 
 class StdoutClosed(Exception):
@@ -166,6 +176,11 @@ class LazyGroup(click.Group):
         _list_examples(command)
         return command
 
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        if not ctx.resilient_parsing:
+            print_notes(find_repetitions(self, args))
+        return super().parse_args(ctx, args)
+
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
@@ -188,6 +203,10 @@ class LazyGroup(click.Group):
                 rest = [*rest[1:], "--help"]
             verbs = [verb for verb in OTHER_VERBS.get(rest[0], ()) if verb in command.commands]
             rest = [*verbs[:1], *rest[1:]] if verbs else rest
+        if command is not None and not ctx.resilient_parsing:
+            ctx.meta[REPEATED] = find_repetitions(command, rest)
+            if name != "node":  # its stderr is a log, perhaps in JSON
+                print_notes(ctx.meta[REPEATED])
         return name, command, rest
 
     def invoke(self, ctx: click.Context) -> object:

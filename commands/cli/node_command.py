@@ -3,19 +3,23 @@
 from __future__ import annotations
 
 import gc
+import logging
 import os
 import signal
 import sys
 import threading
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, Final
 
 import click
 
 from cute_logger.node.config import SETTINGS, ConfigError, NodeConfig, Setting
-from cute_logger.node.config_sources import default_text, load_config
+from cute_logger.node.config_sources import default_text, load_config, relative_path_notes
+from cute_logger.node.setting_values import parse_cluster
+
+from .repeated_options import REPEATED, Repetition
 
 _ENCRYPTION: Final = "cryptography.fernet"
 """The module that pysyncobj imports for its own encryption, which is unused since nodes use TLS."""
@@ -82,8 +86,16 @@ def node(check: bool, running: int | None, **flags: Any) -> None:
     """
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGHUP})  # until the node can act on it
     read = partial(load_config, flags, os.environ)
+    repetitions = click.get_current_context().meta.get(REPEATED, [])
+    notes = [repetition.note for repetition in repetitions]
     try:
         config = read()
+        notes += relative_path_notes(flags, os.environ)
+        if running is None:
+            _refuse_dropped_members(config, repetitions)
+        if check or running is not None:
+            for note in notes:
+                click.echo(f"cute: {note}", err=True)
         if check:
             from .health.node_check import check as check_node
 
@@ -91,9 +103,29 @@ def node(check: bool, running: int | None, **flags: Any) -> None:
         if running is not None:
             _reload(running, config)
             return
-        sys.exit(_run(config, read))
+        sys.exit(_run(config, read, notes))
     except ConfigError as error:
-        raise click.UsageError(str(error)) from error
+        raise click.UsageError("\n".join([str(error), *notes])) from error
+
+
+def _refuse_dropped_members(config: NodeConfig, repetitions: Sequence[Repetition]) -> None:
+    """Raise ConfigError if a new node would bootstrap alone because `--cluster` was repeated."""
+    named: set[str] = set()
+    for repetition in repetitions:
+        if repetition.option.name == "cluster":
+            for value in repetition.values:
+                with suppress(ValueError):  # a script may override a placeholder
+                    named.update(parse_cluster(value))
+    others = sorted(named - {config.id})
+    if not others or config.join or set(config.cluster) != {config.id}:
+        return
+    from cute_logger.storage.folder.data_folder import FORMAT_NAME
+
+    if not os.path.exists(os.path.join(config.data, FORMAT_NAME)):
+        raise ConfigError(
+            f"cluster: {config.id} would form a new cluster alone, without {', '.join(others)};"
+            " name all members in one --cluster"
+        )
 
 
 def _reload(running: int, config: NodeConfig) -> None:
@@ -114,7 +146,7 @@ def _reload(running: int, config: NodeConfig) -> None:
     print(f"the settings are valid; process {running} reads them again, and logs what has changed")
 
 
-def _run(config: NodeConfig, read: Callable[[], NodeConfig]) -> int:
+def _run(config: NodeConfig, read: Callable[[], NodeConfig], notes: Sequence[str] = ()) -> int:
     import asyncio
 
     with quick_imports():
@@ -128,6 +160,8 @@ def _run(config: NodeConfig, read: Callable[[], NodeConfig]) -> int:
         preload()
 
     configure_logging(config.log_level, config.log_format)
+    for note in notes:
+        logging.getLogger("cute_logger.node").warning(note)
     # A log write completes on a thread, which needs the GIL three times, and would wait for
     # 5 ms each time while the event loop is busy.
     sys.setswitchinterval(0.001)

@@ -1,0 +1,60 @@
+"""Options that take one value but were given several, of which click silently keeps the last."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+import click
+
+REPEATED: Final = "repeated_options"
+"""The key of a command's repetitions in `click.Context.meta`."""
+
+
+class Repetition(NamedTuple):
+    option: click.Option
+    values: tuple[str, ...]
+
+    @property
+    def note(self) -> str:
+        """The text for the user. It has no value, because one may contain a password."""
+        text = f"only the last {max(self.option.opts, key=len)} applies"
+        metavar = self.option.metavar or ""
+        takes_list = "," in metavar or "LIST" in metavar
+        return f"{text}; to give several values, separate them by commas" if takes_list else text
+
+
+def find_repetitions(command: click.Command, args: Sequence[str]) -> list[Repetition]:
+    """Return the options of `command` and its subcommand that have different values in `args`."""
+    if sum(word.startswith("-") for word in args) < 2:
+        return []
+    options = [each for each in command.params if isinstance(each, click.Option)]
+    collectors = [_collector(option, f"option_{number}") for number, option in enumerate(options)]
+    parsed = click.Command(None, params=[*collectors], add_help_option=False).make_context(
+        None,
+        [*args],
+        resilient_parsing=True,
+        ignore_unknown_options=True,
+        allow_interspersed_args=command.allow_interspersed_args,
+    )
+    found = []
+    for number, option in enumerate(options):
+        values = parsed.params.get(f"option_{number}")
+        if not option.multiple and isinstance(values, tuple) and len(set(values)) > 1:
+            found.append(Repetition(option, values))
+    if isinstance(command, click.Group) and parsed.args and parsed.args[0] in command.commands:
+        found += find_repetitions(command.commands[parsed.args[0]], parsed.args[1:])
+    return found
+
+
+def print_notes(repetitions: Sequence[Repetition]) -> None:
+    for repetition in repetitions:
+        click.echo(f"cute: {repetition.note}", err=True)
+
+
+def _collector(option: click.Option, name: str) -> click.Option:
+    """Return an option with the same syntax, which keeps all values and checks none."""
+    names = [name, *option.opts, *option.secondary_opts]
+    if option.is_flag or option.count:
+        return click.Option(names, is_flag=True)
+    return click.Option(names, multiple=True, nargs=option.nargs)
