@@ -8,6 +8,7 @@ from __future__ import annotations
 import codecs
 import zlib
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from itertools import chain
 from pathlib import Path
 from typing import Final
@@ -36,6 +37,14 @@ class NotPlainText(ValueError):
         super().__init__(message)
         self.program = program
         """The program that turns the input into text, if one is known."""
+
+
+def checked_encoding(name: str) -> str:
+    """Return the name of an encoding in which a newline is one byte. Raises ValueError."""
+    with suppress(LookupError, ValueError):
+        if b"a\n".decode(name, "backslashreplace") == "a\n":
+            return name
+    raise ValueError(f"expected an encoding that extends ASCII (UTF-16 is detected), got {name!r}")
 
 
 def to_plain_text(chunks: Iterable[bytes], forms: list[str] | None = None) -> Iterator[bytes]:

@@ -34,7 +34,7 @@ from .output import Counter, print_json, progress
 from .produce_plan import BATCH_RECORDS_MAX, AtomicAppend, ProduceOptions, ProducePlan, plan_produce
 from .transfer.fields import FieldExtractor
 from .transfer.line_records import LineRecords
-from .transfer.rows import open_rows, rows_option
+from .transfer.rows import encoding_option, open_rows, rows_option
 
 ATOMIC_BYTES_MAX = 16 * 1024 * 1024
 """Maximum input size for one atomic batch; the cluster's own limit is lower."""
@@ -179,6 +179,7 @@ class ProduceTotals:
     help="Keep every byte: gzip, UTF-16, a byte-order mark, Windows line ends.",
 )
 @rows_option
+@encoding_option
 @click.option(
     "--key-field", metavar="NAME", help="Take the key from this field of each JSON line or row."
 )
@@ -265,7 +266,9 @@ def _open_lines(
     check = None if fields is None else fields.record_of
     with (
         open_input(options.file) as descriptor,
-        open_rows(descriptor, check) if options.is_rows else nullcontext(descriptor) as source,
+        open_rows(descriptor, check, encoding=options.encoding)
+        if options.is_rows
+        else nullcontext(descriptor) as source,
     ):
         yield read_lines(source, is_raw=options.is_raw, forms=forms)
 

@@ -31,6 +31,7 @@ class ProduceOptions:
     idempotency_key: str | None = None
     compression: str | None = None
     create: bool = False
+    encoding: str | None = None
 
     @property
     def has_fields(self) -> bool:
@@ -103,6 +104,8 @@ def _check_input(options: ProduceOptions) -> None:
     has_separator = options.key_sep is not None
     if options.is_rows and (options.is_raw or has_separator):
         raise click.UsageError("--rows cannot be used with --raw or --key-sep")
+    if options.encoding is not None and not options.is_rows:
+        raise click.UsageError("--encoding needs --rows; other lines keep their bytes")
     if options.has_fields and has_separator:
         raise click.UsageError("--key-field and --time-field cannot be used with --key-sep")
     if options.values and (options.file != "-" or options.words or options.is_rows):

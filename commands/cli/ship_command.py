@@ -22,7 +22,7 @@ from cute_logger.node.log_lines.times import parse_zone
 from ...client.arguments import checked_stream
 from ...client.errors import Unavailable
 from ...client.sync_client import Client
-from ...common.plain_text import NotPlainText
+from ...common.plain_text import NotPlainText, checked_encoding
 from ..ship.entries import Source
 from ..ship.file_sender import FileSender, error_text
 from ..ship.files import hidden_by_errors, list_files
@@ -30,7 +30,6 @@ from ..ship.journal import Journal, JournalError, preview_journal
 from ..ship.journal_sender import UNITS_MAX, JournalSender
 from ..ship.pipes import PipeSender, preview
 from ..ship.positions import positions_stream
-from ..ship.reader import checked_encoding
 from ..ship.sender import Sender
 from ..ship.text_fields import Pattern, compile_pattern, parse_field
 from .connect import FIRST_CONTACT_S, json_option, server_option, server_urls, stream_argument
@@ -254,7 +253,7 @@ def _suggest_level_pattern() -> None:
     _warn(
         "some lines look like errors or warnings but got no level, so --level will not find them;"
         " for text in an unknown format, use an option such as"
-        r" --pattern '(?i)\b(?P<level>DEBUG|INFO|WARN|ERROR|CRIT|FATAL)'"
+        " --pattern '(?P<level>DEBUG|INFO|WARN|ERROR|CRIT|FATAL)'"
     )
 
 

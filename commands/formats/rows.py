@@ -13,7 +13,7 @@ from typing import IO, Final, NamedTuple
 from . import CHUNK_BYTES, LINE_BYTES_MAX
 from .columns import has_value, record_converter
 from .doubts import Doubts
-from .titles import Title, find_second_header, find_title
+from .titles import Title, find_second_header, find_title, lacks_header
 
 _SEPARATORS: Final = ",;\t|"
 _NAME: Final = r'(?:"[^"]*"|\w[\w .()/%€&$#-]*)?'
@@ -146,7 +146,12 @@ def _read_layout(text: IO[str], note: Callable[[str], None], as_records: bool) -
             title.separator, not named and _is_spaced(header, title.separator), skipped
         )
         del sample[: title.line_count]
-    if (index := find_second_header(sample, layout.separator)) is not None:
+    if not is_known and lacks_header(sample, layout.separator):
+        note(
+            "the first row looks like data, but is read as the header and not stored."
+            " If the file has no header, add a first line with the names of the columns"
+        )
+    elif (index := find_second_header(sample, layout.separator)) is not None:
         number = layout.skipped + index + 1
         note(f"line {number} looks like a second header or units, and becomes a record")
     return layout
@@ -217,7 +222,9 @@ def _table_rows(reader: _Reader, note: Callable[[str], None], as_records: bool) 
     heading = next(filter(any if as_records else None, reader.rows), [])
     names = [name or f"column {number}" for number, name in enumerate(heading, 1)]
     if twice := [name for name in names if names.count(name) > 1]:
-        raise InvalidRows(f"duplicate column name {twice[0]!r}: rename one")
+        raise InvalidRows(
+            f"duplicate column name {twice[0]!r}: rename one, or add a header if the file has none"
+        )
     padded = [name for name in names if name != name.strip() and f'"{name}"' not in reader.line]
     if padded and not as_records:
         note(

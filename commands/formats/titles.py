@@ -24,6 +24,18 @@ _CONSTANTS: Final = frozenset(
     {"n/a", "#n/a", "na", "nan", "null", "none", "unknown", "true", "false", "-", "?"}
 )
 """Cells that are values, although they are not quantities."""
+_KINDS: Final = {
+    "year": re.compile(r"(?:19|20)\d\d"),
+    "date": re.compile(
+        r"(?:\d{1,4}[-/.]\d\d?[-/.]\d{1,4}|\d{4}-\d\d|\d\d?[-/ ][^\W\d]{3,9}[-/ ]\d{2,4}"
+        r"|[^\W\d]{3,9} \d\d?, \d{4})(?:[T, ].*)?"
+    ),
+    "quantity": _QUANTITY,
+    "address": re.compile(r"[^\s@]++@\S++|https?://\S++"),
+    "uuid": re.compile(r"(?i)[\da-f]{8}(?:-[\da-f]{4}){3}-[\da-f]{12}"),
+    "boolean": re.compile("(?i)true|false"),
+}
+"""The forms of values, the most specific first."""
 
 
 class Title(NamedTuple):
@@ -86,6 +98,27 @@ def find_second_header(lines: Sequence[str], separator: str) -> int | None:
         return None
     labels = (cell.strip().lower() for cell in _above_quantities(rows[1], rows[2:]))
     return rows[1].start if any(each and each not in _CONSTANTS for each in labels) else None
+
+
+def lacks_header(lines: Sequence[str], separator: str) -> bool:
+    """Return whether the first row seems to be data: it has a value of the kind that is below it.
+
+    Years or dates as the names of columns have other kinds of values below them.
+    """
+    rows = [row for row in _rows(lines, separator) if row.filled]
+    if not rows or _has_quantities(rows[0], rows[1:]):
+        return False
+    first, *below = rows
+    for column, cell in enumerate(first.cells):
+        kinds = {_kind_of(other) for row in below for other in row.cells[column : column + 1]}
+        if _kind_of(cell) in kinds - {None}:
+            return True
+    return False
+
+
+def _kind_of(cell: str) -> str | None:
+    """Return the kind of value in a cell; None for text, which can be a name."""
+    return next((kind for kind, form in _KINDS.items() if form.fullmatch(cell.strip())), None)
 
 
 def _rows(lines: Sequence[str], separator: str) -> list[_Row]:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import codecs
 import re
-from contextlib import suppress
 from typing import Final
 
 from cute_logger.common.plain_text import NotPlainText, to_plain_text
@@ -21,14 +20,6 @@ from .prefixes import PrefixRemover
 from .records import RecordBuilder
 
 _CONTROL: Final = re.compile(rb"\0++|[\x01-\x06\x0e-\x19\x1c\x1d]")
-
-
-def checked_encoding(name: str) -> str:
-    """Return the name of an encoding in which a newline is one byte. Raises ValueError."""
-    with suppress(LookupError, ValueError):
-        if b"a\n".decode(name, "backslashreplace") == "a\n":
-            return name
-    raise ValueError(f"expected an encoding that extends ASCII (UTF-16 is detected), got {name!r}")
 
 
 def wide_encoding(head: bytes) -> str | None:

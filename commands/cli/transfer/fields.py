@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
+from typing import Final
 
 import click
 import msgspec
@@ -12,6 +14,8 @@ from cute_logger.common.moments import LocalTimeMode, looks_like_seconds, moment
 from cute_logger.node.json_fields import field_ms, field_text, raw_fields
 
 from ..option_types import has_zone
+
+_YEAR_FIRST: Final = re.compile(r"\s*(\d{4})([-/.])(\d\d?)\2(\d\d?)(?:[T ]+(\d\d?)(:.*))?\s*")
 
 
 class FieldExtractor:
@@ -51,7 +55,7 @@ class FieldExtractor:
     def _extract_time(self, fields: Mapping[str, msgspec.Raw]) -> int | None:
         if self._time_field is None:
             return None
-        text = field_text(fields, self._time_field)
+        text = _with_iso_date(field_text(fields, self._time_field))
         ms = field_ms(text, LocalTimeMode.ALL)
         is_number = text.strip().replace(".", "", 1).isdigit()
         if is_number and looks_like_seconds(int(float(text))):
@@ -64,3 +68,13 @@ class FieldExtractor:
         if kind not in self._noted:
             self._noted.add(kind)
             click.echo(f"cute: {text}", err=True)
+
+
+def _with_iso_date(text: str) -> str:
+    """Rewrite a time such as 2026/1/31 9:00 as ISO 8601: with the year first, it is unambiguous."""
+    is_iso = text[4:5] == text[7:8] == "-" and text[13:14] == ":"
+    if is_iso or not (found := _YEAR_FIRST.fullmatch(text)):
+        return text
+    year, _, month, day, hour, rest = found.groups()
+    date = f"{year}-{month:0>2}-{day:0>2}"
+    return f"{date} {hour:0>2}{rest}" if hour else date

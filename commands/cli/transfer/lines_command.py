@@ -35,7 +35,7 @@ from ..output import print_json, progress
 from ..read_command import FORMATS, partitions_of, print_all
 from .from_history import import_history, is_history_location
 from .importing import ImportRun, InvalidKcatMessage, InvalidRecord
-from .rows import open_rows, rows_option
+from .rows import encoding_option, open_rows, rows_option
 
 _EXPORTED_BYTES_MAX = 7 * LINE_BYTES_MAX
 """Upper bound of an exported line: JSON spells a control character in six bytes."""
@@ -104,6 +104,7 @@ def _parse_source(ctx: click.Context, param: click.Parameter, value: str) -> str
 @click.argument("stream")
 @click.argument("file", type=click.Path(readable=False), callback=_parse_source, default="-")
 @rows_option
+@encoding_option
 @click.option(
     "is_again",
     "--again",
@@ -136,6 +137,7 @@ async def import_(
     stream: str,
     file: str,
     is_rows: bool,
+    encoding: str | None,
     is_again: bool,
     start: Position | None,
     until: int | None,
@@ -162,6 +164,8 @@ async def import_(
     if offset < 0:
         raise click.UsageError(f"--from: expected a time or an offset from 0 on, got {offset}")
     times = range(-(2**63) if since is None else since, 2**63 if until is None else until)
+    if encoding is not None and not is_rows:
+        raise click.UsageError("--encoding needs --rows")
     if is_history_location(file) and is_rows:
         raise click.UsageError("--rows applies to CSV and JSON, not to history")
     if not is_history_location(file) and (
@@ -178,7 +182,7 @@ async def import_(
                 source = stack.enter_context(open_input(file))
                 if is_rows:
                     source = stack.enter_context(
-                        open_rows(source, binary=KCAT_BEGINNING, as_records=True)
+                        open_rows(source, binary=KCAT_BEGINNING, as_records=True, encoding=encoding)
                     )
             count_more = stack.enter_context(progress("imported"))
             # Recovered records that a trim has removed are in history, and would be replayed twice.

@@ -12,13 +12,15 @@ from typing import IO
 
 import click
 
-from cute_logger.common.plain_text import to_plain_text
+from cute_logger.common.plain_text import checked_encoding, to_plain_text
 
 from ...formats import CHUNK_BYTES
 from ...formats.rows import InvalidRows, columns_in, first_value, parse_rows
 from ...platforms.console import read_input
 
-__all__ = ["columns_in", "first_value", "open_rows", "rows_option"]
+__all__ = ["columns_in", "encoding_option", "first_value", "open_rows", "rows_option"]
+
+_ENCODING_ADVICE = "name another encoding with --encoding"
 
 rows_option = click.option(
     "is_rows",
@@ -26,6 +28,13 @@ rows_option = click.option(
     is_flag=True,
     help="Convert each CSV row (the header names the columns) or each JSON value (including"
     " array elements and multi-line JSON) to one line of JSON.",
+)
+encoding_option = click.option(
+    "--encoding",
+    type=checked_encoding,
+    metavar="NAME",
+    help="With --rows: the encoding of input without a byte-order mark, such as windows-1250."
+    " Default: UTF-8, or else Windows-1252.",
 )
 
 
@@ -36,6 +45,7 @@ def open_rows(
     *,
     binary: re.Pattern[bytes] | None = None,
     as_records: bool = False,
+    encoding: str | None = None,
 ) -> Iterator[int]:
     """Yield the descriptor of a file with a line of JSON for each row or value in `source`.
 
@@ -43,19 +53,25 @@ def open_rows(
     sent. `check` is called with each line and its 1-based number, for further validation.
     Input that is not UTF-8 keeps its bytes if its beginning matches `binary`.
     With `as_records`, the columns of CSV are the fields and headers of records.
+    `encoding` applies unless the input's first bytes show that it is Unicode.
 
     Raises OSError, NoPlainText, and click.ClickException.
     """
     from tempfile import TemporaryFile  # every command would pay for it
 
     with TemporaryFile() as saved, TemporaryFile() as lines:
-        encoding, errors = _copy_input(source, saved), "strict"
-        if binary is not None and binary.match(saved.read(CHUNK_BYTES)):
-            encoding, errors = "utf-8", "surrogateescape"
-        elif encoding != "utf-8":
-            click.echo("cute: the input is not UTF-8; reading it as windows-1252", err=True)
+        forms: list[str] = []
+        codec = _copy_input(source, saved, forms)
+        errors = "strict"
+        is_marked = any(form != "gzip" for form in forms)
+        if encoding is not None and not is_marked:
+            codec = encoding
+        elif binary is not None and binary.match(saved.read(CHUNK_BYTES)):
+            codec, errors = "utf-8", "surrogateescape"
+        elif codec != "utf-8":
+            _print_note(f"the input is not UTF-8; reading it as windows-1252; {_ENCODING_ADVICE}")
         saved.seek(0)
-        text = TextIOWrapper(saved, encoding, errors, newline="")
+        text = TextIOWrapper(saved, codec, errors, newline="")
         try:
             for number, parsed in enumerate(
                 parse_rows(text, _print_note, as_records=as_records), 1
@@ -67,15 +83,16 @@ def open_rows(
         except InvalidRows as error:
             raise click.ClickException(str(error)) from error
         except UnicodeError as error:
-            raise click.ClickException("the input is neither UTF-8 nor windows-1252") from error
+            reason = f"not valid {encoding}" if encoding else "neither UTF-8 nor windows-1252"
+            raise click.ClickException(f"the input is {reason}; {_ENCODING_ADVICE}") from error
         lines.seek(0)
         yield lines.fileno()
 
 
-def _copy_input(source: int, saved: IO[bytes]) -> str:
+def _copy_input(source: int, saved: IO[bytes], forms: list[str]) -> str:
     """Copy the input from the descriptor `source` to `saved`; return "utf-8" or "cp1252"."""
     encoding, decoder = "utf-8", codecs.getincrementaldecoder("utf-8")()
-    chunks = to_plain_text(iter(lambda: read_input(source, CHUNK_BYTES), b""))
+    chunks = to_plain_text(iter(lambda: read_input(source, CHUNK_BYTES), b""), forms)
     for chunk in chain(filter(None, chunks), [b""]):
         saved.write(chunk)
         if encoding == "utf-8":

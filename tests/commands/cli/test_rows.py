@@ -235,3 +235,23 @@ def test_line_of_spaces_in_a_table_is_skipped(tmp_path: Path, capsys) -> None:
 def test_doubtful_row_is_kept_with_a_note(tmp_path, capsys, saved, as_records, row, note) -> None:
     assert json.loads(rows_in(tmp_path, saved.encode(), as_records=as_records)[-1]) == row
     assert note in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("saved", "is_noted"),
+    [
+        ("2026-01-31,rent,950.00\n2026-02-01,books,23.40\n", True),
+        ("18.09.2017;rent\r\n19.09.2017;books\r\n", True),
+        ("1\tAnn\n2\tBob\n", True),
+        ("Ann,ann@example.com\nBob,bob@example.com\n", True),
+        ("country,2024,2025\nPeru,7,8.5\n", False),
+        ("item,2026-01-31\npear,7\n", False),
+        ("id,1,2\n7,3,4\n", False),
+        ("name,city\nAnn,Lima\n", False),
+    ],
+)
+def test_header_that_looks_like_data_gets_a_note(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], saved: str, is_noted: bool
+) -> None:
+    assert len(rows_in(tmp_path, saved.encode())) == 1
+    assert ("has no header" in capsys.readouterr().err) == is_noted

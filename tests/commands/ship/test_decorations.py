@@ -125,6 +125,8 @@ async def test_missed_level_gets_one_note_whose_advice_works(
     patterns = re.findall("--pattern '(.*)'", (await cute_here(*command)).stderr)
     assert len(patterns) == is_noted
     for pattern in patterns:
-        done = await cute_here(*command, "--pattern", pattern)
+        done = await cute_here(
+            *command, "--pattern", f"(?i){pattern}" if line.islower() else pattern
+        )
         assert "no level" not in done.stderr
         assert re.search(rb'"level": ?"(WARNING|ERROR|CRITICAL)"', done.stdout)
