@@ -71,7 +71,8 @@ async def wait_for_index(context: Context, index: int) -> None:
     if end < index:
         raise NotCaughtUp(
             f"the log ends at {end}: index {index} belongs to another cluster, or to a later state"
-            " of this one; start a new session",
+            " of this one; start a new session. `after` takes the index of a receipt; to read from"
+            " an offset, use offset=",
             applied_index=end,
             log_end=end,
         )

@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from cute_logger.client import AsyncClient, Record
+import cute_logger
+from cute_logger.client import AsyncClient, Record, SessionLost
 from support.command import cute_here
 
 
@@ -76,3 +77,47 @@ async def test_undated_lines_get_a_note_unless_the_user_has_chosen(
 async def test_unknown_option_gets_advice(command: str, advice: str) -> None:
     done = await cute_here(*command.split())
     assert (done.code, advice in done.stderr, "'--from'" in done.stderr) == (2, True, False)
+
+
+@pytest.mark.parametrize("command", ["produce", "import"])
+@pytest.mark.parametrize("saved_as", ["cp1250", "utf-8-sig", "utf-16"])
+async def test_encoding_applies_to_rows_without_a_mark(
+    url: str, command: str, saved_as: str
+) -> None:
+    async with AsyncClient(url) as log:
+        await log.create_stream("s")
+        words = [command, "s", "--encoding=windows-1250", "--server", url]
+        data = "key,value\n1,Łódź\n".encode(saved_as)
+        assert (await cute_here(*words, stdin=data)).code == 2
+        assert (await cute_here(*words, "--rows", stdin=data)).code == 0
+        (record,) = await log.read("s")
+        assert "Łódź" in record.value.decode()
+
+
+async def test_time_field_takes_any_date_that_begins_with_its_year(url: str) -> None:
+    data = b"at\n2026-01-31 09:00\n2026/01/31 09:00:00\n2026.1.31 9:00\n2026-01-31 9:00\n"
+    words = ["produce", "s", "--create", "--rows", "--time-field=at", "--server", url]
+    assert (await cute_here(*words, stdin=data)).code == 0
+    assert (await cute_here(*words, stdin=b"at\n01/02/2026 09:00\n")).code == 1
+    async with AsyncClient(url) as log:
+        times = [record.timestamp for record in await log.read("s")]
+    assert times == times[:1] * 4
+
+
+async def test_after_that_was_meant_as_an_offset_is_reported(
+    url: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with AsyncClient(url) as log:
+        for _ in range(8):
+            receipt = await log.produce("skipped", ["a"] * 10, create=True)
+        await log.read("skipped", after=receipt.index)
+        assert "offset=" not in caplog.text
+        for _ in range(2):
+            assert len(await log.read("skipped", after=3)) == 80
+        assert caplog.text.count("use offset=") == 1
+        with pytest.raises(SessionLost, match="use offset="):
+            await log.read("skipped", after=10**9)
+
+
+async def test_package_has_the_version_of_the_command() -> None:
+    assert (await cute_here("--version")).stdout.decode().split()[-1] == cute_logger.__version__
