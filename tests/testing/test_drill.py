@@ -205,7 +205,7 @@ async def test_manual_restart_fault_prompts_for_each_node(cluster: CuteCluster) 
 async def test_the_workload_on_the_page_survives_on_a_cluster_of_its_own(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    page = Path(__file__).parents[2] / "docs" / "failover-tests.md"
+    page = Path(__file__).parents[2] / "docs" / "drill.md"
     example = re.search(r"^```python\n# shop.py\n(.*?)^```$", page.read_text(), re.M | re.S)
     assert example is not None
     (tmp_path / "shop.py").write_text(example[1])

@@ -17,6 +17,7 @@ from support.scenarios import DOCS, blocks
 pytestmark = pytest.mark.slow
 
 PAGE = (DOCS / "failover-tests.md").read_text()
+REFERENCE = (DOCS / "reference" / "fixture.md").read_text()
 FLASK = """
 from flask import Flask, request
 from cute_logger import Client
@@ -64,10 +65,7 @@ async def show(index: int):
 APPLICATIONS = {
     "flask": (FLASK, "yield app.test_client()"),
     "django": (DJANGO, "import django.test; yield django.test.Client()"),
-    "fastapi": (
-        FASTAPI,
-        "from fastapi.testclient import TestClient\n    with TestClient(app) as web: yield web",
-    ),
+    "fastapi": (FASTAPI, None),  # its client needs the fixtures of the reference
 }
 STALE_READ = """
 def test_read_without_the_index_is_stale(cute_cluster, web):
@@ -100,8 +98,11 @@ def test_clients_from_imports_outlive_a_failover(
     (tmp_path / "conftest.py").write_text("import shop_flask" + BEFORE_AND_AFTER)
     for name, (source, fixture) in APPLICATIONS.items():
         (tmp_path / f"shop_{name}.py").write_text(source)
-        tests = example.replace("from mysite", f"from shop_{name}")
-        tests = tests.replace("yield app.test_client()", fixture)
+        if fixture is None:
+            tests = blocks(REFERENCE, "python")[0] + "\n" + example[example.index("def test_") :]
+        else:
+            tests = example.replace("yield app.test_client()", fixture)
+        tests = tests.replace("from mysite", f"from shop_{name}")
         (tmp_path / f"test_{name}.py").write_text(tests + STALE_READ)
     (tmp_path / "test_idle.py").write_text(
         "def test_idle_failover(cute_cluster): cute_cluster.kill_leader()"

@@ -24,9 +24,10 @@ def run_pytest(folder: Path) -> None:
 
 
 def test_every_example_on_the_page_passes(tmp_path: Path) -> None:
-    examples = [text for text in EXAMPLE.findall(PAGE.read_text()) if "def test_" in text]
+    pages = PAGE.read_text() + (PAGE.parent / "reference" / "fixture.md").read_text()
+    examples = [text for text in EXAMPLE.findall(pages) if "def test_" in text]
     examples = [text for text in examples if "# test_web.py" not in text]  # see test_in_process.py
-    assert len(examples) == 4
+    assert len(examples) == 5
     (tmp_path / "pytest.ini").write_text("[pytest]\ncute_strict = true\n")
     (program,) = [text for text in EXAMPLE.findall(PAGE.read_text()) if "# mailer.py" in text]
     (tmp_path / "mailer.py").write_text(program)
