@@ -14,7 +14,7 @@ BOX_EDGE: Final = "(?:╭|┌|│|╰|└)"
 
 _COLOR: Final = re.compile(COLOR.pattern.encode())
 _BOX_HEADING: Final = re.compile(BOX_HEADING.encode())
-_BOX: Final = re.compile(f"(?>{COLOR.pattern})*+{BOX_EDGE}".encode())
+_BOX: Final = re.compile(f"(?:{COLOR.pattern})*{BOX_EDGE}".encode())
 _FIRST_BYTES: Final = b"\x1b>\xe2"
 """The first bytes of a color, of loguru's marker, and of a box."""
 _CURRENT_LINE: Final = "│ ❱".encode()

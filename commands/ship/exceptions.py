@@ -22,7 +22,7 @@ _AFTER_GROUP_FRAMES: Final = re.compile(
     rf"(?>  \|(?: [ >].*+)?\n)*+  \| ({_NAME})(?::|$)", re.MULTILINE
 )
 _BOXES: Final = re.compile(
-    rf"^ *+{BOX_HEADING}.*+\n(?> *+{BOX_EDGE}.*+\n)*+(?: *+({_NAME})(?::|$))?", re.MULTILINE
+    rf"^ *+{BOX_HEADING}.*+\n(?> *+{BOX_EDGE}.*+\n)*(?: *+({_NAME})(?::|$))?", re.MULTILINE
 )
 """A traceback of rich, and the exception below it."""
 _MONOLOG: Final = re.compile(r'"exception":"\[object\] \(([\w\\]{1,250}+)\(code: ')
