@@ -1,11 +1,11 @@
-"""Kafka's consumer group protocol: two members that follow all topics for a cluster's lifetime."""
+"""Kafka's consumers: two members that follow all topics, and pipelined commits."""
 
 from __future__ import annotations
 
 from typing import Any
 
 from support.consumer_protocol import Member
-from support.kafka import kafka
+from support.kafka import kafka, of, one
 
 from ..model import expect, require
 from ..run import Run, eventually, operation
@@ -72,3 +72,35 @@ async def kafka_consumer_protocol(run: Run) -> None:
 
     await eventually(commit)
     partition.offsets[GROUP] = offset
+
+
+@operation()
+async def kafka_pipelined_commits(run: Run) -> None:
+    """Send commits of several topics and an OffsetFetch at once; the last commit must count."""
+    group = "pipeliners"
+    chosen = [await run.partition() for _ in range(3)]
+    partitions = list({partition.topic: partition for partition in chosen}.values())
+    commits = [[run.random.randint(0, partition.end) for partition in partitions] for _ in range(8)]
+    outsider = {"group": group, "generation": -1, "member": "", "instance": None}
+    wanted = [
+        {"name": partition.topic, "partitions": [partition.number]} for partition in partitions
+    ]
+
+    def topics_at(offsets: list[int]) -> list[dict[str, Any]]:
+        topics = []
+        for partition, offset in zip(partitions, offsets, strict=True):
+            topics += of(partition.topic, index=partition.number, offset=offset, leader_epoch=-1)
+        return topics
+
+    async def commit() -> None:
+        async with kafka(("127.0.0.1", run.cluster.http[await run.leader()])) as end:
+            sent = [end.send("OffsetCommit", **outsider, topics=topics_at(row)) for row in commits]
+            sent.append(end.send("OffsetFetch", 5, group=group, topics=wanted))
+            responses = [(await end.answer(request))["topics"] for request in sent]
+        expect("errors", {one([topic])["error"] for topics in responses for topic in topics}, {0})
+        # Not `expect`: a repetition would hide an OffsetFetch that overtakes the commits.
+        assert [one([topic])["offset"] for topic in responses[-1]] == commits[-1]
+
+    await eventually(commit)
+    for partition, offset in zip(partitions, commits[-1], strict=True):
+        partition.offsets[group] = offset
