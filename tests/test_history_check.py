@@ -9,6 +9,8 @@ import pytest
 from cute_logger.client import OutcomeUnknown, Refused
 from support.history import History
 
+pytestmark = pytest.mark.slow
+
 REFUSED, UNKNOWN = Refused("refused"), OutcomeUnknown("unknown")
 
 

@@ -7,7 +7,11 @@ Before 3.11.5, and so on Debian 12, `(?:ab?c)*+` keeps what a failed repetition 
 import ast
 import re
 
+import pytest
+
 from support.machines import PACKAGES, ROOT
+
+pytestmark = pytest.mark.slow
 
 TOKEN = re.compile(r"\\.|(?P<start>\((?:\?>)?)|\)(?P<possessive>(?:[*+?]|\{[^}]*\})\+)?")
 

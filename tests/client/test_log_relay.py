@@ -19,7 +19,7 @@ from cute_logger.client.blocking.loop_thread import LoopThread
 from cute_logger.client.loggers import get_logger
 from support.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.interpreter
+pytestmark = [pytest.mark.slow, pytest.mark.interpreter]
 
 LOG = get_logger("cute_logger.client.test")
 

@@ -17,6 +17,8 @@ from cute_logger.client.protocol.wire import MalformedResponse
 from cute_logger.node.http.bodies import BodyTypes
 from cute_logger.node.http.routes import ROUTES
 
+pytestmark = pytest.mark.slow
+
 _STREAM = "/v1/streams/{stream}"
 _POSITION = "/v1/groups/{group}/streams/{stream}"
 RENAMED = {"id": "stream_id", "lease": "number"}

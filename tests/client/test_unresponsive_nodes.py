@@ -21,6 +21,8 @@ from cute_logger.client.transport.leader_watch import (
 )
 from support.scripted_node import Plays, ScriptedNode
 
+pytestmark = pytest.mark.slow
+
 A, B = "http://a:1", "http://b:1"
 
 

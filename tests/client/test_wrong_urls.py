@@ -13,6 +13,8 @@ from cute_logger.client import AsyncClient, ClusterUnreachable, OutcomeUnknown
 from cute_logger.client.transport.lifetime import Lifetime
 from support.scripted_node import ScriptedNode
 
+pytestmark = pytest.mark.slow
+
 
 @asynccontextmanager
 async def something_else(status: int) -> AsyncIterator[str]:

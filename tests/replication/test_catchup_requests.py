@@ -28,6 +28,8 @@ from cute_logger.storage.filesystem import OS_FILES
 from cute_logger.storage.folder.data_folder import DataFolder
 from support.in_turn import Ringing
 
+pytestmark = pytest.mark.slow
+
 SIZE = 20 * PIECE_BYTES + 5
 OFFER = SnapshotOffer(1, 1, 100, 1, SIZE)
 

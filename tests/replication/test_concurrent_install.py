@@ -33,6 +33,8 @@ from support.in_turn import InTurn
 from support.installs import CONFIG, catchup_of, read_all
 from support.waiting import DEADLINE_S
 
+pytestmark = pytest.mark.slow
+
 STREAMS = extent(6, 2 * SYNC_THREADS)
 OLD, NEW = 2, 6
 """The follower's applied index, and the snapshot's index."""

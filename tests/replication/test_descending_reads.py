@@ -5,11 +5,14 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Sequence
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from cute_logger.replication.streams.search.reverse_reader import ReverseReader
 from cute_logger.storage import Batch, Record, build_batch, encode_records
+
+pytestmark = pytest.mark.slow
 
 
 class Log:

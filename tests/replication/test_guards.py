@@ -34,6 +34,8 @@ from cute_logger.storage.indexes.values import Source, parse_source, text_value
 from support.applied import Applied
 from support.guards import KEYS, ManualJobs, watch_of
 
+pytestmark = pytest.mark.slow
+
 
 def append(
     key: bytes, *, stream: str = "s", codec: int = 0, once: str | None = None

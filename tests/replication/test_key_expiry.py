@@ -15,6 +15,8 @@ from support.group_feed import GroupFeed
 from support.replicas import DEADLINE_S, MakeCluster, append_of
 from support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 class Swept(GroupFeed):
     def __init__(self, level: int = levels.KEY_EXPIRY) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from itertools import count
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import asdict
@@ -19,6 +20,8 @@ from cute_logger.replication.state.commands import (
 )
 from cute_logger.replication.state.jobs.letter_marks import LetterMarks
 from support.applied import Applied
+
+pytestmark = pytest.mark.slow
 
 NEAR_EDGES = [block * BLOCK_OFFSETS + step for block in (1, 2, 1 << 40) for step in range(-2, 3)]
 OFFSETS = st.sampled_from(NEAR_EDGES)

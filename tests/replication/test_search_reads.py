@@ -17,6 +17,8 @@ from cute_logger.storage.batches.record import Record, StoredRecord, encode_reco
 from cute_logger.storage.indexes.values import parse_source, text_value
 from support.indexed import Indexed, drive
 
+pytestmark = pytest.mark.slow
+
 
 class Counting(Indexed):
     """Counts the batches that are read."""

@@ -10,6 +10,8 @@ from cute_logger.replication.errors import MembershipConflict, OutcomeUnknown
 from cute_logger.replication.raft.members import Config, Member, with_address_vacated
 from support.replicas import MakeCluster
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(
     ("announced", "expected"),

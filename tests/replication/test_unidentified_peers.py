@@ -22,6 +22,8 @@ from support.received import receive
 from support.replicas import free_ports
 from support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 class Inbox:
     def __init__(self) -> None:

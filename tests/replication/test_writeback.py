@@ -33,6 +33,8 @@ from support.applied import Applied
 from support.replicas import MakeCluster
 from support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 BULK = bytes(WRITEBACK_BYTES_MAX + 100)
 OpenStores = Callable[[int, int], tuple[StorePool, list[File]]]
 

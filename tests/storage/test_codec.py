@@ -29,6 +29,8 @@ from cute_logger.storage.batches.codec import (
 )
 from cute_logger.storage.errors import UnpacksTooLarge
 
+pytestmark = pytest.mark.slow
+
 if sys.version_info >= (3, 14):
     from compression import zstd
 else:
@@ -95,11 +97,13 @@ def test_anything_but_one_whole_frame_is_corrupt(
         decompress(codec, damage(bytes(packed)), MIB)
 
 
+@pytest.mark.quick
 def test_an_unknown_codec_is_corrupt() -> None:
     with pytest.raises(CorruptBatch, match="unknown codec 3"):
         decompress(3, PLAIN, MIB)
 
 
+@pytest.mark.quick
 def test_a_zstd_window_of_more_than_8_mib_is_corrupt() -> None:
     options = {zstd.CompressionParameter.window_log: 24}
     stream = zstd.ZstdCompressor(options=options)
@@ -108,6 +112,7 @@ def test_a_zstd_window_of_more_than_8_mib_is_corrupt() -> None:
         decompress(CODEC_ZSTD, packed, MIB)
 
 
+@pytest.mark.quick
 def test_a_zstd_frame_that_needs_a_dictionary_is_corrupt() -> None:
     dictionary = zstd.train_dict([b"apples %d pears %d" % (i, i * 7) for i in range(2000)], 1000)
     with pytest.raises(CorruptBatch, match="zstd"):

@@ -43,6 +43,8 @@ from cute_logger.storage.errors import OffsetOutOfRange
 from cute_logger.storage.filesystem import Buffer, OsFileSystem
 from cute_logger.storage.log.verify import VerifyCursor, verify
 
+pytestmark = pytest.mark.slow
+
 CONFIG = LogConfig(segment_bytes_max=2000, index_interval_bytes=200)
 
 
@@ -76,6 +78,7 @@ def verify_all(log: Log) -> None:
         at, _ = verify(log, at, 300)
 
 
+@pytest.mark.quick
 def test_the_newest_record_of_each_key_stays_where_it_was(tmp_path: Path) -> None:
     with Log.open(str(tmp_path / "log"), CONFIG) as log:
         fill(log, [n % 7 for n in range(100)])
@@ -87,6 +90,7 @@ def test_the_newest_record_of_each_key_stays_where_it_was(tmp_path: Path) -> Non
         verify_all(log)
 
 
+@pytest.mark.quick
 def test_records_without_a_key_stay_for_ever(tmp_path: Path) -> None:
     with Log.open(str(tmp_path / "log"), CONFIG) as log:
         fill(log, [None if n % 3 else 1 for n in range(60)])
@@ -95,6 +99,7 @@ def test_records_without_a_key_stay_for_ever(tmp_path: Path) -> None:
         assert [each.offset for each in log.records() if each.key is None] == kept
 
 
+@pytest.mark.quick
 def test_tombstone_is_removed_only_below_the_given_offset(tmp_path: Path) -> None:
     with Log.open(str(tmp_path / "log"), CONFIG) as log:
         log.append_records([record(1), record(2)], timestamp=1)

@@ -17,6 +17,8 @@ from cute_logger.storage.compaction.batch_rewriter import BatchRewriter
 from cute_logger.storage.compaction.bitmap import WrongBitmap
 from support.kafka_batches import PACKED, SOME, forged, kafka_batch
 
+pytestmark = pytest.mark.slow
+
 Seen = tuple[int, int, bytes | None, bytes | None, list[tuple[str, bytes | None]]]
 
 

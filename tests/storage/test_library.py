@@ -33,6 +33,8 @@ from cute_logger.storage.filesystem import FileSystemWrapper
 from cute_logger.storage.library import locks, view
 from cute_logger.storage.log.log import Log as NodeLog
 
+pytestmark = pytest.mark.slow
+
 SMALL = LogConfig(segment_bytes_max=500, index_interval_bytes=100)
 FIRST = f"{0:020d}.log"
 CHANGES = {
@@ -85,6 +87,7 @@ def unchecked_batch(log: Log, records: list[Record]):
     )
 
 
+@pytest.mark.quick
 def test_text_is_stored_as_bytes_and_dated_now(tmp_path: Path) -> None:
     headers = MappingProxyType({"id": uuid.UUID(int=1)})
     before = time.time_ns() // 10**6
@@ -127,6 +130,7 @@ def test_misuse_changes_nothing(tmp_path: Path, call, message: str) -> None:
         assert log.append_records([b"more"]).base_offset == 10
 
 
+@pytest.mark.quick
 def test_closed_and_read_only_logs_refuse_writes(tmp_path: Path) -> None:
     closed = filled(tmp_path)
     closed.close()
@@ -140,6 +144,7 @@ def test_closed_and_read_only_logs_refuse_writes(tmp_path: Path) -> None:
         Log.open(tmp_path / "missing", read_only=True)
 
 
+@pytest.mark.quick
 def test_open_removes_only_its_own_unfinished_files(tmp_path: Path) -> None:
     others = {"settings.new", f"{0:020d}.json.new", f"{FIRST}.bak.new"}
     for name in [*others, f"{0:020d}-1.log.new", f"{0:020d}-1.times.new"]:

@@ -19,6 +19,8 @@ from support.extent import extent
 
 from .memory_files import MemoryFiles, keep_nothing
 
+pytestmark = pytest.mark.slow
+
 CONFIG = LogConfig(segment_bytes_max=500)
 VALUES = [300 * b"a", 300 * b"b"]
 
@@ -84,7 +86,6 @@ def interrupt(action: Callable[[], object], step: int, error: BaseException) -> 
     return False
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_vouched", [False, True])
 def test_log_stays_usable_wherever_a_call_is_interrupted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_vouched: bool

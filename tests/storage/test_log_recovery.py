@@ -20,6 +20,8 @@ from cute_logger.storage import (
 )
 from support.extent import extent
 
+pytestmark = pytest.mark.slow
+
 SMALL = LogConfig(segment_bytes_max=1000, index_interval_bytes=200)
 ALL = 10**9
 SIZE = 200

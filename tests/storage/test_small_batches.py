@@ -25,6 +25,8 @@ from cute_logger.storage.segments.store import parse_all
 from support.kafka_batches import kafka_batch
 from support.seeds import seeds
 
+pytestmark = pytest.mark.slow
+
 ALL = 1 << 30
 ROW = (None, b"value", None, None)
 

@@ -15,6 +15,8 @@ from cute_logger.storage.segments.store_pool import StorePool
 from cute_logger.testing.sim.engine.world.disk import SimDisk
 from support.seeds import seeds
 
+pytestmark = pytest.mark.slow
+
 
 class Watched(FileSystemWrapper):
     """A simulated disk that counts descriptors and fsyncs."""

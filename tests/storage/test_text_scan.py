@@ -17,6 +17,8 @@ from cute_logger.storage.batches.text_finder import TextFinder, _compile
 from support.kafka_batches import forged, kafka_batch
 from support.text_search import contains
 
+pytestmark = pytest.mark.slow
+
 
 def batch_of(values: list[bytes | None], form: str = "plain", key: bytes | None = None) -> Batch:
     rows, count = [(key, value, None, 1) for value in values], len(values)

@@ -31,6 +31,8 @@ from . import wals
 from .memory_files import Choose, MemoryFiles, PowerLost, keep_all, keep_nothing
 from .wals import flush
 
+pytestmark = pytest.mark.slow
+
 append = partial(wals.append, size=13)
 """Appends entries that are each followed by three bytes of padding."""
 

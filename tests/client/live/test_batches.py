@@ -11,6 +11,8 @@ import pytest
 from cute_logger.client import AsyncClient, ConditionFailed, OffsetTrimmed, Record
 from cute_logger.storage.batches.codec import CODECS
 
+pytestmark = pytest.mark.slow
+
 TEXT = b"two apples and a pear, " * 10
 
 
@@ -45,6 +47,7 @@ async def test_produced_batches_are_read_back(node, log, compression: str | None
         assert [r.offset for r in records] == [*range(min(23, limit))]
 
 
+@pytest.mark.quick
 async def test_conditions_and_keys_work_with_batches(node, log) -> None:
     first = await log.produce("orders", TEXT, idempotency_key="k", compression="zstd")
     again = await log.produce("orders", TEXT, idempotency_key="k", compression="lz4")
@@ -54,6 +57,7 @@ async def test_conditions_and_keys_work_with_batches(node, log) -> None:
     assert failed.value.facts["actual"] == 1
 
 
+@pytest.mark.quick
 async def test_pages_are_whole_batches_and_a_read_is_exact(node, log) -> None:
     for _ in range(3):
         await log.produce("orders", [b"%d" % n for n in range(700)])
@@ -72,6 +76,7 @@ async def test_pages_are_whole_batches_and_a_read_is_exact(node, log) -> None:
     assert await log.read("orders", 2100, limit=10_000) == []
 
 
+@pytest.mark.quick
 async def test_a_tail_yields_batches_as_they_come(node, log) -> None:
     await log.produce("orders", [b"a", b"b", b"c"])
     async with aclosing(log.tail("orders", 1)) as tail:

@@ -22,6 +22,8 @@ from cute_logger.client import (
 )
 from support.lossy_proxy import LossyProxy
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 async def log(node) -> AsyncIterator[AsyncClient]:
@@ -33,6 +35,7 @@ async def log(node) -> AsyncIterator[AsyncClient]:
         yield log
 
 
+@pytest.mark.quick
 async def test_consumer_resumes_from_the_last_commit(log: AsyncClient) -> None:
     assert await log.committed_offset("billing", "orders") is None
     with pytest.raises(UnknownGroup):
@@ -51,6 +54,7 @@ async def test_consumer_resumes_from_the_last_commit(log: AsyncClient) -> None:
     assert await log.groups() == []
 
 
+@pytest.mark.quick
 async def test_a_lease_belongs_to_one_client(node, log: AsyncClient) -> None:
     lease = await log.lease("billing", "orders")
     assert (lease.offset, lease.expires_in_ms) == (None, 30_000)
@@ -72,6 +76,7 @@ async def test_a_lease_belongs_to_one_client(node, log: AsyncClient) -> None:
         await log.release_lease(lease)
 
 
+@pytest.mark.quick
 async def test_read_write_and_commit_happen_together(log: AsyncClient) -> None:
     lease = await log.lease("billing", "orders")
     done = await log.transact(

@@ -22,6 +22,8 @@ from cute_logger.client.global_order import calls
 from cute_logger.client.tail import tail
 from cute_logger.client.transport import framed
 
+pytestmark = pytest.mark.slow
+
 VALUES = [b"%d" % number for number in range(6)]
 FINITE: dict[str, Callable[[Any], Any]] = {
     "read_iter": lambda log: log.read_iter("s", page_records=2),
@@ -66,6 +68,7 @@ def fail_requests(log: AsyncClient) -> None:
     log._caller.call = failing
 
 
+@pytest.mark.quick
 async def test_async_iterators_resume_after_errors_and_cancellation(log: AsyncClient) -> None:
     expected = {name: values_of([each async for each in it(log)]) for name, it in FINITE.items()}
     assert [len(each) for each in expected.values()] == [6, 6, 6, 6, 6, 6, 5]
@@ -82,6 +85,7 @@ async def test_async_iterators_resume_after_errors_and_cancellation(log: AsyncCl
         assert values_of(found) == expected[name], name
 
 
+@pytest.mark.quick
 async def test_sync_iterators_resume_after_errors_and_interrupts(node, log: AsyncClient) -> None:
     def read() -> None:
         with Client(node.config.http_url) as client:
@@ -108,6 +112,7 @@ async def test_sync_iterators_resume_after_errors_and_interrupts(node, log: Asyn
     await asyncio.to_thread(read)
 
 
+@pytest.mark.quick
 async def test_tails_resume_after_a_timeout(log: AsyncClient) -> None:
     tails = [follow(log) for follow in ENDLESS.values()]
     for records in tails:

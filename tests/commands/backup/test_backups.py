@@ -42,6 +42,8 @@ from support.waiting import until
 
 from ...node.conftest import Node, leading, node_config
 
+pytestmark = pytest.mark.slow
+
 CLUSTER = {"n1": ("127.0.0.1", 1), "n2": ("127.0.0.1", 2)}
 DAY_MS = 86_400_000
 
@@ -56,7 +58,6 @@ def test_backup_folder_is_shown_as_an_absolute_path(tmp_path, url) -> None:
     assert parse_location(url.format(tmp_path)).url == str(tmp_path)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("url", "wanted"),
     [
@@ -114,6 +115,7 @@ def harmed(path: Path, harm: str) -> None:
         path.unlink()
 
 
+@pytest.mark.quick
 async def test_incremental_backup_sends_only_new_data(
     node: Node, calls: BackupCalls, place: Folder
 ) -> None:
@@ -431,6 +433,7 @@ async def values(node: Node, stream: str) -> list[str]:
     return [record["value"] for record in (await node.read(stream))["records"]]
 
 
+@pytest.mark.quick
 async def test_restore_to_a_time_between_two_backups(
     node: Node, calls: BackupCalls, place: Folder, tmp_path: Path
 ) -> None:

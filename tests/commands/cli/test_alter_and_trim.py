@@ -4,7 +4,11 @@ from __future__ import annotations
 
 import json
 
+import pytest
+
 from support.command import cute_here
+
+pytestmark = pytest.mark.slow
 
 
 async def test_a_stream_is_altered_and_trimmed(url: str) -> None:

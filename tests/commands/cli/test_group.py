@@ -5,13 +5,18 @@ from __future__ import annotations
 import json
 import resource
 
+import pytest
+
 from cute_logger.client import AsyncClient, GroupInfo, Record, partitions
 from cute_logger.client.api.groups import GroupCalls
 from cute_logger.common.health.resources import FILES_MIN
 from support.command import cute_here
 from support.dead_letters import fail_jobs
 
+pytestmark = pytest.mark.slow
 
+
+@pytest.mark.quick
 async def test_offsets_are_set_shown_and_removed(url: str) -> None:
     server = ("--server", url)
     await cute_here("stream", "create", "s", *server)
@@ -36,6 +41,7 @@ async def test_offsets_are_set_shown_and_removed(url: str) -> None:
     assert (await cute_here("group", "info", "g", *server)).code == 1
 
 
+@pytest.mark.quick
 async def test_unused_groups_are_removed_together(url: str) -> None:
     async with AsyncClient([url]) as log:
         server = ("--server", url)
@@ -55,6 +61,7 @@ async def test_unused_groups_are_removed_together(url: str) -> None:
         assert (await cute_here("group", "rm", "g", "--idle", "soon", *server)).code == 2
 
 
+@pytest.mark.quick
 async def test_concurrently_removed_groups_are_not_an_error(url: str, monkeypatch) -> None:
     listed = GroupCalls.groups
 

@@ -4,7 +4,11 @@ from __future__ import annotations
 
 import json
 
+import pytest
+
 from support.command import cute_here
+
+pytestmark = pytest.mark.slow
 
 
 async def test_records_are_found_by_value_and_key(url: str) -> None:

@@ -27,11 +27,12 @@ from support.door import (
     frame,
 )
 
-pytestmark = pytest.mark.interpreter
+pytestmark = [pytest.mark.slow, pytest.mark.interpreter]
 
 KIB, MIB = 1024, 1024 * 1024
 
 
+@pytest.mark.quick
 async def test_a_node_greets_and_answers_an_append_with_its_receipt(node) -> None:
     await node.create("orders")
     async with door(node.config.http) as end:
@@ -68,6 +69,7 @@ async def test_a_node_greets_and_answers_an_append_with_its_receipt(node) -> Non
     assert [record["value"] for record in page["records"]] == ["a", "b"]
 
 
+@pytest.mark.quick
 async def test_literal_bytes_are_an_append(node) -> None:
     await node.create("orders")
     head = b"\x82\xa6stream\xa6orders\xaatimeout_ms\xcd\x13\x88"
@@ -97,6 +99,7 @@ async def test_frames_may_come_in_pieces(node, piece) -> None:
     assert (await node.read("orders"))["next_offset"] == 3
 
 
+@pytest.mark.quick
 async def test_many_appends_at_once_keep_their_order(node) -> None:
     await node.create("orders")
     async with door(node.config.http) as end:
@@ -341,7 +344,6 @@ async def _flood(end: DoorEnd, request_bytes: int) -> None:
         await end.writer.drain()
 
 
-@pytest.mark.slow
 async def test_client_that_reads_no_responses_is_paused_and_disconnected(node, monkeypatch) -> None:
     monkeypatch.setattr(binary_connection, "WATCH_S", 0.5)
     async with door(node.config.http) as end:

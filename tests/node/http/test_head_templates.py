@@ -9,6 +9,8 @@ import pytest
 from cute_logger.client import AsyncClient
 from cute_logger.node.http import responses
 
+pytestmark = pytest.mark.slow
+
 
 async def head_of(node: Any, path: str, headers: dict[str, str]) -> dict[str, str]:
     async with node.http.get(node.url(f"/v1/streams/s{path}"), headers=headers) as response:

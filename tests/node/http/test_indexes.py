@@ -13,6 +13,8 @@ import pytest
 from cute_logger.replication.levels import INDEX_REPLACEMENT
 from cute_logger.replication.streams.search import parts, scan
 
+pytestmark = pytest.mark.slow
+
 INDEXES = "/v1/streams/orders/indexes"
 SEARCH = "/v1/streams/orders/search"
 KEYS = "/v1/streams/orders/keys"
@@ -64,6 +66,7 @@ def price(number: int) -> int:
     return json.loads(ORDERS[number]["value"])["price"]
 
 
+@pytest.mark.quick
 async def test_index_is_created_altered_listed_and_dropped(node) -> None:
     await node.create("orders")
     made = await put(node, "by-key", "key")
@@ -88,6 +91,7 @@ async def test_index_is_created_altered_listed_and_dropped(node) -> None:
     await node.refused("GET", f"{SEARCH}?index=by-key&eq=a", "unknown_index")
 
 
+@pytest.mark.quick
 async def test_invalid_index_requests_are_refused(node) -> None:
     await node.create("orders")
     await put(node, "a", "value:/price")
@@ -160,6 +164,7 @@ async def test_a_search_finds_what_a_scan_finds(node, when: str) -> None:
         ]
 
 
+@pytest.mark.quick
 async def test_a_cursor_belongs_to_its_search_and_definition(node) -> None:
     await node.create("orders")
     await append(node, ORDERS)

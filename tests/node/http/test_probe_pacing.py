@@ -12,6 +12,8 @@ from cute_logger.client.transport.leader_watch import POLL_CHECK_S, WAITED_S
 from cute_logger.node.http import probe_pacing
 from cute_logger.node.http.probe_pacing import PROBING_MAX, REPEAT_S, ROUTINE_MAX, ProbePacing
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def status():

@@ -6,6 +6,8 @@ import base64
 import msgspec
 import pytest
 
+pytestmark = pytest.mark.slow
+
 RECORDS = "/v1/streams/orders/records"
 
 
@@ -15,6 +17,7 @@ async def orders(node):
     return node
 
 
+@pytest.mark.quick
 async def test_receipt_has_the_batch_offsets(orders) -> None:
     receipt = await orders.append("orders", "a", "b")
 
@@ -33,6 +36,7 @@ async def test_receipt_has_the_batch_offsets(orders) -> None:
     assert receipt["timestamp"] > 1_600_000_000_000
 
 
+@pytest.mark.quick
 async def test_appended_records_are_read_back(orders) -> None:
     record = {"key": "c7", "value": "grün", "headers": {"trace": "1"}, "timestamp": 5}
     await orders.call("POST", RECORDS, status=200, json={"records": [record]})
@@ -42,6 +46,7 @@ async def test_appended_records_are_read_back(orders) -> None:
     assert page["records"] == [record | {"offset": 0}]
 
 
+@pytest.mark.quick
 async def test_a_record_needs_no_key_no_headers_no_timestamp(orders) -> None:
     receipt = await orders.append("orders", "a")
     page = await orders.read("orders")
@@ -96,7 +101,6 @@ async def test_msgpack_carries_raw_bytes_both_ways(orders) -> None:
     assert [r["value"] for r in page["records"]] == [b"\x00\x01", None]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("body", "field"),
     [

@@ -9,6 +9,8 @@ from cute_logger.replication.engine.engine import Engine
 
 from ..conftest import node_config, serving
 
+pytestmark = pytest.mark.slow
+
 NAMES_REFUSED = [
     "a%20b",
     "a%2Fb",
@@ -24,6 +26,7 @@ NAMES_REFUSED = [
 ]
 
 
+@pytest.mark.quick
 async def test_create_returns_201_and_the_full_config(node) -> None:
     made = await node.call(
         "PUT", "/v1/streams/orders", status=201, json={"config": {"segment.bytes": "1MiB"}}
@@ -35,11 +38,13 @@ async def test_create_returns_201_and_the_full_config(node) -> None:
     assert made["high_watermark"] == made["log_start_offset"] == 0
 
 
+@pytest.mark.quick
 async def test_empty_body_means_all_defaults(node) -> None:
     made = await node.call("PUT", "/v1/streams/orders", status=201)
     assert made["config"]["max.message.bytes"] == 1 << 20
 
 
+@pytest.mark.quick
 async def test_system_streams_report_their_full_config(node) -> None:
     backup = {"name": "a", "url": "/backups", "index": 1, "bytes": 1}
     await node.call("POST", "/v1/backup", status=200, json=backup)
@@ -112,7 +117,6 @@ async def test_create_with_a_different_config_returns_stream_exists(node) -> Non
     )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", NAMES_REFUSED)
 @pytest.mark.parametrize(
     ("method", "tail"), [("PUT", ""), ("GET", ""), ("DELETE", ""), ("GET", "/records")]

@@ -10,6 +10,8 @@ import pytest
 from cute_logger.node.http.handlers.records import RECORDS_MAX
 from cute_logger.node.http.handlers.tx import PARTS_MAX
 
+pytestmark = pytest.mark.slow
+
 TX = "/v1/tx"
 KEY = {"Idempotency-Key": "invoice-7"}
 
@@ -31,6 +33,7 @@ def commit(offset: int, **fields: Any) -> dict[str, Any]:
     return {"group": "billing", "stream": "orders", "offset": offset, **fields}
 
 
+@pytest.mark.quick
 async def test_read_write_and_commit_are_one_entry(shop) -> None:
     path = "/v1/groups/billing/streams/orders"
     lease = await shop.call("POST", f"{path}/lease", status=200, json={"member": "m1"})
@@ -84,6 +87,7 @@ async def test_one_part_that_is_refused_refuses_all(shop, appends, commits, code
     await shop.refused("GET", "/v1/groups/billing", "unknown_group")
 
 
+@pytest.mark.quick
 async def test_duplicate_returns_the_original_receipts(shop) -> None:
     body = {"appends": [invoice("x", **{"if": {"offset": 0}})], "commits": [commit(3)]}
     first = await shop.call("POST", TX, status=200, json=body, headers=KEY)
@@ -100,6 +104,7 @@ async def test_duplicate_returns_the_original_receipts(shop) -> None:
     await shop.refused("POST", TX, "idempotency_conflict", json=other, headers=KEY)
 
 
+@pytest.mark.quick
 async def test_records_are_taken_as_msgpack(shop) -> None:
     headers = {"Content-Type": "application/msgpack", "Accept": "application/msgpack"}
     body = msgspec.msgpack.encode(

@@ -25,6 +25,8 @@ from cute_logger.replication.state.commands import (
 from support.group_feed import GroupFeed
 from support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 AGAIN, OUT_OF_ORDER = 7, 45
 TIMEOUT_MS = 5000
 UNLOGGED = pytest.mark.parametrize("throttled", [(HoldBatch,), (HoldBatch, RefuseParts)])

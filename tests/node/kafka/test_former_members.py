@@ -16,6 +16,8 @@ from support.kafka import DEADLINE_S, kafka, one
 from .test_replaced_topics import while_away
 from .test_transactions import OUTSIDER, PLACE, UNKNOWN_MEMBER
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(autouse=True)
 def for_the_whole_test(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -10,6 +10,8 @@ from kafka.record import MemoryRecords
 from cute_logger.replication.model import epochs
 from support.kafka import kafka, of, one
 
+pytestmark = pytest.mark.slow
+
 LATEST, EARLIEST, MAX_TIMESTAMP = -1, -2, -3
 
 

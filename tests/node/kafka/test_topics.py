@@ -17,15 +17,19 @@ from cute_logger.replication.errors import NoLeader
 from cute_logger.replication.runtime.steps import next_step
 from support.kafka import KafkaEnd, kafka, one
 
+pytestmark = pytest.mark.slow
+
 INVALID_CONFIG, NOT_CONTROLLER, UNKNOWN_TOPIC_ID = 40, 41, 100
 LONG, LIST = 5, 7
 
 
+@pytest.mark.quick
 def test_topic_request_without_a_leader_gets_a_retriable_error() -> None:
     """Many clients treat an error about a partition's leader as a refusal of the topic."""
     assert controller_refusal_of(NoLeader("nobody leads")).number == NOT_CONTROLLER
 
 
+@pytest.mark.quick
 async def test_broker_storage_settings_are_accepted_and_ignored(node: Any) -> None:
     """Tools that copy topics send all settings that they find."""
     errors = []
@@ -49,6 +53,7 @@ async def test_broker_storage_settings_are_accepted_and_ignored(node: Any) -> No
     assert errors == [0, 0, 0, INVALID_CONFIG, INVALID_CONFIG]
 
 
+@pytest.mark.quick
 async def test_settings_are_described_as_requested(node: Any) -> None:
     await node.create("orders")
     wanted = ["retention.ms", "no.such.thing", "cleanup.policy", "retention.ms"]

@@ -9,6 +9,8 @@ import pytest
 
 from support.kafka import KafkaEnd, batch, kafka, of, one, raise_level
 
+pytestmark = pytest.mark.slow
+
 TILL = {"transactional_id": "till"}
 PLACES = [{"name": "orders", "partitions": [0]}]
 ABORTABLE, INVALID_MAPPING, UNKNOWN_PRODUCER, UNKNOWN_MEMBER = 120, 49, 59, 25
@@ -18,6 +20,7 @@ OUTSIDER = {"group": "billing", "generation": -1, "member": "", "instance": None
 PLACE = of("orders", offset=1, leader_epoch=-1, metadata="")
 
 
+@pytest.mark.quick
 async def test_lost_transaction_is_aborted(old_node: Any) -> None:
     node = old_node
     await node.create("orders")
@@ -35,6 +38,7 @@ async def test_lost_transaction_is_aborted(old_node: Any) -> None:
     assert [record["value"] for record in (await node.read("orders"))["records"]] == ["a"]
 
 
+@pytest.mark.quick
 async def test_connection_notified_of_a_lost_transaction_may_begin_the_next(old_node: Any) -> None:
     """Only a connection that got the error may; an error sent on another may never have arrived."""
     node = old_node
@@ -47,6 +51,7 @@ async def test_connection_notified_of_a_lost_transaction_may_begin_the_next(old_
             assert error_of(await each.ask("AddPartitionsToTxn", **who, topics=PLACES)) == wanted
 
 
+@pytest.mark.quick
 async def test_new_partition_owner_waits_for_pending_transactional_offsets(
     any_node: Any,
 ) -> None:

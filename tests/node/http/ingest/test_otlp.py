@@ -25,6 +25,8 @@ from cute_logger.node.http.ingest.otlp_messages import protobuf_field
 from cute_logger.replication.errors import DiskFull
 from support.otlp import JSON, PROTOBUF, any_value, export, line, pairs
 
+pytestmark = pytest.mark.slow
+
 MIB = 1 << 20
 NANOS = 1_769_860_800_123_456_789
 ID = "5b8efff798038103d269b633813fc60c"
@@ -50,6 +52,7 @@ async def stored(node: Any, stream: str = "logs") -> list[Record]:
         return [each async for each in log.read_iter(stream)]
 
 
+@pytest.mark.quick
 async def test_the_python_sdk_delivers_with_an_endpoint_and_a_token(
     tmp_path, start_node, monkeypatch
 ) -> None:
@@ -162,6 +165,7 @@ async def test_a_time_before_1970_gives_way_to_the_observed_time(node, kind) -> 
     assert [each.timestamp for each in await stored(node)] == [NANOS // 10**6, 1_769_860_800_000]
 
 
+@pytest.mark.quick
 async def test_json_that_is_not_otlp_gets_a_warning(node) -> None:
     for body in (b'{"message": "a"}', export(JSON, [line("a")]).replace(b"eLogs", b"e_logs")):
         assert "resourceLogs" in (await post(node, JSON, body)).partial_success.error_message
@@ -187,6 +191,7 @@ async def test_an_oversized_line_is_a_partial_success(node, kind) -> None:
     assert [each.json()["message"] for each in await stored(node)] == ["a", "b"]
 
 
+@pytest.mark.quick
 async def test_empty_requests_succeed_and_create_nothing(node) -> None:
     for kind, body in [(PROTOBUF, b""), (JSON, b"{}"), (JSON, export(JSON, []))]:
         assert not (await post(node, kind, body)).HasField("partial_success")
@@ -226,7 +231,6 @@ def wrapped(records: bytes, resource: bytes = b"") -> bytes:
     return protobuf_field(1, protobuf_field(1, resource) + protobuf_field(2, records))
 
 
-@pytest.mark.slow
 async def test_bad_requests_are_refused_in_bounded_memory_and_store_nothing(node) -> None:
     nested = b""
     for _ in range(200):
