@@ -26,7 +26,7 @@ import socket, threading
 kept = []
 
 def test_leaky():
-    kept.append(socket.socket())
+    kept.append(socket.create_server(("127.0.0.1", 0)))
     threading.Thread(target=threading.Event().wait, name="forgotten", daemon=True).start()
 """
 TIDY = """
@@ -34,7 +34,7 @@ import pytest, socket
 
 @pytest.fixture(scope="module")
 def shared():
-    with socket.socket():
+    with socket.create_server(("127.0.0.1", 0)):
         yield
 
 def test_first(shared): pass

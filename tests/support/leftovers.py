@@ -14,6 +14,8 @@ from pathlib import Path
 
 import pytest
 
+INODE_COLUMN = 9
+
 
 class Leftovers:
     """Looks after each file's last teardown, and gathers the findings of xdist's workers."""
@@ -47,9 +49,18 @@ class Leftovers:
 def _open_resources() -> dict[object, str]:
     """Return a description of each thread and, on Linux, of each TCP socket, by its identity."""
     found: dict[object, str] = {thread: f"thread {thread.name}" for thread in threading.enumerate()}
-    descriptors = Path("/proc/self/fd")
-    for descriptor in descriptors.iterdir() if descriptors.exists() else ():
-        with suppress(OSError):  # it is closed, or no socket
-            if os.getxattr(descriptor, "system.sockprotoname").startswith(b"TCP"):
-                found[descriptor.readlink()] = f"socket fd={descriptor.name}"
+    in_use = _sockets_in_use()
+    for descriptor in Path("/proc/self/fd").iterdir() if in_use else ():
+        with suppress(OSError):  # it has just been closed
+            if (target := os.readlink(descriptor)) in in_use:
+                found[target] = f"socket fd={descriptor.name}"
     return found
+
+
+def _sockets_in_use() -> set[str]:
+    """Return the listening and connected TCP sockets, without those that only reserve a port."""
+    rows = []
+    for table in ("tcp", "tcp6"):
+        with suppress(OSError):
+            rows += Path("/proc/self/net", table).read_text().splitlines()[1:]
+    return {f"socket:[{row.split()[INODE_COLUMN]}]" for row in rows}
