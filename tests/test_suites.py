@@ -31,12 +31,13 @@ def test_every_test_runs_in_one_suite_and_in_one_part_of_ci(marker: str) -> None
     """`conftest.py` checks that each of a test's suites also collects its file."""
     divisions = [
         {"quick", "slow"},
-        {"quick", "pages", "slow-rest"},
         {"quick-core", "quick-rest", "pages", "core", *PARTS},
     ]
     for file in TESTS.rglob("test_*.py"):
+        suites = suites_of(file, [marker])
+        assert suites & {"quick", "pages", "slow-rest", "interpreter"}, file
         for division in divisions:
-            assert len(suites_of(file, [marker]) & division) == 1, file
+            assert len(suites & division) == 1, file
 
 
 @pytest.mark.parametrize(

@@ -46,6 +46,7 @@ FIRST: Final = ("test_released_tests.py", *SLOW_FOLDERS, "test_", "testing/")
 PARTS: Final = {
     "surroundings": (
         "benchmarks/",
+        "campaigns/hosts/",
         "deploy/",
         "examples/",
         "node/ui/",
@@ -58,6 +59,7 @@ PARTS: Final = {
 QUICK_SUITES: Final = ("quick", "quick-core", "quick-rest")
 """The quick suite and its two parts, which run without the extra `dev`."""
 SUITES: Final = (*QUICK_SUITES, "slow", "pages", "slow-rest", "both", "interpreter", "core", *PARTS)
+"""A whole run of CI consists of `quick`, `pages`, `slow-rest` and `interpreter`."""
 
 _MARKER: Final = re.compile(r"pytest\.mark\.(\w+)")
 _PYTESTMARK: Final = re.compile(r"^pytestmark = .*(?:\n .*)*", re.MULTILINE)
@@ -76,6 +78,10 @@ def suites_of(file: Path, markers: Sequence[str]) -> set[str]:
             return suites | {"slow", "pages"}
         case _:
             part = next((part for part, paths in PARTS.items() if name.startswith(paths)), "core")
+            # A whole run of CI has these on the oldest and the newest Python. Those of the
+            # surroundings need the system's Python, which may be neither.
+            if "interpreter" in suites and part == "core":
+                return suites | {"slow", part}
             return suites | {"slow", "slow-rest", part}
 
 
