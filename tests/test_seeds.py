@@ -14,6 +14,7 @@ from support.suites import TESTS
 
 pytestmark = pytest.mark.slow
 
+PYTHON_M = f"'{sys.executable}' -m"
 PROPERTY = """
 import os
 from hypothesis import given, strategies as st
@@ -50,11 +51,14 @@ def run(project: Path, command: str, status: int) -> tuple[str, str]:
 
 
 def test_inputs_depend_only_on_the_seed(project: Path) -> None:
-    python = f"'{sys.executable}' -m"
-    _, alone = run(project, f"{python} pytest tests/test_property.py", 0)
-    assert run(project, f"CI=true {python} pytest tests", 0)[1] == alone
+    _, alone = run(project, f"{PYTHON_M} pytest tests/test_property.py", 0)
+    assert run(project, f"CI=true {PYTHON_M} pytest tests", 0)[1] == alone
 
-    campaign = f"{python} campaigns.properties --minutes 0 --workers 0 --reports reports"
+
+@pytest.mark.beyond_sample
+def test_failure_of_a_campaign_can_be_repeated(project: Path) -> None:
+    _, alone = run(project, f"{PYTHON_M} pytest tests/test_property.py", 0)
+    campaign = f"{PYTHON_M} campaigns.properties --minutes 0 --workers 0 --reports reports"
     output, fresh = run(project, campaign, 1)
     assert fresh not in ("", alone)
     (repeat,) = [line for line in output.splitlines() if "TEST_SEED=" in line]
