@@ -13,6 +13,7 @@ public class Transact {
     Map<String, Object> settings = Map.of(
         "bootstrap.servers", arguments[1],
         "transactional.id", name,
+        "transaction.timeout.ms", 600_000,
         "metadata.max.age.ms", 300,
         "max.block.ms", 600_000);
     KafkaProducer<String, String> producer = null;

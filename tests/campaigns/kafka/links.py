@@ -19,6 +19,7 @@ class Link:
         self._node_port = node_port
         self._gates: dict[str, asyncio.Event] = {}
         self._waiting: set[asyncio.StreamWriter] = set()
+        self._tasks: list[asyncio.Task[None]] = []
         self.delayed_count = 0
 
     def hold(self, *requests: str) -> None:
@@ -36,7 +37,13 @@ class Link:
         for client in self._waiting:
             client.close()
 
+    async def wait_closed(self) -> None:
+        """Wait for the end of all connections, once their clients have exited."""
+        self.release()
+        await asyncio.gather(*self._tasks)
+
     async def serve(self, requests: asyncio.StreamReader, client: asyncio.StreamWriter) -> None:
+        self._tasks.append(asyncio.current_task())
         with closing(client), suppress(OSError):
             responses, node = await asyncio.open_connection(HOST, self._node_port)
             responding = asyncio.create_task(_copy(responses, client))

@@ -37,9 +37,9 @@ pytestmark = [pytest.mark.beyond_sample, pytest.mark.timeout(3600)]
 
 FAILOVERS: Final = 100
 ABORT_SHARE: Final = 0.3
-PARTITIONS: Final = 12
-STUCK_S: Final = 50
-"""Time after which a producer's call counts as stuck; less than the transaction timeout."""
+PARTITIONS: Final = 6
+STUCK_S: Final = 100
+"""Time after which a producer's call counts as stuck; less than Java's delivery timeout."""
 OUTCOMES: Final = ("committed", "aborted", "had to abort", "fatal errors")
 
 
@@ -158,7 +158,7 @@ class Campaign:
         for node, link in self._links.items():
             server = await asyncio.start_server(link.serve, HOST, self._ports[node])
             self._stack.callback(server.close)
-            self._stack.callback(link.release)
+            self._stack.push_async_callback(link.wait_closed)
         self._cluster.start()
         self._stack.push_async_callback(asyncio.to_thread, self._cluster.stop)
         await self._cluster.leader()
@@ -247,6 +247,8 @@ async def test_transactions_are_exact_through_failovers(tmp_path: Path) -> None:
 
 
 async def test_release_that_accepts_overtaking_batches_is_rejected(tmp_path: Path) -> None:
-    with pytest.raises(Violation) as violation:
+    with pytest.raises(
+        Violation, match=r"expected .* got|java: `(commit|abort)` is stuck"
+    ) as violation:
         await Campaign(tmp_path, command_of(RELEASE_0_10)).run()
     print(violation.value)

@@ -9,11 +9,15 @@ from __future__ import annotations
 
 import asyncio
 import sys
+import threading
+import time
 from collections.abc import Callable
 from contextlib import suppress
 
 from aiokafka import AIOKafkaProducer
 from confluent_kafka import KafkaException, Producer
+
+TRANSACTION_TIMEOUT_MS = 600_000
 
 
 class Librdkafka:
@@ -22,10 +26,20 @@ class Librdkafka:
         self._settings = {
             "bootstrap.servers": servers,
             "transactional.id": "librdkafka",
-            "topic.metadata.refresh.interval.ms": 300,
-            "metadata.max.age.ms": 900_000,
+            "transaction.timeout.ms": TRANSACTION_TIMEOUT_MS,
             "reconnect.backoff.max.ms": 500,
+            "debug": "eos",
         }
+        self._producer: Producer | None = None
+        threading.Thread(target=self._refresh_metadata, daemon=True).start()
+
+    def _refresh_metadata(self) -> None:
+        """Send one request at a time; those of librdkafka's timer can queue up at a slow node."""
+        while True:
+            time.sleep(0.3)
+            if self._producer is not None:
+                with suppress(KafkaException):
+                    self._producer.list_topics("librdkafka", 60)
 
     async def execute(self, command: str) -> None:
         match command:
@@ -36,7 +50,8 @@ class Librdkafka:
                 self._producer.begin_transaction()
             case "commit":
                 # Each call wakes the threads of all brokers, as a busy program does.
-                while self._producer.flush(0.002):
+                deadline = time.monotonic() + 2
+                while self._producer.flush(0.002) and time.monotonic() < deadline:
                     pass
                 _retry(self._producer.commit_transaction)
             case "abort":
@@ -71,6 +86,7 @@ class Aiokafka:
                 self._producer = AIOKafkaProducer(
                     bootstrap_servers=self._servers,
                     transactional_id="aiokafka",
+                    transaction_timeout_ms=TRANSACTION_TIMEOUT_MS,
                     metadata_max_age_ms=300,
                 )
                 await self._producer.start()
