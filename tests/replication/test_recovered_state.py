@@ -20,8 +20,10 @@ from cute_logger.replication.state.commands import (
 )
 from cute_logger.storage.folder import checkpoint
 from cute_logger.storage.folder.node_mark import Succession
+from cute_logger.storage.segments.names import NEW_SUFFIX, SegmentName, segment_paths
+from cute_logger.storage.segments.writer import SegmentWriter
 from cute_logger.testing.sim.engine.world.disk import SimDisk, Stopped
-from support.installs import CONFIG, grown, is_whole, payload, persistence_of
+from support.installs import CONFIG, grown, is_whole, payload, persistence_of, read_all
 
 TWO_NODES = Config.of(Member(name, name, 0, disk_id=name) for name in ("n1", "n2"))
 FENCE = Succession("old", "new", "n2", "n2", 10, 1)
@@ -80,6 +82,20 @@ def test_checkpoint_is_never_durable_before_its_records() -> None:
             assert is_whole(after_power_loss(disk), 3)
             return
     pytest.fail("the checkpoint did not finish")
+
+
+def test_compacted_segment_is_durable_before_it_gets_its_name() -> None:
+    disk, node = grown(0, 2)
+    (batch,) = node.stream_files.read(1, 0, 1 << 20)
+    folder = node.folder.stream_folder(1)
+    name = SegmentName(0, 1)
+    writer = SegmentWriter(disk, folder, name, 4096)
+    writer.append([batch])
+    writer.finish(batch.digest())
+    disk.sync_folder(folder)
+    synced = disk.synced_only(without="")
+    synced.is_usable = True
+    assert read_all(synced, segment_paths(folder, name)[0] + NEW_SUFFIX) == bytes(batch.data)
 
 
 def test_node_with_damaged_data_gets_a_new_disk_id() -> None:

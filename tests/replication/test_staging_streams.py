@@ -76,6 +76,15 @@ def test_only_the_largest_partition_leaves_memory(till: Till) -> None:
     )
 
 
+def test_cached_read_stops_before_a_link(till: Till) -> None:
+    till.feed.append(b"before")
+    till.end()
+    machine = till.feed.machine
+    stream_id = machine.streams["s"].id
+    assert [batch.count for batch in machine.cache.newest(stream_id, 0, 1 << 20)] == [1]
+    assert machine.cache.newest(stream_id, 1, 1 << 20) is None
+
+
 def test_commit_links_each_segment_of_the_staging_stream(till: Till) -> None:
     assert till.send(COUNT, *LARGE) is None, "a repeat"
     till.feed.append(b"before")

@@ -162,6 +162,32 @@ def test_follower_acknowledges_entries_after_their_fsync(node: RaftNode) -> None
     assert node.take(AppendReply) == [("n1", reply)]
 
 
+def test_follower_acknowledges_only_what_the_leader_has_compared(node: RaftNode) -> None:
+    node.follow(term=1, log=[1, 1, 1])
+    node.take(AppendReply)
+    node.follow(term=2, log=[1], leader="n2")
+    ((_, reply),) = node.take(AppendReply)
+    assert reply.success
+    assert reply.next_index == 2
+
+
+def test_apply_stops_at_the_durable_index(node: RaftNode) -> None:
+    node.follow(term=1, log=[1])
+    node.receive("n1", AppendEntries(1, 2, 2, 1, 1, [Entry(COMMAND + b"new", 2, 1)]))
+    assert node.machine.indexes == [1]
+    node.flush()
+    assert node.machine.indexes == [1, 2]
+
+
+def test_follower_has_caught_up_once_it_applies_an_entry_of_the_leaders_term(
+    node: RaftNode,
+) -> None:
+    for commit, is_synced in ((1, False), (2, True)):
+        node.follow(term=2, log=[1, 2], commit=commit)
+        node.receive("n1", AppendEntries(2, 2, commit, 2, 2, []))
+        assert node.core.synced == is_synced
+
+
 def test_commit_index_never_decreases(node: RaftNode) -> None:
     node.follow(term=1, log=[1, 1], commit=2)
     node.follow(term=2, log=[1, 1], leader="n2", commit=1)

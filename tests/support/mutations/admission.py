@@ -39,7 +39,9 @@ def _(patch: pytest.MonkeyPatch) -> None:
     original = Writes.submit
 
     def submit(self: Writes, command: Any, body_bytes: int, *rest: Any) -> Any:
-        return original(self, command, body_bytes or 1, *rest)
+        if not body_bytes and (refusal := self._excess_error([])):
+            raise refusal
+        return original(self, command, body_bytes, *rest)
 
     patch.setattr(Writes, "submit", submit)
 

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 import pytest
 
+from cute_logger.testing.sim.engine.checks.checks import Violation
 from cute_logger.testing.sim.engine.modes import Mode
 from cute_logger.testing.sim.engine.runner import simulate
 
@@ -38,7 +39,7 @@ class Mutation:
     break_it: Break
     mode: str | Mode
     is_rare: bool
-    """Whether detection takes over about four seconds; if so, `test_mutations.py` skips it."""
+    """Whether detection takes over about four seconds; if so, `detectors.toml` must list it."""
     provoke: Break | None = None
     """Makes a situation frequent that the bug needs, and that `SEEDS` seeds may not contain."""
 
@@ -54,6 +55,8 @@ class Noticed:
 
 
 MUTATIONS: dict[str, Mutation] = {}
+_controls: dict[tuple[str, Break | None, int], list[Violation]] = {}
+"""The violations without a bug, by mode, provocation and seed: many bugs share those."""
 
 
 def mutation(
@@ -67,15 +70,26 @@ def mutation(
 
 
 def play(mutation: Mutation, seeds: int = SEEDS) -> Noticed | None:
-    """Inject the bug, and run seeds until one detects it; return None if none of `seeds` does."""
-    if mutation.provoke is None:
-        return _first_violation(mutation, seeds)
+    """Inject the bug, and run seeds until one detects it; return None if none of `seeds` does.
+
+    Raises AssertionError if that seed also fails without the bug, as when the product has it.
+    """
     with pytest.MonkeyPatch.context() as patch:
-        mutation.provoke(patch)
+        if mutation.provoke is not None:
+            mutation.provoke(patch)
         if noticed := _first_violation(mutation, seeds):
-            without_bug = simulate(mutation.mode, FIRST_SEED + noticed.seeds - 1)
-            assert not without_bug.violations, "the seed also fails without the bug"
+            _check_control(mutation, FIRST_SEED + noticed.seeds - 1)
         return noticed
+
+
+def _check_control(mutation: Mutation, seed: int) -> None:
+    key = (repr(mutation.mode), mutation.provoke, seed)  # different modes may have the same name
+    if key not in _controls:
+        _controls[key] = simulate(mutation.mode, seed).violations
+    violations = _controls[key]
+    assert not violations, (
+        f"seed {seed} of {mutation.mode_name} fails without the bug: {violations}"
+    )
 
 
 def _first_violation(mutation: Mutation, seeds: int) -> Noticed | None:

@@ -10,6 +10,7 @@ from types import ModuleType
 
 from support import raft_rules
 from support.mutations import every  # noqa: F401
+from support.mutations.detectors import detector_of
 from support.mutations.registry import MUTATIONS, SEEDS, Mutation, play
 
 TESTS = Path(__file__).parents[2]
@@ -19,15 +20,16 @@ HEAD = """\
 # Deliberate bugs
 
 Each bug is injected into the product's code. The simulator detects those of the first table: it
-runs the mode's seeds from 0 on until one violates a guarantee. Bugs that seeds find too rarely have
-a test of their own, in the second table. CI runs the second table and a sample of the first
-(`tests/testing/sim/engine/test_mutations.py`).
+runs the mode's seeds from 0 on until one violates a guarantee. That seed must pass without the bug.
+The last column names a test that fails if the product has the bug. The second table has the rules
+whose tests inject a bug of their own.
 """
 
 
 def main() -> int:
     _say(HEAD)
-    _say("| what is broken | where | mode | seeds | first reported as |\n|---|---|---|---:|---|")
+    _say("| what is broken | where | mode | seeds | first reported as | test in CI |")
+    _say("|---|---|---|---:|---|---|")
     missed = 0
     for mutation in MUTATIONS.values():
         missed += not _print_row(mutation)
@@ -46,7 +48,7 @@ def _print_row(mutation: Mutation) -> bool:
     noticed = play(mutation)
     found = f"{noticed.seeds} | {noticed.kind}" if noticed else f"> {SEEDS} | **missed**"
     row = f"| {mutation.name} | `{mutation.breaks}` | {mutation.mode_name} | {found} |"
-    _say(row)
+    _say(f"{row} `{detector_of(mutation.name)}` |")
     return noticed is not None
 
 

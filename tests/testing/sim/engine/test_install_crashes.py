@@ -10,6 +10,7 @@ from cute_logger.replication.engine.recovery import recover
 from cute_logger.replication.streams.disk.local_extent import LocalExtent
 from cute_logger.replication.streams.snapshots.staging import BadSnapshot, Piece, plan_pieces
 from cute_logger.storage.log.log import LogState
+from cute_logger.storage.segments.sealed import Compacted
 from cute_logger.testing.sim.engine.world.disk import Stopped
 from support.installs import CONFIG, HERE, THERE, fetched, is_whole, run_steps
 
@@ -139,3 +140,10 @@ def test_a_log_that_disagrees_is_fetched_whole() -> None:
     wanted = {1: LogState(0, 100, ((0, 500), (40, 300)))}
     longer = {1: LocalExtent(LogState(0, 60, ((0, 900),)), b"")}
     assert plan_pieces(wanted, longer) == [Piece(1, 0, 0, 500), Piece(1, 40, 0, 300)]
+
+
+def test_segment_that_only_the_source_has_compacted_is_fetched_whole() -> None:
+    local = LocalExtent(LogState(0, 5, ((0, 300),)), bytes(16))
+    compacted = Compacted(0, 1, bytes(16), bytes(16))
+    wanted = LogState(0, 20, ((0, 500), (20, 0)), (compacted,))
+    assert plan_pieces({1: wanted}, {1: local}) == [Piece(1, 0, 0, 500, 1, compacted)]

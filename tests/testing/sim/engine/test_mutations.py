@@ -1,11 +1,14 @@
 """The simulator detects deliberate violations of the rules behind the guarantees.
 
-The bugs are in support/mutations, each with the mode in which the simulator must detect it. Bugs
-that random runs find too rarely are in tests/replication/raft/ and test_snapshot_rules.py.
-`make mutations` runs all of them and prints a table.
+The bugs are in support/mutations, each with the mode in which the simulator must detect it. No seed
+is stored, since any change to the code changes what a seed does. Most bugs also have a direct test,
+which `detectors.toml` names. `make mutations` runs all of them and prints a table.
 """
 
 from __future__ import annotations
+
+import subprocess
+import sys
 
 import pytest
 
@@ -15,52 +18,48 @@ from cute_logger.storage.wal.segment import WalWriter
 from cute_logger.storage.wal.wal import Wal
 from cute_logger.testing.sim.engine.clients.order_readers import OrderReader
 from cute_logger.testing.sim.engine.runner import simulate
-from support.extent import sampled
-from support.mutations import every  # noqa: F401
-from support.mutations.registry import MUTATIONS, play
+from support.extent import extent, sampled
+from support.mutations import registry
+from support.mutations.detectors import DETECTORS, ROOT
+from support.mutations.registry import MUTATIONS, SEEDS, play
 
 SAMPLE = (
-    "a repeat is refused for want of room",
-    "nothing is ever taken",
-    "idempotency keys outlive their stream",
-    "log time is the leader's wall clock",
-    "a compacted segment is in its place before it is synced",
-    "a fetched snapshot is committed before it is synced",
-    "a repeat breaks its own condition",
     "nobody helps with damaged bytes",
     "a fenced lease still commits",
     "a lease is given while somebody holds it",
-    "a transaction is done up to what is refused",
-    "a transaction's key is not looked at",
-    "conditions in a transaction are ignored",
-    "a search does not look at what the index lacks",
-    "an index covers more than is in it",
-    "indexes are not in the checkpoint",
     "only the first element of an array is indexed",
     "a silent worker keeps its records for ever",
-    "the leader leaves out a record",
-    "the write-ahead log is not fsynced",
-    "the term is not written down",
-    "producers are not in the checkpoint",
     "replay begins an entry too early",
     "ReadIndex does not ask the others",
-    "a node says at once that it has caught up",
-    "the members are not in the snapshot",
     "a restored cluster gives out numbers again",
-    "the feature level is not in the checkpoint",
-    "compaction moves records in the order",
     "a fence is not written down",
 )
-"""Bugs of many modules and kinds of violation, each of which is found within two seconds."""
-SEEDS = 30
-"""Seeds per bug. A bug that needs more counts as rare: it would delay the tests by minutes."""
+"""Bugs that test the simulator's checks, and whose runs without the bug are short or shared."""
+UNLISTED = MUTATIONS.keys() - DETECTORS.keys()
+"""Bugs without a direct test. If the product has one, its seed fails without the injection, too."""
 COMMON = sorted(name for name, each in MUTATIONS.items() if not each.is_rare)
 
 
-@pytest.mark.parametrize("name", sampled(sorted(COMMON), SAMPLE))
+@pytest.mark.parametrize("name", sampled(COMMON, UNLISTED.intersection(COMMON).union(SAMPLE)))
 def test_simulator_notices_the_injected_bug(name: str) -> None:
     mutation = MUTATIONS[name]
-    assert play(mutation, SEEDS), f"{SEEDS} seeds of {mutation.mode_name} passed"
+    assert play(mutation), f"{SEEDS} seeds of {mutation.mode_name} passed"
+
+
+def test_bug_that_the_product_already_has_fails_its_seed(monkeypatch: pytest.MonkeyPatch) -> None:
+    mutation = MUTATIONS["the write-ahead log is not fsynced"]
+    monkeypatch.setattr(registry, "_controls", {})
+    mutation.break_it(monkeypatch)
+    with pytest.raises(AssertionError, match="fails without the bug"):
+        play(mutation)
+
+
+def test_each_bug_has_a_test_in_ci_that_fails_with_it() -> None:
+    assert DETECTORS.keys() <= MUTATIONS.keys()
+    assert not UNLISTED.difference(COMMON), "a rare bug needs a test in detectors.toml"
+    command = [sys.executable, "-m", "support.mutations.detectors", *extent(["--quick"], [])]
+    done = subprocess.run(command, cwd=ROOT / "tests", capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
 
 
 @pytest.mark.parametrize("name", sorted(MUTATIONS))

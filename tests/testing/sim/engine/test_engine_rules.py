@@ -1,13 +1,15 @@
-"""The feature level of a simulated cluster rises only when all members are known to support it."""
+"""Rules of the engine that random runs test too rarely, on a simulated cluster without clients."""
 
 from __future__ import annotations
 
+import errno
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from cute_logger.replication.levels import NEWEST_LEVEL
+from cute_logger.storage.wal.segment import WalWriter
 from cute_logger.testing.sim.engine.cluster import Cluster
 from cute_logger.testing.sim.engine.modes import Mode
 from cute_logger.testing.sim.engine.patching import simulated_time_and_randomness
@@ -18,7 +20,7 @@ OLD_LEVEL = NEWEST_LEVEL - 1
 
 @pytest.fixture
 def world(tmp_path: Path) -> Iterator[Cluster]:
-    world = Cluster(0, Mode("levels", nodes=3, varies=False), 0, str(tmp_path))
+    world = Cluster(0, Mode("rules", nodes=3, varies=False), 0, str(tmp_path))
     world.network.late_share = 0.0
     with simulated_time_and_randomness(world.monotonic, 0):
         yield world
@@ -55,3 +57,19 @@ def test_level_waits_for_old_and_for_silent_members(world: Cluster) -> None:
     upgrade(old)
     assert level_after(world, 2) == OLD_LEVEL
     assert level_after(world, 8) == NEWEST_LEVEL
+
+
+def test_node_exits_when_its_log_cannot_be_synced(
+    world: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    error = OSError(errno.EIO, "Input/output error")
+
+    def fail(*_: object) -> None:
+        raise error
+
+    for node in world.nodes.values():
+        node.start()
+    monkeypatch.setattr(WalWriter, "write", fail)
+    world.scheduler.run_until(5)  # the first election writes a term
+    assert [each.kind for each in world.checks.violations] == ["a node died"]
+    assert repr(error) in world.checks.violations[0].text
