@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterator, Mapping, Sequence
+from collections.abc import Generator, Iterator
 from typing import Any
 
 import pytest
@@ -10,7 +10,6 @@ import pytest
 from cute_logger.replication.engine import recovery
 from cute_logger.replication.state.sections import Snapshot
 from cute_logger.replication.streams.disk.checkpoints import Persistence
-from cute_logger.replication.streams.disk.local_extent import LocalExtent
 from cute_logger.replication.streams.disk.stream_files import StreamFiles
 from cute_logger.replication.streams.snapshots import staging as install
 from cute_logger.replication.streams.snapshots.staging import Piece, Staging
@@ -92,17 +91,15 @@ def _(patch: pytest.MonkeyPatch) -> None:
         self._write(self._path(piece), position - piece.start, data)
         self._sure.add(self._path(piece))
 
-    original = Staging._verify
+    original = Staging._verify_piece
 
-    def verify(
-        self: Staging, pieces: Sequence[Piece], held: Mapping[int, LocalExtent]
-    ) -> list[None]:
+    def verify_piece(self: Staging, *args: Any) -> tuple[bytes, int]:
         with pytest.MonkeyPatch.context() as inner:
             inner.setattr(Store, "sync", lambda self: None)
-            return list(original(self, pieces, held))
+            return original(self, *args)
 
     patch.setattr(Staging, "write_piece", write_piece)
-    patch.setattr(Staging, "_verify", verify)
+    patch.setattr(Staging, "_verify_piece", verify_piece)
 
 
 def all_that_is_applied_is_forgotten(patch: pytest.MonkeyPatch) -> None:
