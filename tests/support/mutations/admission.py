@@ -34,7 +34,7 @@ def _(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(guards, "FirstReceipt", ())
 
 
-@mutation("what makes room is refused for want of it", "Writes.submit", SHORT_DISKS)
+@mutation("what makes room is refused for want of it", "Writes.submit", SHORT_DISKS, is_rare=True)
 def _(patch: pytest.MonkeyPatch) -> None:
     original = Writes.submit
 
