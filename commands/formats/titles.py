@@ -106,12 +106,14 @@ def lacks_header(lines: Sequence[str], separator: str) -> bool:
     Years or dates as the names of columns have other kinds of values below them.
     """
     rows = [row for row in _rows(lines, separator) if row.filled]
-    if not rows or _has_quantities(rows[0], rows[1:]):
+    if not rows:
         return False
     first, *below = rows
+    # Beside a name that has numbers below it, a number is probably a name too.
+    ignored = {None, "year", "quantity"} if _has_quantities(first, below) else {None}
     for column, cell in enumerate(first.cells):
         kinds = {_kind_of(other) for row in below for other in row.cells[column : column + 1]}
-        if _kind_of(cell) in kinds - {None}:
+        if _kind_of(cell) in kinds - ignored:
             return True
     return False
 

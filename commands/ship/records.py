@@ -31,10 +31,16 @@ from .exceptions import TRACEBACK_FIELDS, exception_type
 from .prefixes import CERTAIN_PREFIX
 
 _PIECE_BYTES_MIN: Final = 64
-_SEVERE_WORD: Final = re.compile(
-    rb"(?:ERR(?:OR?)?|WARN(?:I|ING)?|CRIT(?:I|ICAL)?|FATAL|SEVERE)(?![A-Za-z_])"
+_SEVERE_WORDS: Final = (b"ERR(?:OR?)?", b"WARN(?:I|ING)?", b"CRIT(?:I|ICAL)?", b"FATAL", b"SEVERE")
+_SEVERE_COLUMN: Final = rb" ?(?i:error|warn|warning|critical|fatal) *+[\]>|-]"
+_SEVERE: Final = re.compile(
+    b"|".join(
+        [word + b"(?![A-Za-z_])" for word in _SEVERE_WORDS]
+        + [edge + _SEVERE_COLUMN for edge in (rb"\[", b"<", rb"\|", b"-")]
+    )
 )
-_SEVERE_COLUMN: Final = re.compile(rb"[\[<|-] ?(?i:error|warn|warning|critical|fatal) *+[\]>|-]")
+"""A level from WARNING up, in capitals or in a column. The search is fast because each branch
+begins with a literal."""
 _LEVEL_BYTES_MAX: Final = 200
 """Length of a line's beginning in which an unknown format may have its level."""
 
@@ -81,7 +87,11 @@ class RecordBuilder:
         if "level" not in fields and (prefix := CERTAIN_PREFIX.match(entry.raw)):
             self._add_stated_level(entry.raw[prefix.end() :], line)
         may_lack_level = "level" not in fields and "status" not in fields  # a request has none
-        if may_lack_level and source.on_missed_level and _seems_severe(entry.raw):
+        if (
+            may_lack_level
+            and source.on_missed_level
+            and _SEVERE.search(entry.raw, 0, _LEVEL_BYTES_MAX)
+        ):
             source.on_missed_level()
         if source.dates_by_file:
             self._date_by_file(line)
@@ -134,12 +144,6 @@ class RecordBuilder:
             line.ms = min(self._previous_ms or written_ms, written_ms)
             line.fields["time"] = EPOCH + line.ms * 1000 * MICROSECOND
         self._previous_ms = line.ms
-
-
-def _seems_severe(raw: bytes) -> bool:
-    """Return whether a line names a level from WARNING up, in capitals or in a column."""
-    head = raw[:_LEVEL_BYTES_MAX]
-    return bool(_SEVERE_WORD.search(head) or _SEVERE_COLUMN.search(head))
 
 
 def _add_defaults(fields: dict[str, Any], defaults: Mapping[str, Any]) -> None:

@@ -244,6 +244,7 @@ def test_doubtful_row_is_kept_with_a_note(tmp_path, capsys, saved, as_records, r
         ("18.09.2017;rent\r\n19.09.2017;books\r\n", True),
         ("1\tAnn\n2\tBob\n", True),
         ("Ann,ann@example.com\nBob,bob@example.com\n", True),
+        ("2026-01-31,#REF!\n2026-02-01,7\n", True),
         ("country,2024,2025\nPeru,7,8.5\n", False),
         ("item,2026-01-31\npear,7\n", False),
         ("id,1,2\n7,3,4\n", False),
