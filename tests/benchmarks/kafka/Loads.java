@@ -7,9 +7,11 @@ import java.util.Random;
 import java.util.Scanner;
 import java.util.concurrent.Callable;
 import java.util.concurrent.Executors;
+import java.util.concurrent.atomic.AtomicLong;
 import java.util.concurrent.atomic.AtomicReference;
 import java.util.stream.IntStream;
 import org.apache.kafka.clients.consumer.KafkaConsumer;
+import org.apache.kafka.clients.consumer.OffsetAndMetadata;
 import org.apache.kafka.clients.producer.KafkaProducer;
 import org.apache.kafka.clients.producer.ProducerRecord;
 import org.apache.kafka.common.TopicPartition;
@@ -25,6 +27,7 @@ import org.apache.kafka.common.serialization.ByteArraySerializer;
 public record Loads(String servers, String topic, int partitions, byte[] value, double seconds) {
     static final int WRITERS = 16;
     static final int TRANSACTION_RECORDS = 12;
+    static final int PIPELINED_COMMITS = 100;
     static final int STORED_BYTES = 64_000_000;
     static final Map<String, Object> AT_ONCE = Map.of("linger.ms", 0);
 
@@ -41,6 +44,8 @@ public record Loads(String servers, String topic, int partitions, byte[] value, 
                 case "single" -> loads.singleRecords(1);
                 case "writers" -> loads.singleRecords(WRITERS);
                 case "transactions" -> loads.transactions();
+                case "commits" -> loads.offsetCommits(1);
+                case "pipelined-commits" -> loads.offsetCommits(PIPELINED_COMMITS);
                 case "fill" -> loads.fill();
                 case "read" -> loads.read();
                 case "pause" -> loads.longestPause();
@@ -103,6 +108,39 @@ public record Loads(String servers, String topic, int partitions, byte[] value, 
             double began = start();
             return repeat(began, commit) / (now() - began);
         }
+    }
+
+    /** Returns the commits per second of a consumer that waits after every `depth` commits. */
+    double offsetCommits(int depth) throws Exception {
+        var bytes = new ByteArrayDeserializer();
+        Map<String, Object> settings =
+            Map.of("bootstrap.servers", servers, "group.id", topic, "enable.auto.commit", false);
+        try (var consumer = new KafkaConsumer<>(settings, bytes, bytes)) {
+            var failure = new AtomicReference<Exception>();
+            var offset = new AtomicLong();
+            // Kafka creates its topic of offsets at the first commit.
+            consumer.commitSync(offsets(0), Duration.ofMinutes(5));
+            double began = start();
+            long count = repeat(began, () -> {
+                for (int sent = 1; sent < depth; sent++) {
+                    var next = offsets(offset.incrementAndGet());
+                    consumer.commitAsync(next, (stored, error) -> failure.compareAndSet(null, error));
+                }
+                consumer.commitSync(offsets(offset.incrementAndGet()));
+                return depth;
+            });
+            double rate = count / (now() - began);
+            if (failure.get() != null) throw failure.get();
+            var stored = consumer.committed(offsets(count).keySet());
+            if (!stored.equals(offsets(count))) {
+                throw new IllegalStateException("expected offset " + count + ", got " + stored);
+            }
+            return rate;
+        }
+    }
+
+    Map<TopicPartition, OffsetAndMetadata> offsets(long offset) {
+        return Map.of(new TopicPartition(topic, 0), new OffsetAndMetadata(offset));
     }
 
     /** Stores the records for `read`, and returns their number. */

@@ -51,13 +51,15 @@ ROWS = {
     "read 1 KB records from 12 partitions, records/s": Load("read", 1000, 12),
     "transactions of 12 records, commits/s": Load("transactions", 100),
     "transactions of 12 records to 12 partitions, commits/s": Load("transactions", 100, 12),
+    "offset commits, one at a time, commits/s": Load("commits", 0),
+    "offset commits, 100 in flight, commits/s": Load("pipelined-commits", 0),
 }
 FSYNCING = "Kafka with fsync"
 FLUSH_MESSAGES = {OURS: None, FSYNCING: 1, "Kafka's defaults": 2**63 - 1}
 """The table's columns, with their value of `flush.messages`."""
 BROKER_JVM = ("-Xms1G", "-Xmx1G", "-XX:+UseG1GC", "-XX:MaxGCPauseMillis=20")
 """The heap and collector that Kafka's start script selects."""
-TRANSACTION_LOG = "__transaction_state"
+INTERNAL_TOPICS = {"__consumer_offsets", "__transaction_state"}
 
 
 class Nodes:
@@ -209,16 +211,18 @@ def admin_of(servers: str) -> AdminClient:
 
 
 def create_topic(servers: str, partitions: int, flush_messages: int | None) -> str:
-    """Return a new topic's name. Kafka's log of transactions gets the same `flush.messages`."""
+    """Return a new topic's name. Kafka's internal topics get the same `flush.messages`."""
     admin, topic = admin_of(servers), f"load-{time.time_ns()}"
     config = {"flush.messages": str(flush_messages)} if flush_messages else {}
     admin.create_topics([NewTopic(topic, partitions, 3, config=config)])[topic].result()
-    if config and TRANSACTION_LOG in admin.list_topics().topics:
+    if not config:
+        return topic
+    for internal in INTERNAL_TOPICS.intersection(admin.list_topics().topics):
         entries = [
             ConfigEntry(name, value, incremental_operation=AlterConfigOpType.SET)
             for name, value in config.items()
         ]
-        resource = ConfigResource("topic", TRANSACTION_LOG, incremental_configs=entries)
+        resource = ConfigResource("topic", internal, incremental_configs=entries)
         admin.incremental_alter_configs([resource])[resource].result()
     return topic
 
