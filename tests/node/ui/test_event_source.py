@@ -102,6 +102,26 @@ async def test_manuals_example_survives_the_503_that_ends_an_event_source(link, 
     assert logged == values
 
 
+async def test_manuals_example_reports_a_trim_and_a_recreation(link, visit) -> None:
+    (example,) = re.findall(r"```js\n(.*?\n}\n)", (DOCS / "http.md").read_text(), re.DOTALL)
+    node, stream = link.node, "/v1/streams/orders"
+    await node.append("orders", *"abc")
+    await node.call("POST", f"{stream}/trim", status=200, json={"before": 2})
+    tab = await visit(f"{node.config.http_url}/livez", bypass_csp=True)
+    call = f"""var seen = [], path = "{link.url}{stream}/records";
+        subscribe(path, 0, r => seen.push(r.value), gap => seen.push(gap.to))
+          .catch(() => seen.push("failed"));"""
+    await tab.add_script_tag(content=example + call)
+    await tab.wait_for_function("seen.includes('c')")
+    link.cut()
+    await node.call("DELETE", stream, status=204)
+    await node.create("orders")
+    await node.append("orders", *"wxyz")
+    link.is_up = True
+    await tab.wait_for_function("seen.length > 2")
+    assert await tab.evaluate("seen") == [2, "c", "failed"]
+
+
 async def test_web_ui_shows_each_record_once_after_a_reconnect(link, visit) -> None:
     tab = await visit(f"{link.url}/#/streams/orders")
     await link.node.append("orders", "early")
