@@ -36,6 +36,7 @@ _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _BEFORE: Final = re.compile("- ?([0-9].*)|([0-9].*) ago", re.IGNORECASE)
 _ON_DAY: Final = re.compile("(?:(yesterday|today) ?)?([0-9]{1,2}:.*)?", re.IGNORECASE)
 _MICROSECOND: Final = timedelta(microseconds=1)
+_MILLISECOND: Final = timedelta(milliseconds=1)
 _RFC_3339: Final = re.compile(
     r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d:\d\d(?:\.\d+)?(?:Z|[+-]\d\d:?\d\d)", re.ASCII
 )
@@ -209,7 +210,7 @@ def due_ms(text: object) -> int:
 
 def to_ms(moment: datetime) -> int:
     """Return the whole milliseconds from the epoch to `moment`, which has a time zone."""
-    return (moment - _EPOCH) // timedelta(milliseconds=1)
+    return (moment - _EPOCH) // _MILLISECOND
 
 
 def moment_text(ms: int, *, exact: bool = False) -> str:
