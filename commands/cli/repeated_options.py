@@ -26,13 +26,14 @@ class Repetition(NamedTuple):
 
 def find_repetitions(command: click.Command, args: Sequence[str]) -> list[Repetition]:
     """Return the options of `command` and its subcommand that have different values in `args`."""
-    if sum(word.startswith("-") for word in args) < 2:
+    words = [str(word) for word in args]  # click also takes a path or URL as an option's value
+    if sum(word.startswith("-") for word in words) < 2:
         return []
     options = [each for each in command.params if isinstance(each, click.Option)]
     collectors = [_collector(option, f"option_{number}") for number, option in enumerate(options)]
     parsed = click.Command(None, params=[*collectors], add_help_option=False).make_context(
         None,
-        [*args],
+        words,
         resilient_parsing=True,
         ignore_unknown_options=True,
         allow_interspersed_args=command.allow_interspersed_args,
