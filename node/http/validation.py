@@ -18,6 +18,7 @@ from ..requests.problems import Problem, invalid
 from ..requests.queries import OFFSET_HINTS
 from ..suggestions import closest_name, is_similar, unknown_name_message
 
+EXPECTED_TIME: Final = "Expected int (ms) or a time with a zone, such as 2026-01-31T12:00:00Z"
 _MESSAGE = re.compile(r"(?P<text>.*?)(?: - at (?P<path>`\$[^`]*`))?", re.DOTALL)
 _STEP = re.compile(r"\.([^.\[\]`]+)|\[([0-9]+)\]|(\[\.\.\.\])")
 _FAULT = re.compile(r"(?:JSON is malformed: )?(?P<text>.*?)(?: \(byte (?P<at>\d+)\))?", re.DOTALL)
@@ -76,6 +77,8 @@ def validation_problem(
     detail = text.replace("`", "")
     if text.startswith("Invalid enum value"):
         detail = f"expected one of {', '.join(_choices(wanted, steps))}"
+    elif what == "field" and steps[-1:] == ["timestamp"] and "str" in text.partition(", got")[0]:
+        detail = EXPECTED_TIME
     elif what == "parameter" and isinstance(value, str) and _format_path(steps) in OFFSET_HINTS:
         detail = OFFSET_HINTS[_format_path(steps)]
     elif what == "field":

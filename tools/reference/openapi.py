@@ -396,6 +396,8 @@ def _whole(schema: Any) -> Any:
     changed = {key: value if key == "default" else _whole(value) for key, value in schema.items()}
     if schema.get("type") == "integer":
         changed["format"] = "int64"
+    if schema.get("format") == "date-time":
+        changed.pop("pattern", None)  # the format implies it
     if schema.get("items") is False and schema["maxItems"] == len(schema["prefixItems"]):
         del changed["items"]  # redundant, and openapi-python-client rejects it
     if "$ref" in schema:

@@ -246,10 +246,10 @@ def test_msgpack_does_not_accept_base64() -> None:
 
 
 def test_error_names_the_field_and_the_expected_and_actual_values() -> None:
-    problem = refused('{"records":[{"value":"a"},{"value":"a","timestamp":1.5}]}')
+    problem = refused('{"records":[{"value":"a"},{"value":"a","timestamp":"now"}]}')
     assert problem.facts["field"] == "records[1].timestamp"
     assert "Expected int" in problem.detail
-    assert "got 1.5" in problem.detail
+    assert "'now'" in problem.detail
 
 
 def test_unknown_field_suggests_the_closest_one() -> None:
@@ -274,7 +274,7 @@ def test_an_unknown_field_may_have_any_name(name) -> None:
 
 
 def test_offending_input_is_truncated_in_the_error() -> None:
-    problem = refused(json.dumps({"records": [{"value": "a", "headers": "x" * 100_000}]}))
+    problem = refused(json.dumps({"records": [{"value": "a", "timestamp": "x" * 100_000}]}))
     assert len(problem.detail) < 300
 
 
