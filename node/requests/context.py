@@ -36,9 +36,9 @@ from .admission.traffic import RequestStats
 from .admission.turns import Admission
 from .admission.waiting_readers import PollKind, WaitingReaders
 from .connections import Connections
+from .far_timestamps import FarTimestamps
 from .listings.scheduler import ListingScheduler
 from .problems import Problem
-from .writes.far_timestamps import FarTimestamps
 
 _REQUEST_ID = re.compile(r"[A-Za-z0-9._-]{1,64}", re.ASCII)
 VITALS_S: Final = 0.02

@@ -1,4 +1,4 @@
-"""What a node knows after a power loss: each fact is read back from a simulated disk."""
+"""A node's state after a power loss: each fact is read back from a simulated disk."""
 
 from __future__ import annotations
 
