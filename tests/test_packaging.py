@@ -61,7 +61,7 @@ def names_of(requirements: list[str]) -> set[str]:
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 NEEDED = names_of(PROJECT["dependencies"])
 (OF_CLIENTS,) = re.findall(
-    "^    pip install (aio.*)", (ROOT / "docs/install.md").read_text(), re.MULTILINE
+    "^    pip install (aio.*)", (ROOT / "docs/reference/platforms.md").read_text(), re.MULTILINE
 )
 OF_NODES = NEEDED - names_of(OF_CLIENTS.split())
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import tomllib
 from collections.abc import Iterator
 from html.parser import HTMLParser
 from itertools import zip_longest
@@ -87,10 +88,20 @@ def test_only_the_upgrade_pages_name_a_release_or_a_feature_level() -> None:
     pages = {*found} - {
         *PAGES,
         site.ROOT / "docs/upgrading.md",
-        site.ROOT / "docs/older-releases.md",
+        *site.ROOT.glob("docs/releases/*.md"),
     }
     assert len(pages) > 40
     assert not [(page, each) for page in pages for each in VERSION.findall(page.read_text())]
+
+
+def test_the_manual_describes_its_own_checkout() -> None:
+    version = tomllib.loads((site.ROOT / "pyproject.toml").read_text())["project"]["version"]
+    changelog = (site.ROOT / "CHANGELOG.md").read_text()
+    assert re.findall(r"^## ([\d.]+)", changelog, re.MULTILINE)[0] == version
+    assert "unreleased" not in changelog.lower()
+    upgrading = (site.ROOT / "docs/upgrading.md").read_text()
+    assert re.findall(r"\[([\d.]+)\].*this checkout", upgrading) == [version]
+    assert not re.findall(r"\b[0-9a-f]{7,40}\b", (site.ROOT / "docs/install.md").read_text())
 
 
 def dead_links() -> Iterator[tuple[Path, str]]:

@@ -28,6 +28,7 @@ from benchmarks.tools.trial import Trial
 from cute_logger.commands.bench.case import Case, Kind
 
 ROOT = Path(__file__).parents[2]
+PAGES = ROOT / "docs/figures.md", ROOT / "tests/benchmarks/RESULTS.md"
 OURS = CuteSystem.name
 PEERS = "nats,etcd"
 BUSY_MAX = 0.1
@@ -38,12 +39,10 @@ PERCENTILES = "p50", "p99"
 BATCH_BYTES = 256 * 1024
 READ_BYTES, READ_RECORDS_MAX = 32 << 20, 100_000
 HEADLINE_RATE = "append 100 B records in batches, records/s"
-HEADLINE_GAP = "pause in writes after `kill -9` of the leader, s"
 HEADLINE_SINGLE = "64 writers, each with one 1 KB append in flight, appends/s"
 HEADLINES = {
     HEADLINE_RATE: (OURS, "records of 100 bytes a second"),
     HEADLINE_SINGLE: (OURS, "single appends of 1 KB"),
-    HEADLINE_GAP: ("median", "s after `kill -9`"),
 }
 """The rows that the README repeats, each with its column and the words that follow it there."""
 
@@ -185,9 +184,6 @@ def _cases(seconds: float) -> Cases:
         cases[stored] = {f"read stored {name} records, records/s": _rate}
     writers = case(Kind.ONE_IN_FLIGHT, 1000, producers=64, warm_up_s=seconds)
     cases[writers] = {HEADLINE_SINGLE: _rate}
-    cases[case(Kind.ONE_IN_FLIGHT, 1000)] = {
-        f"one 1 KB append at a time, {name} ms": partial(_latency_ms, name) for name in PERCENTILES
-    }
     return cases
 
 
@@ -206,6 +202,7 @@ def _matrix(seconds: float) -> Cases:
     ):
         cases[each] = {f"{each.name}, records/s": _rate}
     for each in (
+        case(Kind.ONE_IN_FLIGHT, 1000),
         case(Kind.FIXED_RATE, rate=500),
         *(case(Kind.TAIL, 100, rate=100, readers=count) for count in (1, 100, 1000)),
     ):
@@ -263,7 +260,7 @@ def _speed(tried: tuple[Measured, object]) -> tuple[bool, float]:
 async def _failover(trial: Trial, system: CuteSystem, times: int, only: str) -> Rounds:
     table: Rounds = {}
     faults = {
-        HEADLINE_GAP: system.kill_leader,
+        "pause in writes after `kill -9` of the leader, s": system.kill_leader,
         "pause when the leader hangs, s": system.freeze_leader,
         "pause during a planned leadership transfer, s": system.transfer_leadership,
     }
@@ -358,15 +355,21 @@ def _hardware_of(page: str) -> str:
     return page.partition("\nMachine: ")[2].partition("; an fsync takes")[0]
 
 
+def page_of(table: str) -> Path:
+    """Return the one page that has the table of this name."""
+    (page,) = (page for page in PAGES if f"<!-- {table} -->" in page.read_text())
+    return page
+
+
 def publish_table(name: str, table: str) -> None:
-    """Replace a whole table of docs/figures.md, and its date."""
-    page = ROOT / "docs/figures.md"
+    """Replace a whole table on its page, and its date."""
+    page = page_of(name)
     hardware = report.described(machine.description())
     page.write_text(with_table(page.read_text(), name, table, time.strftime("%Y-%m-%d"), hardware))
 
 
 def _publish(tables: Mapping[str, Rounds], rounds: Rounds, fsync_ms: float) -> None:
-    page = ROOT / "docs/figures.md"
+    page = page_of("machine")
     hardware = report.described(machine.description())
     page.write_text(with_machine(page.read_text(), hardware, fsync_ms))
     for name, table in tables.items():

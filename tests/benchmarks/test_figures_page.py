@@ -43,6 +43,11 @@ def test_table_names_its_machine_only_if_that_is_not_the_pages() -> None:
     assert re.findall("Measured on (.*)", page) == ["Monday: 2 cores.", "Friday."]
 
 
+def test_a_table_is_published_on_the_page_that_has_it() -> None:
+    assert benchmark.page_of("peers").name == "figures.md"
+    assert benchmark.page_of("failover").name == "RESULTS.md"
+
+
 def test_readme_repeats_the_headline_figures_of_the_page() -> None:
     page, readme = (ROOT / "docs/figures.md").read_text(), (ROOT / "README.md").read_text()
     figures = {row: re.findall(rf"\| {re.escape(row)} \| (\S+) ", page)[0] for row in HEADLINES}

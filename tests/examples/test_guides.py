@@ -153,6 +153,16 @@ def test_follower_read_examples_see_their_writes(cluster: CuteCluster) -> None:
     assert printed == ["b'a pear'\n", "2\n"]
 
 
+def test_the_first_record_is_backed_up_and_restored(cluster: CuteCluster) -> None:
+    produce, read_and_output = (command for command, _ in commands("docs/concepts.md"))
+    read, output = read_and_output.split("\n    ")
+    create, verify, restore_stream, restore = (line for line, _ in commands("docs/backups.md"))
+    script = [produce, create, verify, "cute stream rm orders --yes", restore_stream, restore]
+    run(cluster, ["sh", "-ec", "\n".join(script)])
+    until_blocking(lambda: run(cluster, ["sh", "-c", f"{read} || true"]) == output)
+    assert Path("restored/n1/checkpoint").exists()
+
+
 def test_shell_guide_commands_run(cluster: CuteCluster) -> None:
     for command, _ in commands("docs/shell.md"):
         run(cluster, ["sh", "-c", command.replace("1000000", "1000")])
@@ -167,6 +177,8 @@ def test_python_examples_print_the_documented_output(cluster: CuteCluster) -> No
         "1 10000\n",
         "somebody was faster, at offset 1\n",
         "",
+        "",
+        "b'/home'\n",
     ]
 
 

@@ -19,7 +19,8 @@ from support.command import cute_here
 from support.extent import beyond_sample
 from support.parquet import rows_in
 
-PAGE = (Path(__file__).parents[2] / "docs" / "history.md").read_text()
+WHOLE_PAGE = (Path(__file__).parents[2] / "docs" / "history.md").read_text()
+PAGE, _ = WHOLE_PAGE.split("\n## Replay from history\n")
 DUCKDB, WITH_TODAY, POLARS, SPARK = re.findall(r"^```python\n(.*?)^```$", PAGE, re.M | re.S)
 DAY_MS = 86_400_000
 NOW_MS = int(time.time()) * 1000

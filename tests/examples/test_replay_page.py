@@ -1,4 +1,4 @@
-"""The examples of docs/replay.md, as printed."""
+"""The examples of a replay in docs/history.md, as printed."""
 
 from __future__ import annotations
 
@@ -11,7 +11,8 @@ from cute_logger import AsyncClient
 from cute_logger.testing.cluster import ProcessCluster
 from support.command import cute, cute_here
 
-PAGE = (Path(__file__).parents[2] / "docs" / "replay.md").read_text()
+WHOLE_PAGE = (Path(__file__).parents[2] / "docs" / "history.md").read_text()
+_, PAGE = WHOLE_PAGE.split("\n## Replay from history\n")
 
 
 async def test_warning_command_and_projection(tmp_path: Path) -> None:

@@ -15,7 +15,7 @@ pytestmark = pytest.mark.pages
 ROOT = Path(__file__).parents[2]
 PAGES = [ROOT / "README.md", *sorted(ROOT.glob("docs/**/*.md")), *sorted(ROOT.glob("deploy/*.md"))]
 QUERY_ENGINES_PAGE = ROOT / "docs/history.md"
-"""Its examples use only other products' APIs; `test_history_page.py` runs them."""
+"""Most of its examples use only other products' APIs; `test_history_page.py` runs them."""
 EXAMPLE = re.compile(r"^```python\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 FILE_NAME = re.compile(r"# ([\w/]+\.py)\b")
 IMPORT = re.compile(r"^( *)(from|import) (\w+)", re.MULTILINE)
@@ -72,11 +72,11 @@ def examples() -> dict[Path, str]:
     """
     found: dict[Path, str] = {}
     for page in PAGES:
-        if page == QUERY_ENGINES_PAGE:
-            continue
         text = page.read_text()
         package = Path(re.sub(r"\W", "_", str(page.relative_to(ROOT))))
         for example in EXAMPLE.finditer(text):
+            if page == QUERY_ENGINES_PAGE and "cute_logger" not in example[1]:
+                continue
             line = text.count("\n", 0, example.start(1))
             named = FILE_NAME.match(example[1])
             path = package / (named[1] if named else f"line_{line + 1}.py")

@@ -57,7 +57,7 @@ async def calls(
 ) -> None:
     """Measure single calls of the Python client, beside nats-py: their rate and CPU time.
 
-    With `--write 1`, docs/figures.md is updated; that needs an idle machine. `only` selects rows by
+    With `--write 1`, RESULTS.md is updated; that needs an idle machine. `only` selects rows by
     substrings, separated by commas, and leaves the page as it is.
     """
     rows = [row for row in ROWS if is_selected(only, row)]

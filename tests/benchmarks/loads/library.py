@@ -83,7 +83,7 @@ def library(
 ) -> None:
     """Measure `storage.Log` beside `sqlite3`: durable appends, a scan, and reads by offset.
 
-    Records have 100 bytes, and are read from the page cache. With `--write 1`, docs/figures.md is
+    Records have 100 bytes, and are read from the page cache. With `--write 1`, RESULTS.md is
     updated; that needs an idle machine.
     """
     if write:

@@ -108,7 +108,7 @@ async def paths(
     """Measure appends and reads at followers, and reads of single appends, beside NATS.
 
     Stored streams have `pages` times 5,000 log lines. CPU time is that of three nodes for one
-    record or delivery. With `--write 1`, docs/figures.md is updated; that needs an idle machine.
+    record or delivery. With `--write 1`, RESULTS.md is updated; that needs an idle machine.
     `only` selects rows by substrings, separated by commas, and leaves the page as it is.
     """
     rows = [(row, how) for row, how in ROWS.items() if is_selected(only, row)]

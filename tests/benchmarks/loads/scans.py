@@ -18,7 +18,7 @@ from benchmarks.tools.trial import Trial
 from cute_logger.client import AsyncClient, Record
 
 MEMORY_MIB_MAX = 220
-"""140 MiB for a busy node, plus the three budgets in docs/nodes.md."""
+"""140 MiB for a busy node, plus the three budgets in docs/reference/resources.md."""
 BACKLOG = 10_000
 
 

@@ -20,7 +20,7 @@ UNCOMPRESSED_SHARE = 0.5
 TOLERANCE = 2 / 3
 """Part of the promised share that a run must reach: the manual's shares are typical values."""
 MEMORY_MIB_MAX = 512
-"""Half of the machine that docs/nodes.md asks for; the rest is for the page cache."""
+"""Half of the machine that docs/sizing.md asks for; the rest is for the page cache."""
 SHARE_GOAL = 0.8
 GROWTH_MIB_GOAL = 64
 P99_MS_GOAL = 250
