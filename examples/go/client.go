@@ -20,6 +20,7 @@ import (
 	"os"
 	"strconv"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"time"
 )
@@ -56,6 +57,7 @@ func (r Record) Text() string {
 type Page struct {
 	ID         string
 	Records    []Record
+	Partitions []string
 	NextOffset int64 `json:"next_offset"`
 }
 
@@ -89,6 +91,7 @@ type Client struct {
 	token    string
 	http     http.Client
 	lastNode atomic.Int64 // the node that responded last
+	warned   sync.Map     // the streams whose further partitions were reported
 }
 
 func NewClient(servers, token, caFile string) (*Client, error) {
@@ -210,7 +213,13 @@ func (c *Client) poll(stream, id string, offset *int64) (Page, error) {
 	if id != "" {
 		query += "&stream_id=" + url.QueryEscape(id)
 	}
-	return c.read(int(c.lastNode.Load()), stream, query)
+	page, err := c.read(int(c.lastNode.Load()), stream, query)
+	if len(page.Partitions) > 0 {
+		if _, known := c.warned.LoadOrStore(stream, true); !known {
+			log.Printf("reading only the first partition: run a process for each of %v", page.Partitions)
+		}
+	}
+	return page, err
 }
 
 // Tail passes each record from offset on to handle, and waits for new ones.
@@ -231,8 +240,8 @@ func (c *Client) Consume(group, source, target string, transform func(Record) []
 	for {
 		err := c.consumePage(member, group, source, target, transform)
 		var problem *Problem
-		if errors.As(err, &problem) && problem.Code == "lease_lost" {
-			time.Sleep(time.Second) // another copy is at work
+		if errors.As(err, &problem) && (problem.Code == "lease_lost" || problem.Code == "transaction_undone") {
+			time.Sleep(time.Second) // another copy is at work, or the group was rewound
 		} else if err != nil {
 			return err
 		}

@@ -24,6 +24,7 @@ const servers = CUTE_SERVER || "http://127.0.0.1:8101,http://127.0.0.1:8102,http
 const nodes = servers.split(",");
 const ca = CUTE_CA ? readFileSync(CUTE_CA) : undefined;
 let lastNode = 0; // the node that responded last
+const warned = new Set(); // the streams whose further partitions were reported
 
 /** Send one request to one node. An error response is thrown, with its body as `problem`. */
 async function send(node, method, path, body, key) {
@@ -97,8 +98,13 @@ async function readOwnWrite(receipt) {
  * removed, or if the stream no longer has this id. A node that is cut off from the others refuses
  * a linearizable read, so the call moves on instead of waiting there forever.
  */
-function poll(stream, id, offset) {
-  return read(stream, { offset, stream_id: id, limit: 100, wait_ms: POLL_MS, consistency: "linearizable" });
+async function poll(stream, id, offset) {
+  const page = await read(stream, { offset, stream_id: id, limit: 100, wait_ms: POLL_MS, consistency: "linearizable" });
+  if (page.partitions && !warned.has(stream)) {
+    warned.add(stream);
+    console.error(`reading only the first partition: run a process for each of ${page.partitions.join(", ")}`);
+  }
+  return page;
 }
 
 async function* tail(stream, offset) {
@@ -123,8 +129,8 @@ async function consume(group, source, target, transform) {
       const commits = [{ group, stream: source, stream_id: id, offset: page.next_offset, lease }];
       await call("POST", "/v1/tx", { body: { appends, commits }, key: `lease-${lease}-${offset ?? 0}` });
     } catch (error) {
-      if (error.problem?.code !== "lease_lost") throw error;
-      await sleep(1000); // another copy is at work
+      if (!["lease_lost", "transaction_undone"].includes(error.problem?.code)) throw error;
+      await sleep(1000); // another copy is at work, or the group was rewound
     }
   }
 }

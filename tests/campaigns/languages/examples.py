@@ -20,6 +20,8 @@ from cute_logger.client import AsyncClient, LeaseLost
 from cute_logger.testing.cluster import ProcessCluster
 from support.waiting import DEADLINE_S, until
 
+from .rare_responses import check_rare_responses
+
 EXAMPLES: Final = Path(__file__).parents[3] / "examples"
 JAVASCRIPT: Final = ("node", str(EXAMPLES / "javascript/client.mjs"))
 CONSUME: Final = ("consume", "billing", "orders", "invoices")
@@ -187,6 +189,7 @@ FAULTS: Final = (
 
 
 async def campaign(language: str, program: Sequence[str], folder: Path, rounds: int) -> None:
+    await check_rare_responses(program, folder / "rare")
     async with running(program, folder) as pipeline:
         for fault in FAULTS * rounds:
             await pipeline.survive(fault)
