@@ -46,6 +46,17 @@ async def test_only_valid_files_take_effect(start_node, file) -> None:
         assert await accepted_tokens(node.config.http_url) == set(text.split())
 
 
+async def test_reordered_tokens_change_the_one_that_signs(start_node, file) -> None:
+    file.write_text("old\nnew")
+    node = await start_node(root_token_file=str(file), watch_root_token=True)
+    file.write_text("new\nold")
+    await refresh_root_tokens(node.context)
+    signature = node.context.access.sign("text")
+    file.write_text("new")
+    await refresh_root_tokens(node.context)
+    assert node.context.access.is_valid_signature("text", signature)
+
+
 async def test_the_file_is_not_watched_by_default(start_node, file) -> None:
     node = await start_node(root_token_file=str(file))
     file.write_text("new")
