@@ -14,6 +14,7 @@ import pytest
 from cryptography import x509
 
 from cute_logger.commands.certs.authority import Authority, write_files
+from cute_logger.node.secret_files import read_secrets
 from cute_logger.testing.cluster import CUTE
 from support.certificates import certified, foreign_ca
 from support.machines import ROOT
@@ -106,10 +107,17 @@ def test_a_wrong_key_identifier_is_refused(tmp_path: Path, monkeypatch: pytest.M
         hook.check_secrets(new_revision(tmp_path))
 
 
-def test_an_empty_root_token_is_refused(tmp_path: Path) -> None:
+def test_root_tokens_are_checked_as_by_a_node(tmp_path: Path) -> None:
     revision = new_revision(tmp_path)
-    revision.token_file.write_text("\n")
-    with pytest.raises(hook.Mismatch, match="is empty"):
+    for text in ("\n", "<no value>", " a", "a\nb\nc", "é", "a" * 1025):
+        revision.token_file.write_bytes(text.encode())
+        with pytest.raises(ValueError, match="expected one line"):
+            read_secrets(str(revision.token_file))
+        with pytest.raises(hook.Mismatch, match="is empty or invalid"):
+            hook.check_secrets(revision)
+    for text in ("a \r\n\r\nb\r\n", "a" * 1024):
+        revision.token_file.write_bytes(text.encode())
+        assert read_secrets(str(revision.token_file)) == text.split()
         hook.check_secrets(revision)
 
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 import argparse
 import json
 import math
+import re
 import ssl
 import sys
 from collections.abc import Sequence
@@ -26,6 +27,7 @@ from cryptography.exceptions import InvalidSignature
 
 PODS: Final = tuple(f"cute-{number}" for number in range(5))
 TIMEOUT_S: Final = 10
+TOKEN: Final = re.compile(rb"[\x21-\x7e]{1,1024}")
 UNTRUSTED_ISSUER: Final = (7, 18, 19, 20, 21)
 """OpenSSL's codes for a certificate of another CA. An expired one has a different code."""
 
@@ -101,6 +103,16 @@ def is_trusted(chain: list[x509.Certificate], authorities: list[x509.Certificate
     return False
 
 
+def check_root_tokens(text: bytes) -> None:
+    """Raise Mismatch for a file that running nodes ignore, but with which no new pod starts."""
+    lines = [line.rstrip() for line in text.splitlines() if line.strip()]
+    if not 1 <= len(lines) <= 2 or not all(map(TOKEN.fullmatch, lines)):
+        raise Mismatch(
+            "the root token of this revision is empty or invalid:"
+            " expected one or two lines of 1 to 1024 visible ASCII characters"
+        )
+
+
 def check_secrets(revision: Revision) -> None:
     """Raise Mismatch unless every pod would get a token, and a trusted certificate for its name."""
     pods = () if revision.has_cert_manager else revision.pods
@@ -108,8 +120,7 @@ def check_secrets(revision: Revision) -> None:
     for path in (revision.token_file, revision.certificates / "ca.pem", *certificates):
         if not path.exists():
             raise Mismatch(f"the Secrets of this revision have no {path.name}")
-    if not revision.token_file.read_bytes().strip():
-        raise Mismatch("the root token of this revision is empty")
+    check_root_tokens(revision.token_file.read_bytes())
     domain = f"cute-nodes.{revision.namespace}.svc"
     authorities = x509.load_pem_x509_certificates((revision.certificates / "ca.pem").read_bytes())
     if not any(map(is_root, authorities)):
