@@ -61,8 +61,8 @@ def wrong(log: Client, record: Record) -> None:
     record.json(Order).price  # type: ignore
 """
 """Calls that must pass type checking, and mistakes that must be reported."""
-READERS_SITE = "from flask import Flask\n\napp = Flask(__name__)\n"
-"""The reader's own application, which an example imports."""
+READERS_SITE = "from typing import Any\n\napp: Any = None\n"
+"""The reader's own application, which is of Flask in one example and of FastAPI in another."""
 
 
 def examples() -> dict[Path, str]:
