@@ -241,6 +241,14 @@ async def test_reused_sequence_is_refused(node: Any, software: str, error: int) 
         assert await producer.commit() == INVALID_MAPPING
 
 
+async def test_successors_of_a_reused_sequence_fail_with_it(node: Any) -> None:
+    """After a retriable error, librdkafka's commit would block until the batches time out."""
+    async with kafka(node.config.http, LIBRDKAFKA) as end:
+        producer = await after_abort(node, end)
+        assert await producer.send(0, 2, 4, count=2) == [UNKNOWN_PRODUCER] * 3
+        assert await producer.commit() == INVALID_MAPPING
+
+
 async def test_expected_sequence_does_not_overtake_a_reused_one(node: Any) -> None:
     async with kafka(node.config.http, LIBRDKAFKA) as end:
         producer = await after_abort(node, end)
