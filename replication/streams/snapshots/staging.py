@@ -243,8 +243,9 @@ class Staging:
         wanted = {self._path(piece) for piece in pieces}
         paths = yield from self._list_pieces()
         for count, path in enumerate((path for path in paths if path not in wanted), 1):
-            self._files.remove(path)
-            self._files.sync_folder(path.rpartition("/")[0])
+            if self._files.exists(path):  # a deleted stream's folder can go between two steps
+                self._files.remove(path)
+                self._files.sync_folder(path.rpartition("/")[0])
             if count % _STEP_REMOVALS == 0:
                 yield
 

@@ -79,6 +79,22 @@ def test_a_piece_of_an_earlier_fetch_that_is_not_wanted_any_more_is_not_installe
     assert is_whole(recover(CONFIG, disk), THERE)
 
 
+def test_deleted_stream_may_lose_its_folder_between_the_removals_of_its_pieces() -> None:
+    disk, staging, pieces, held = fetched(0)
+    obsolete = [Piece(2, base_offset, 0, 4) for base_offset in range(100)]
+    for piece in obsolete:
+        staging.write_piece(piece, 0, b"torn")
+    folder = staging._folder.stream_folder(2)
+    steps = staging.commit_steps(pieces, held)
+    while len(disk.listdir(folder)) == len(obsolete):
+        next(steps)
+    assert disk.listdir(folder)
+    disk.remove_folder(folder)
+    run_steps(steps)
+    disk.lose_power()
+    assert is_whole(recover(CONFIG, disk), THERE)
+
+
 def test_a_snapshot_that_is_given_up_although_it_was_complete_leaves_the_old_state() -> None:
     """During verification, another offer arrived, or the log turned out to be sufficient."""
     disk, staging, pieces, held = fetched(0)
