@@ -22,7 +22,7 @@ import sys
 import threading
 import time
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from typing import Final
@@ -285,11 +285,14 @@ def survive(
     return works
 
 
-def until_seen(works: Iterable[Work]) -> None:
-    """Wait until every client has consumed a record, or `START_S` has passed."""
+def until_seen(works: Collection[Work]) -> None:
+    """Wait until every client has consumed a record; after `START_S`, name those that have not."""
     deadline = time.monotonic() + START_S
     while not all(work.seen.numbers for work in works) and time.monotonic() < deadline:
         time.sleep(0.05)
+    for work in works:
+        if not work.seen.numbers:
+            print(f"{work.topics[-1]}: nothing consumed in {START_S:.0f} s", file=sys.stderr)
 
 
 def kafka_clients(

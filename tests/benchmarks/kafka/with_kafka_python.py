@@ -4,6 +4,7 @@ It uses no transactions, because version 3.0.13 can hang when a transaction coor
 """
 
 import sys
+import time
 from threading import Thread
 
 from kafka import ConsumerRebalanceListener, KafkaConsumer, KafkaProducer
@@ -41,6 +42,9 @@ class Joins(ConsumerRebalanceListener):
 def consume() -> None:
     consumer = KafkaConsumer(**AT, **GROUP, group_id=NUMBERS)
     consumer.subscribe([NUMBERS], listener=Joins())
+    # A consumer that joins without its topic's metadata joins twice, and can miss its assignment.
+    while not consumer.partitions_for_topic(NUMBERS):
+        time.sleep(0.05)
     while True:
         found = consumer.poll(timeout_ms=50)
         for records in found.values():
