@@ -231,7 +231,8 @@ class _SharedState:
     """The state that the `_ProcessLock` handles of one folder have in common."""
 
     def __init__(self) -> None:
-        self.mutex = threading.Lock()
+        self.holders: dict[str, object] = {}
+        """The holder of the write lock. Unlike with a mutex, no interrupt can leave it unknown."""
         self.marks = weakref.WeakSet[FolderLock]()
         self.newest: str | None = None
         self.file_id = 0
@@ -245,19 +246,17 @@ class _ProcessLock(FolderLock):
     """Locks within this process, for a folder that the kernel does not know or cannot lock."""
 
     def __init__(self, files: FileSystem, folder: str) -> None:
-        self._is_held = False
+        self._token = object()
         key = (id(files), os.path.normpath(folder))
         with _shared_states_mutex:
             self._shared = _shared_states.setdefault(key, _SharedState())
 
     def try_acquire(self) -> bool:
-        self._is_held = self._shared.mutex.acquire(blocking=False)
-        return self._is_held
+        return self._shared.holders.setdefault("write", self._token) is self._token
 
     def release(self) -> None:
-        if self._is_held:
-            self._is_held = False
-            self._shared.mutex.release()
+        if self._shared.holders.get("write") is self._token:
+            del self._shared.holders["write"]
 
     def close(self) -> None:
         self.release()

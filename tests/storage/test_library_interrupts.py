@@ -130,6 +130,16 @@ def test_log_stays_usable_wherever_a_call_is_interrupted(
     assert step > 300
 
 
+def test_interrupt_releases_the_lock_of_a_folder_without_kernel_locks() -> None:
+    with Log.open("/log", files=MemoryFiles()) as log:
+        log.append_records([b"first"])
+        for step in count():
+            if not interrupt(lambda: log.trim(0), step, KeyboardInterrupt()):
+                break
+        assert log.append_records([b"last"]).next_offset == 2
+    assert step > 10
+
+
 @pytest.mark.parametrize("kind", [KeyboardInterrupt, TimeoutError, RuntimeError])
 def test_half_of_an_interrupted_write_is_removed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: type[BaseException]
