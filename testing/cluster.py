@@ -35,11 +35,10 @@ from typing import Any, Final, Self, TypeVar
 
 from ..client import Client, LeaseLost
 from ..client.arguments import checked_choice, checked_count, checked_group, checked_stream
-from ..client.internal import caller_of
 from ..commands.local_cluster import HOST, MAIN, NodeLayout, query_readiness
 from ..common.platforms import require_unix
 from ..replication.model.partitions import base_stream_name
-from .checking_clients import CheckingClients
+from .checking_clients import CheckingClients, FixtureClient
 from .conditions import evaluate
 from .doubts import why_unmet, why_unnoticed
 from .local_clients import LocalClients
@@ -216,10 +215,9 @@ class CuteCluster:
             self._followers_first() if options.get("read_from") == "followers" else self.urls
         )
         urls = [self.url(node) for node in nodes] or every_url
-        client = Client(urls, **options)
+        client = FixtureClient(urls, **options)
         self._clients.append(client)
-        if not nodes and options.get("read_from") is None:
-            self._checks.add(caller_of(client._client)._endpoints)
+        self._checks.add(client, is_placed=bool(nodes or options.get("read_from")))
         return client
 
     def new_sessions(self) -> None:
@@ -229,7 +227,7 @@ class CuteCluster:
         follower. Call it before each request, because one fresh read restores a session. The
         fixture does this before each test.
         """
-        self._checks.begin_request()
+        self._checks.begin_request(has_new_sessions=True)
         self._local_clients.new_sessions(self._followers_first()[-1])
 
     @property
@@ -333,7 +331,7 @@ class CuteCluster:
         self._catch_up_followers()
         description = f"hold_back({', '.join(map(repr, nodes))})"
         self._inject(RequestFault(HOLD_BACK, self._new_folder("fault-"), description, nodes=nodes))
-        self._checks.begin_request()
+        self._checks.begin_request(has_new_sessions=False)
 
     def kill_leader(self) -> str:
         """Kill the node that leads, as `kill` does, and return its name."""

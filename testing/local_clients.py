@@ -4,18 +4,22 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import replace
 from functools import wraps
 from importlib import import_module
+from time import monotonic
 from typing import Any, Final
 from unittest import mock
 from weakref import WeakSet
 
 from ..client.api.base import Calls
+from ..client.errors import CuteError
 from ..client.internal import caller_of
 from ..client.transport.call import Call
 from ..client.transport.caller import ClusterCaller
 from ..client.transport.endpoints import Endpoints
+from ..client.transport.retry import Attempts
 from ..client.transport.subscriptions import Subscriptions
 from .checking_clients import CheckingClients
 from .client_watch import with_notes
@@ -135,9 +139,18 @@ def _patch_client() -> None:
     true_follow = Subscriptions.follow
 
     @wraps(noted_call)
-    async def routed_call(caller: ClusterCaller, call: Call, *args: Any, **options: Any) -> Any:
+    async def routed_call(
+        caller: ClusterCaller, call: Call, attempts: Attempts, decode: Any
+    ) -> Any:
+        is_early = any(watch._checks.is_early_check(caller._endpoints) for watch in _watches)
+        if is_early and not call.writes:
+            # Ask the follower first: this may be the test's only read that meets the fault.
+            began = monotonic()
+            with suppress(CuteError):
+                await noted_call(caller, call, replace(attempts), decode)
+            attempts.deadline += monotonic() - began
         with _routing(caller._endpoints, writes=call.writes):
-            return await noted_call(caller, call, *args, **options)
+            return await noted_call(caller, call, attempts, decode)
 
     @wraps(true_follow)
     async def routed_follow(subscriptions: Subscriptions, *args: Any, **options: Any) -> Any:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import runpy
 import sys
 import threading
 from collections.abc import Iterator
@@ -185,6 +186,34 @@ def test_clients_that_are_handed_to_the_application_stay_stale(
         for worker in workers:
             assert len(worker.read("orders")) == 1
             log.produce("orders", "a")
+
+
+def test_client_stays_stale_in_a_module_of_the_application(
+    cluster: CuteCluster, log: Client, tmp_path: Path
+) -> None:
+    module = tmp_path / "shop.py"
+    module.write_text("def count(client): return len(client.read('orders'))")
+    count = runpy.run_path(str(module))["count"]
+    handed, check = cluster.client(), cluster.client()
+    cluster.hold_back()
+    log.produce("orders", "a")
+    cluster.new_sessions()
+    assert count(log) == 1
+    assert count(handed) == 1
+    assert len(check.read("orders")) == 2
+
+
+def test_assertion_sees_the_write_of_an_application_that_has_not_read(
+    cluster: CuteCluster, log: Client
+) -> None:
+    cluster._begin_test(is_strict=True)
+    check = cluster.client()
+    cluster.hold_back()
+    for count in (2, 3):
+        cluster.new_sessions()
+        log.produce("orders", "a")
+        assert len(check.read("orders")) == count
+    assert_doubt(cluster, None)
 
 
 def test_timeout_of_a_future_is_an_unknown_outcome(cluster: CuteCluster, log: Client) -> None:
