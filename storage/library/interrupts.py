@@ -8,19 +8,14 @@ from __future__ import annotations
 from ..errors import Damaged
 
 
-def is_interrupt(error: BaseException, *, is_native: bool) -> bool:
-    """Return whether `error` is certain not to come from the file system.
-
-    A handler can raise anything, but so can a `FileSystem` that is not the native one.
-    """
+def is_interrupt(error: BaseException) -> bool:
+    """Return whether `error` is not a disk's error. A signal handler can raise anything."""
     causes: list[BaseException] = []
     cause: BaseException | None = error
     while cause is not None and cause not in causes:  # an interrupt may replace a disk's error
         causes.append(cause)
         cause = cause.__context__
-    if is_native:
-        return not any(map(_is_from_disk, causes))
-    return all(isinstance(cause, KeyboardInterrupt | SystemExit) for cause in causes)
+    return not any(map(_is_from_disk, causes))
 
 
 def _is_from_disk(error: BaseException) -> bool:

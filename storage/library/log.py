@@ -329,7 +329,7 @@ class Log(UnguardedLog):
             sync()
         except BaseException as error:
             self._failure = self._failure or error
-            if self._failure is error and self._is_interrupt(error):
+            if self._failure is error and self._is_recoverable(error):
                 self._failure = None
             raise
 
@@ -376,17 +376,18 @@ class Log(UnguardedLog):
     def _resume_after(self, error: BaseException, can_resume: bool) -> None:
         """Keep the log usable after a change has raised, unless a write failed. Needs the lock."""
         is_exit = not isinstance(error, Exception)
-        if can_resume and is_exit and not self._is_interrupt(error):
+        if can_resume and is_exit and not is_interrupt(error):
             self._failure = self._failure or error  # it came before a disk's error was recorded
         if self._failure is not None:
-            if not (can_resume and self._is_interrupt(self._failure)):
+            if not (can_resume and self._is_recoverable(self._failure)):
                 return
             self._guard.change(self._reload_end)
             self._failure = None
         self._guard.view.capture(is_writer=True)
 
-    def _is_interrupt(self, error: BaseException) -> bool:
-        return is_interrupt(error, is_native=self._guard.files.is_native)
+    def _is_recoverable(self, error: BaseException) -> bool:
+        """An interrupt may have left a custom `FileSystem` in any state."""
+        return self._guard.files.is_native and is_interrupt(error)
 
     def _is_current(self) -> bool:
         """Return whether nobody else has changed the log, except by removing old segments."""

@@ -131,13 +131,32 @@ def test_log_stays_usable_wherever_a_call_is_interrupted(
 
 
 def test_interrupt_releases_the_lock_of_a_folder_without_kernel_locks() -> None:
-    with Log.open("/log", files=MemoryFiles()) as log:
-        log.append_records([b"first"])
-        for step in count():
-            if not interrupt(lambda: log.trim(0), step, KeyboardInterrupt()):
-                break
-        assert log.append_records([b"last"]).next_offset == 2
+    for step in count():
+        files = MemoryFiles()
+        with Log.open("/log", files=files) as log:
+            log.append_records([b"first"])
+            was_interrupted = interrupt(lambda: log.trim(0), step, KeyboardInterrupt())
+            with Log.open("/log", files=files) as other:
+                assert other.append_records([b"last"]).next_offset == 2
+        if not was_interrupted:
+            break
     assert step > 10
+
+
+@pytest.mark.parametrize("call", [Log.sync, Log.roll])
+def test_interrupted_sync_of_a_custom_file_system_is_not_repeated(monkeypatch, call) -> None:
+    def interrupted_sync(file) -> None:
+        monkeypatch.undo()
+        raise KeyboardInterrupt
+
+    files = MemoryFiles()
+    with Log.open("/log", files=files) as log:
+        log.append_records([b"first"])
+        monkeypatch.setattr(type(files.open("/other", create=True)), "sync", interrupted_sync)
+        with pytest.raises(KeyboardInterrupt):
+            call(log)
+        with pytest.raises(Poisoned):
+            log.sync()
 
 
 @pytest.mark.parametrize("kind", [KeyboardInterrupt, TimeoutError, RuntimeError])
