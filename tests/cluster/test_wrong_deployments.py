@@ -55,8 +55,10 @@ async def test_http_ports_in_the_cluster_list_are_named(pair: Deployment) -> Non
 
 
 async def test_node_that_never_joined_is_a_finding_until_it_is_added(pair: Deployment) -> None:
-    pair.start_with("n1", "--cluster", f"n1=127.0.0.1:{pair.raft['n1']}")
-    pair.start_with("n2")
+    pair.initial_members = ["n1"]
+    pair.start("n1")
+    pair.initial_members = ["n1", "n2"]
+    pair.start("n2")
     reason = (await finds(pair, 1, "not_a_member"))["findings"][0]["reason"]
     (advice,) = re.findall(r"`cute (.+?)`", reason)
     assert (await cute_here(*advice.split(), "--server", pair.url("n1"))).code == 0
