@@ -37,8 +37,8 @@ pytestmark = [pytest.mark.beyond_sample, pytest.mark.timeout(3600)]
 
 FAILOVERS: Final = 100
 ABORT_SHARE: Final = 0.3
-PARTITIONS: Final = 6
-STUCK_S: Final = 100
+PARTITIONS: Final = 12
+STUCK_S: Final = 50
 """Time after which a producer's call counts as stuck; less than Java's delivery timeout."""
 OUTCOMES: Final = ("committed", "aborted", "had to abort", "fatal errors")
 
