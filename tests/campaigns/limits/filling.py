@@ -30,28 +30,23 @@ class Filled(NamedTuple):
 
 
 async def fill_streams(leader: NodeCalls, fraction: float) -> Filled:
-    """Create streams with one record each, so that each has files."""
+    """Create streams that each have a record, and so files, an idempotency key and a position."""
     total = _share("streams", fraction)
     names = await _create_streams(leader, total)
     batch = packed()
-    await leader.append(Append(name, batch) for name in names)
+    await leader.append(Append(name, batch, "first") for name in names)
+    await _commit(leader, [(GROUP, name) for name in names])
     return Filled(f"{total:,} streams", partial(_uses, "streams", total))
 
 
 async def fill_positions(leader: NodeCalls, fraction: float) -> Filled:
-    """Reach the limits of one stream and of all, by transactions of many commits."""
+    """Reach the limits of one stream and of all."""
     groups = _share("positions", fraction)
     names = await _create_streams(
         leader, LIMITS["positions_in_all"].most // LIMITS["positions"].most
     )
-
-    def transaction(stream: str, first: int) -> tuple[str, object]:
-        numbers = range(first, min(first + PARTS_MAX, groups))
-        commits = [{"group": f"group-{n}", "stream": stream, "offset": 0} for n in numbers]
-        return "/v1/tx", {"commits": commits}
-
     for name in names:
-        await leader.write_all("POST", map(partial(transaction, name), range(0, groups, PARTS_MAX)))
+        await _commit(leader, [(f"group-{number}", name) for number in range(groups)])
     total = groups * len(names)
     return Filled(f"{total:,} positions", partial(_uses, "positions_in_all", total))
 
@@ -124,6 +119,13 @@ async def _create_streams(leader: NodeCalls, total: int) -> list[str]:
     names = [f"orders-{number}" for number in range(total)]
     await leader.create(names[1:])
     return names
+
+
+async def _commit(leader: NodeCalls, positions: list[tuple[str, str]]) -> None:
+    """Give each group a position in its stream, by transactions of many commits."""
+    commits = [{"group": group, "stream": stream, "offset": 0} for group, stream in positions]
+    parts = (commits[first : first + PARTS_MAX] for first in range(0, len(commits), PARTS_MAX))
+    await leader.write_all("POST", (("/v1/tx", {"commits": part}) for part in parts))
 
 
 async def _uses(limit: str, expected: int, leader: NodeCalls) -> bool:
