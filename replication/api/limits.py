@@ -7,11 +7,9 @@ from types import MappingProxyType
 from typing import Final, NamedTuple
 
 from .. import levels
+from ..engine.state_counts import StateCounts, count_at_once, recent_count
 from ..model.limits import LIMITS, NEAR, LimitUse, Owner
-from ..model.partitions import split_partition
 from ..state.machine import StateMachine
-
-_RECENT_MS: Final = 600_000
 
 
 class Usage(NamedTuple):
@@ -21,10 +19,11 @@ class Usage(NamedTuple):
     """The limit that applies to this stream, if it overrides the default in `LIMITS`."""
 
 
-def limit_usage(machine: StateMachine) -> Iterator[LimitUse]:
-    """Yield the use of every limit. The cost is linear in streams and producers only."""
+def limit_usage(machine: StateMachine, counts: StateCounts | None = None) -> Iterator[LimitUse]:
+    """Yield the use of every limit. With `counts`, that visits no stream and no queue."""
+    counted = _counted_uses(counts or count_at_once(machine), machine.feature_level)
     for name, limit in LIMITS.items():
-        use = _USES[name](machine)
+        use = counted[name] if name in counted else _USES[name](machine)
         if use is None:
             continue
         most = use.most or limit.maximum_at(machine.feature_level)
@@ -38,16 +37,23 @@ def limit_usage(machine: StateMachine) -> Iterator[LimitUse]:
         yield LimitUse(name, use.used, most, dict(use.owner), detail)
 
 
-def _recent_count(count: int, oldest_at: int, machine: StateMachine) -> int:
-    """Estimate how many of `count` arrived in the last ten minutes, assuming an even rate."""
-    return count * _RECENT_MS // max(_RECENT_MS, machine.log_time - oldest_at)
+def _counted_uses(counts: StateCounts, feature_level: int) -> dict[str, Usage | None]:
+    """Return the use of the limits that apply to each stream or queue."""
+    job_count, (group, stream) = counts.most_open_jobs
+    has_positions_limit = feature_level >= levels.HIGHER_LIMITS
+    has_partitions = counts.most_partitions[0] > 0
+    keys = counts.fullest_keys
+    return {
+        "positions": _stream_use(*counts.most_positions) if has_positions_limit else None,
+        "open_jobs": Usage(job_count, {"group": group, "stream": stream}),
+        "partitions": _stream_use(*counts.most_partitions) if has_partitions else Usage(0),
+        "indexes": _stream_use(*counts.most_indexes),
+        "idempotency_keys": _stream_use(keys.used, keys.stream, keys.most) if keys else Usage(0),
+    }
 
 
-def _positions_use(machine: StateMachine) -> Usage | None:
-    count, stream = machine.groups.position_table.fullest_stream()
-    return (
-        Usage(count, {"stream": stream}) if machine.feature_level >= levels.HIGHER_LIMITS else None
-    )
+def _stream_use(used: int, stream: str, most: int | None = None) -> Usage:
+    return Usage(used, {"stream": stream}, most)
 
 
 def _kafka_transaction_use(machine: StateMachine) -> Usage:
@@ -57,39 +63,9 @@ def _kafka_transaction_use(machine: StateMachine) -> Usage:
     return Usage(size, {"producer": str(producer_id)})
 
 
-def _open_jobs_use(machine: StateMachine) -> Usage:
-    count, (group, stream) = machine.groups.jobs.fullest_queue()
-    return Usage(count, {"group": group, "stream": stream})
-
-
-def _partitions_use(machine: StateMachine) -> Usage:
-    last = max(
-        (split_partition(name)[::-1] for name in machine.streams if "@" in name), default=None
-    )
-    return Usage(0) if last is None else Usage(last[0] + 1, {"stream": last[1]})
-
-
-def _indexes_use(machine: StateMachine) -> Usage:
-    counts = ((len(each.indexes), name) for name, each in machine.streams.items())
-    count, stream = max(counts, default=(0, ""))
-    return Usage(count, {"stream": stream})
-
-
-def _idempotency_keys_use(machine: StateMachine) -> Usage:
-    fullest, highest = Usage(0), -1.0
-    for name, stream in machine.streams.items():
-        keys = stream.keys
-        most = keys.entries_max or 1
-        if keys.count and keys.count / most > highest:
-            used = _recent_count(keys.count, keys.oldest_at, machine)
-            if used / most > highest:
-                fullest, highest = Usage(used, {"stream": name}, keys.entries_max), used / most
-    return fullest
-
-
 def _producers_use(machine: StateMachine) -> Usage:
     counts = (
-        _recent_count(len(part), next(iter(part.values())).last_seen, machine)
+        recent_count(len(part), next(iter(part.values())).last_seen, machine)
         for part in machine.producers.bounded_parts()
         if part
     )
@@ -98,7 +74,7 @@ def _producers_use(machine: StateMachine) -> Usage:
 
 def _producer_names_use(machine: StateMachine) -> Usage | None:
     fences = machine.producers.fences
-    used = _recent_count(len(fences), fences.oldest_at, machine)
+    used = recent_count(len(fences), fences.oldest_at, machine)
     return Usage(used) if machine.feature_level >= levels.PRODUCER_FENCES else None
 
 
@@ -108,34 +84,29 @@ def _producer_streams_use(machine: StateMachine) -> Usage:
 
 
 def _producer_streams_in_all(machine: StateMachine) -> Usage | None:
-    used = _recent_count(machine.producers.pair_count, machine.producers.oldest_at, machine)
+    used = recent_count(machine.producers.pair_count, machine.producers.oldest_at, machine)
     return Usage(used) if machine.feature_level >= levels.HIGHER_LIMITS else None
 
 
 def _transactions_use(machine: StateMachine) -> Usage:
     tables = machine.transaction_tables
-    return Usage(max(_recent_count(each.weight, each.oldest_at, machine) for each in tables))
+    return Usage(max(recent_count(each.weight, each.oldest_at, machine) for each in tables))
 
 
 _USES: Final[Mapping[str, Callable[[StateMachine], Usage | None]]] = {
     "streams": lambda machine: Usage(len(machine.streams)),
-    "positions": _positions_use,
     "positions_in_all": lambda machine: Usage(machine.groups.position_table.count),
     "kafka_groups": lambda machine: Usage(machine.group_metadata.active_count),
     "kafka_members": lambda machine: Usage(machine.group_metadata.size),
     "kafka_transaction": _kafka_transaction_use,
     "kafka_transactions": lambda machine: Usage(machine.open_transactions.size),
     "kafka_sides": lambda machine: Usage(len(machine.staging_streams)),
-    "open_jobs": _open_jobs_use,
     "open_jobs_in_all": lambda machine: Usage(machine.groups.jobs.open_count),
     "tokens": lambda machine: Usage(len(machine.tokens)),
-    "partitions": _partitions_use,
-    "indexes": _indexes_use,
-    "idempotency_keys": _idempotency_keys_use,
     "transactions": _transactions_use,
     "producers": _producers_use,
     "producer_names": _producer_names_use,
     "producer_streams": _producer_streams_use,
     "producer_streams_in_all": _producer_streams_in_all,
 }
-"""Functions that measure each limit in `LIMITS`; they return None if the limit does not apply."""
+"""Functions that measure the other limits; they return None if the limit does not apply."""

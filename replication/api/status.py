@@ -74,8 +74,8 @@ class Status:
         self._frozen = None
         self._engine = engine
         self._core = engine.core
-        self._limits_version = self._totals_version = (-1, 0)
-        self._oldest_version = self._newest_version = (-1, 0)
+        self._limits_version = (-1, 0, 0)
+        self._totals_version = self._oldest_version = self._newest_version = (-1, 0)
 
     def _state_version(self) -> tuple[int, int]:
         """Return a value that changes with the state; staging streams go without an entry."""
@@ -322,9 +322,12 @@ class Status:
 
     def limits(self) -> list[LimitUse]:
         """Return the use of every limit of the replicated state, cached for a few seconds."""
+        counter = self._engine.background.memory.size.counter
         began, version = clock.now(), self._state_version()
-        if began >= self._check_at and version != self._limits_version:
-            self._limits, self._limits_version = list(limit_usage(self._engine.machine)), version
+        if began >= self._check_at and (*version, counter.pass_count) != self._limits_version:
+            counter.step()
+            self._limits = list(limit_usage(self._engine.machine, counter.latest()))
+            self._limits_version = (*version, counter.pass_count)
             ended = clock.now()
             self._check_at = ended + max(LIMITS_S, 100 * (ended - began))
         memory = self._engine.background.memory.usage()

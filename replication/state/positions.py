@@ -130,11 +130,6 @@ class PositionTable:
         found = self._streams.get(stream)
         return len(found.by_group) if found is not None else 0
 
-    def fullest_stream(self) -> tuple[int, str]:
-        """Return the largest number of positions in one stream, and that stream."""
-        counts = ((len(each.by_group), stream) for stream, each in self._streams.items())
-        return max(counts, default=(0, ""))
-
     def lowest_offset(self, stream: str, without: Collection[str]) -> int | None:
         """Return the lowest offset of the stream's groups not in `without`, if any."""
         found = self._streams.get(stream)

@@ -42,6 +42,13 @@ RECORDS = 10
 
 
 class JobFeed(GroupFeed):
+    def __call__(self, *commands: Any) -> Any:
+        """Apply the commands, and check the running total on which the limit of jobs depends."""
+        results = super().__call__(*commands)
+        table = self.machine.groups.jobs
+        assert table.open_count == sum(len(opened) for *_, opened in table.dump())
+        return results
+
     def offer(self, *keys: int, start: int = 0, delays: dict[int, int] | None = None) -> Any:
         """Offer records with these keys as jobs, starting at offset `start`."""
         rows = [(at, key, (delays or {}).get(at, 0)) for at, key in enumerate(keys, start)]

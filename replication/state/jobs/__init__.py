@@ -29,7 +29,7 @@ from cute_logger.storage.numbers import Number
 
 from ... import levels
 from ...model.limits import LIMITS
-from .queue import JobQueue, OpenJob
+from .queue import JobQueue, JobTotal, OpenJob
 from .removed import RemovalReports
 
 OPEN_SHARE = 1_000
@@ -52,6 +52,7 @@ class JobTable:
 
     def __init__(self) -> None:
         self._queues: dict[tuple[str, str], JobQueue] = {}
+        self._total = JobTotal()
         self.removed = RemovalReports()
 
     def find(self, group: str, stream: str) -> JobQueue | None:
@@ -61,11 +62,12 @@ class JobTable:
         """Return the group's queue, creating one that starts at `start` if it has none."""
         queue = self._queues.get((group, stream))
         if queue is None:
-            queue = self._queues[group, stream] = JobQueue(start)
+            queue = self._queues[group, stream] = JobQueue(start, self._total)
         return queue
 
     def forget(self, group: str, stream: str) -> None:
-        if self._queues.pop((group, stream), None) is not None:
+        if (queue := self._queues.pop((group, stream), None)) is not None:
+            queue.leave_total()
             self.removed.forget(group, stream)
 
     def queue_keys(self) -> list[tuple[str, str]]:
@@ -90,12 +92,7 @@ class JobTable:
     @property
     def open_count(self) -> int:
         """Number of unfinished jobs in all queues."""
-        return sum(len(each.open) for each in self._queues.values())
-
-    def fullest_queue(self) -> tuple[int, tuple[str, str]]:
-        """Return the largest number of open jobs in one queue, with its group and stream."""
-        counts = ((len(queue.open), key) for key, queue in self._queues.items())
-        return max(counts, default=(0, ("", "")))
+        return self._total.open_count
 
     # ---- the checkpoint
 

@@ -54,6 +54,12 @@ class OpenJob(msgspec.Struct, frozen=True, array_like=True, gc=False):
     doubt: Number = NO_DOUBT
 
 
+class JobTotal(msgspec.Struct, gc=False):
+    """The number of open jobs in the queues that share this object."""
+
+    open_count: int = 0
+
+
 class _CachedCounts(NamedTuple):
     counts: JobCounts
     waiting: int
@@ -70,12 +76,13 @@ class JobQueue:
     the jobs with the same key, only the oldest can be handed out.
     """
 
-    def __init__(self, start: int) -> None:
+    def __init__(self, start: int, total: JobTotal | None = None) -> None:
         self.read_to = start
         """Offset of the next record to enqueue; every earlier one is in `open` or finished."""
         self.open: dict[int, OpenJob] = {}
         """The open jobs by ascending offset."""
         # The other fields are derived from `open`. The heaps may hold stale offsets too.
+        self._total = total or JobTotal()
         self._free: list[int] = []
         """Heap of the offsets that may be handed out."""
         self._later: dict[int, list[int]] = {}
@@ -104,6 +111,11 @@ class JobQueue:
     def free_count(self) -> int:
         """Approximate number of free jobs: nothing in apply may depend on it."""
         return len(self._free)
+
+    def leave_total(self) -> None:
+        """Stop counting this queue's jobs with those of the other queues."""
+        self._total.open_count -= len(self.open)
+        self._total = JobTotal(len(self.open))
 
     def free_at(self) -> int | None:
         """Return the earliest time at which a delayed or leased job may become available."""
@@ -157,6 +169,7 @@ class JobQueue:
     def _add(self, offset: int, job: OpenJob) -> bool:
         """Add a job; return False if it is blocked by an earlier job with the same key."""
         self.open[offset] = job
+        self._total.open_count += 1
         if job.lease:
             self._add_leased(job.member, [offset])
         if not job.key:
@@ -283,6 +296,7 @@ class JobQueue:
     def _remove(self, offset: int) -> None:
         """Remove a job, and unblock the next job with the same key."""
         job = self.open.pop(offset)
+        self._total.open_count -= 1
         if job.lease:
             self._remove_leased(job.member, offset)
         if not job.key:
