@@ -286,13 +286,12 @@ def survive(
 
 
 def until_seen(works: Collection[Work]) -> None:
-    """Wait until every client has consumed a record; after `START_S`, name those that have not."""
+    """Wait until every client has consumed a record, so that each fault meets a working client."""
     deadline = time.monotonic() + START_S
     while not all(work.seen.numbers for work in works) and time.monotonic() < deadline:
         time.sleep(0.05)
-    for work in works:
-        if not work.seen.numbers:
-            print(f"{work.topics[-1]}: nothing consumed in {START_S:.0f} s", file=sys.stderr)
+    silent = {work.topics[-1]: work.troubles for work in works if not work.seen.numbers}
+    assert not silent, f"nothing consumed in {START_S:.0f} s: {silent}"
 
 
 def kafka_clients(
