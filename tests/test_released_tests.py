@@ -151,17 +151,13 @@ def test_released_tests_pass(release: Path) -> None:
     }
     command = [sys.executable, "-m", "pytest", "-p", "released_plugin", "-q", "--tb=short"]
     command += SELECTED or extent([f"--ignore={name}" for name in COSTLY], [])
-    # Released tests cannot be fixed, so one that depends on timing gets a second attempt.
-    for options in ([], ["--last-failed"]):
-        done = subprocess.run(
-            command + options,
-            cwd=release,
-            env=os.environ | variables,
-            stdout=subprocess.PIPE,
-            text=True,
-            check=False,
-        )
-        print(done.stdout)  # noqa: T201  # shown on failure, and with `pytest -s`
-        if done.returncode != pytest.ExitCode.TESTS_FAILED:
-            break
+    done = subprocess.run(
+        command,
+        cwd=release,
+        env=os.environ | variables,
+        stdout=subprocess.PIPE,
+        text=True,
+        check=False,
+    )
+    print(done.stdout)  # noqa: T201  # shown on failure, and with `pytest -s`
     assert done.returncode == pytest.ExitCode.OK
