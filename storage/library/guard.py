@@ -53,8 +53,12 @@ class Guard:
         self._saves_indexes = False
         _guards.add(self)
 
-    def locked(self, action: Callable[[], T]) -> T:
-        """Call `action` with the write lock. Raises FolderLocked, LogMisuse, LogOutdated."""
+    def locked(self, action: Callable[[], T], acquire: Callable[[], None] | None = None) -> T:
+        """Call `action` with the write lock. Raises FolderLocked, LogMisuse, LogOutdated.
+
+        `acquire` takes the lock or raises; the default waits for it.
+        """
+        acquire = acquire or self._acquire
         if self.is_locked:
             raise LogMisuse(
                 f"{self._folder}: a write interrupted another write to the same log;"
@@ -62,7 +66,7 @@ class Guard:
             )
         try:
             self.is_locked = True
-            self._acquire()
+            acquire()
             return action()
         finally:
             self.is_locked = False
@@ -164,20 +168,14 @@ class Guard:
         if not self.is_writer or self.is_locked:
             raise IndexWriteDeclined
         try:
-            self.is_locked = True
-            if not (self._lock.try_acquire() and self.is_current()):
-                raise IndexWriteDeclined
-            return change()
+            return self.locked(change, self._acquire_for_index)
         except (FileExistsError, FileNotFoundError) as error:
             # The caller looked for the file before this lock was taken.
             raise IndexWriteDeclined from error
-        finally:
-            self.is_locked = False
-            try:
-                self._lock.release()
-            except BaseException:  # an interrupt must not keep other writers out
-                self._lock.release()
-                raise
+
+    def _acquire_for_index(self) -> None:
+        if not (self._lock.try_acquire() and self.is_current()):
+            raise IndexWriteDeclined
 
     def reset_after_fork(self) -> None:
         """Release what the parent's other threads held: they do not exist in the child."""

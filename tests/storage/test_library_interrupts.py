@@ -143,6 +143,18 @@ def test_interrupt_releases_the_lock_of_a_folder_without_kernel_locks() -> None:
     assert step > 10
 
 
+def test_interrupted_index_write_releases_the_lock(tmp_path: Path) -> None:
+    with Log.open(tmp_path) as log, Log.open(tmp_path) as other:
+        for step in count():
+            was_interrupted = interrupt(
+                lambda: log._guard._index_write(lambda: None), step, KeyboardInterrupt()
+            )
+            assert other._guard.locked(lambda: True)
+            if not was_interrupted:
+                break
+    assert step > 10
+
+
 @pytest.mark.parametrize("call", [Log.sync, Log.roll])
 def test_interrupted_sync_of_a_custom_file_system_is_not_repeated(monkeypatch, call) -> None:
     def interrupted_sync(file) -> None:
