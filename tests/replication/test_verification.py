@@ -19,7 +19,6 @@ from cute_logger.storage.inspection.stopped_folder import StoppedFolder
 from cute_logger.storage.inspection.wal_scan import LocatedFrame, WalScan
 from cute_logger.storage.wal.frame import FRAME_HEADER_SIZE
 from support.data_folders import contents, copied, facts_of, flip
-from support.installs import run_steps
 
 pytestmark = pytest.mark.slow
 
@@ -213,11 +212,9 @@ class TestStaged:
     def commit(self, path: Path) -> None:
         with DataFolder.open(str(path), "n2") as folder:
             staging = Staging(OS_FILES, folder)
-            for path in run_steps(staging.unsynced_paths()):
+            for path in staging.unsynced_paths():
                 staging.make_durable(path, UNSYNCED_BYTES_MAX)
-            run_steps(
-                staging.commit_steps(plan_pieces(log_states(staging.checkpoint_sections()), {}), {})
-            )
+            staging.commit(plan_pieces(log_states(staging.checkpoint_sections()), {}), {})
 
     def pieces(self, path: Path) -> list[Path]:
         return sorted(path.rglob("*.piece"))

@@ -180,7 +180,7 @@ class Catchup:
     def _fetch(self, offer: SnapshotOffer) -> Steps:
         staging = self._staging
         yield staging.begin
-        for path in (yield from self._run_steps(staging.unsynced_paths())):
+        for path in (yield from self._run_steps(staging.unsynced_paths_steps())):
             yield partial(staging.make_durable, path, UNSYNCED_BYTES_MAX)
         checkpoint = _byte_ranges(None, 0, 0, offer.size)
         yield from self._receive((staging.write_checkpoint, ask) for ask in checkpoint)

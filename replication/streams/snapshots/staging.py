@@ -155,7 +155,11 @@ class Staging:
         with closing(self._files.open(path)) as file:
             return min(file.size(), piece.end - piece.start)
 
-    def unsynced_paths(self) -> DiskSteps[list[str]]:
+    def unsynced_paths(self) -> list[str]:
+        """Like `unsynced_paths_steps`, in one step."""
+        return [path for path in _pieces(self._files, self._folder) if path not in self._sure]
+
+    def unsynced_paths_steps(self) -> DiskSteps[list[str]]:
         """Return the paths of pieces left by an earlier process, which may not be durable.
 
         Call `make_durable` on each before appending to it.
@@ -212,6 +216,11 @@ class Staging:
         self.begin()
         for path in _pieces(self._files, self._folder):
             self._files.remove(path)
+
+    def commit(self, pieces: Sequence[Piece], local: Mapping[int, LocalExtent]) -> None:
+        """Like `commit_steps`, in one step."""
+        for _ in self.commit_steps(pieces, local):
+            pass
 
     def commit_steps(
         self, pieces: Sequence[Piece], local: Mapping[int, LocalExtent]
