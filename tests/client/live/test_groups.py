@@ -20,6 +20,7 @@ from cute_logger.client import (
     UnknownGroup,
     UnknownStream,
 )
+from cute_logger.client.protocol import wire
 from support.lossy_proxy import LossyProxy
 
 pytestmark = pytest.mark.slow
@@ -199,3 +200,18 @@ async def test_the_synchronous_client_does_the_same(node, log: AsyncClient) -> N
             client.delete_group("billing")
 
     await asyncio.to_thread(work)
+
+
+async def test_listing_is_parsed_one_group_at_a_time(log: AsyncClient, monkeypatch) -> None:
+    for name in ("billing", "shipping"):
+        await log.commit_offset(name, "orders", 1)
+    decode_body = wire.decode_body
+    parsed = []
+
+    def recorded(content_type: str, body: bytes) -> object:
+        parsed.append(body)
+        return decode_body(content_type, body)
+
+    monkeypatch.setattr(wire, "decode_body", recorded)
+    assert len(await log.groups()) == 2
+    assert [b"shipping" in body for body in parsed if b"billing" in body] == [False]
