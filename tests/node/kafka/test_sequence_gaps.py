@@ -17,6 +17,7 @@ from cute_logger.replication.state.kafka import open_transactions
 from support.kafka import KafkaEnd, batch, kafka, of, one, raise_level
 
 from .test_batch_ordering import AGAIN, NOT_LEADER, aborted, errors, values
+from .test_shared_fsyncs import stalled
 from .test_transactions import (
     INVALID_MAPPING,
     PLACES,
@@ -94,10 +95,14 @@ async def test_no_overtaking_in_a_later_epoch(node: Any, producer: Producer) -> 
     await check_overtaking(node, producer, first=0, skips=False)
 
 
-async def test_no_overtaking_after_an_eviction(node: Any, producer: Producer, monkeypatch) -> None:
-    monkeypatch.setattr(producers, "PRODUCERS_MAX", 1)
-    await node.replica.producers.register("another", is_kafka=True, timeout_s=60)
-    await check_overtaking(node, producer, first=1, skips=True)
+async def test_no_overtaking_after_an_eviction(node: Any, monkeypatch) -> None:
+    await node.create("orders")
+    async with kafka(node.config.http) as end:
+        producer = Producer(end, await registered(end))
+        monkeypatch.setattr(producers, "PRODUCERS_MAX", 1)
+        await node.replica.producers.register("another", is_kafka=True, timeout_s=60)
+        await producer.begin()
+        await check_overtaking(node, producer, first=1, skips=True)
 
 
 @pytest.mark.parametrize("is_upgraded", [False, True])
@@ -169,21 +174,48 @@ async def test_successor_of_a_dropped_batch_gets_a_retriable_error(node: Any, mo
     assert await values(node) == "012"
 
 
-async def test_batch_after_an_abort_waits_for_its_predecessor(
-    node: Any, producer: Producer, monkeypatch
-) -> None:
-    transactions, tracked = node.replica.open_transactions, node.server.broker.pipelines._newest
+async def until_tracked(node: Any, sequence: int) -> None:
+    tracked = node.server.broker.pipelines._newest
+    await node.until(lambda: any(sent.sequence == sequence for sent in tracked.values()))
+
+
+def drop_next_batch(node: Any, monkeypatch: pytest.MonkeyPatch, *, successor: int) -> None:
+    """Let the next transactional batch time out once the sequence `successor` has arrived."""
+    transactions = node.replica.open_transactions
+    hold = transactions.hold
 
     async def time_out(*_: Any, **__: Any) -> None:
-        monkeypatch.undo()
-        await node.until(lambda: any(sent.sequence == 2 for sent in tracked.values()))
+        monkeypatch.setattr(transactions, "hold", hold)
+        await until_tracked(node, successor)
         raise Throttled("timed out in the queue")
 
     monkeypatch.setattr(transactions, "hold", time_out)
+
+
+async def test_batch_after_an_abort_waits_for_its_predecessor(
+    node: Any, producer: Producer, monkeypatch
+) -> None:
+    drop_next_batch(node, monkeypatch, successor=2)
     assert await producer.send(1, 2) == [AGAIN, AGAIN]
     assert await producer.send(1, 2) == [0, 0]
     await producer.abort()
     assert await producer.send(3, 4, 5) == [0, 0, 0]
+
+
+async def test_batch_after_an_upgrade_waits_for_its_predecessor(old_node: Any, monkeypatch) -> None:
+    await old_node.create("orders")
+    async with kafka(old_node.config.http) as end:
+        producer = Producer(end, await registered(end))
+        await raise_level(old_node)
+        await producer.begin()
+        drop_next_batch(old_node, monkeypatch, successor=1)
+        assert await producer.send(0, 1) == [AGAIN, AGAIN]
+
+
+async def test_refusal_in_an_earlier_epoch_admits_no_gap(producer: Producer) -> None:
+    for _ in range(2):
+        producer.who = await registered(producer.end)
+        assert await producer.send(1) == [NOT_LEADER]
 
 
 @pytest.mark.parametrize("event", ["abort", "election", "eviction"])
@@ -241,12 +273,32 @@ async def test_reused_sequence_is_refused(node: Any, software: str, error: int) 
         assert await producer.commit() == INVALID_MAPPING
 
 
-async def test_successors_of_a_reused_sequence_fail_with_it(node: Any) -> None:
+@pytest.mark.parametrize("count", [1, 2])
+async def test_successors_of_a_reused_sequence_fail_with_it(node: Any, count: int) -> None:
     """After a retriable error, librdkafka's commit would block until the batches time out."""
     async with kafka(node.config.http, LIBRDKAFKA) as end:
         producer = await after_abort(node, end)
-        assert await producer.send(0, 2, 4, count=2) == [UNKNOWN_PRODUCER] * 3
+        assert await producer.send(0, count, 2 * count, count=count) == [UNKNOWN_PRODUCER] * 3
         assert await producer.commit() == INVALID_MAPPING
+
+
+async def test_reused_sequence_is_not_overtaken_if_its_refusal_is_lost(
+    node: Any, monkeypatch
+) -> None:
+    """librdkafka would take the second batch's success for that of both, and commit."""
+
+    async def fail(*_: Any, **__: Any) -> None:
+        raise OutcomeUnknown("the leader has changed")
+
+    async with kafka(node.config.http, LIBRDKAFKA) as end:
+        producer = await after_abort(node, end)
+        monkeypatch.setattr(node.replica.open_transactions, "refuse", fail)
+        with stalled(node):
+            sending = asyncio.create_task(producer.send(0, 1))
+            await until_tracked(node, 1)
+        codes = await sending
+        await node.restart()
+        assert (codes, await producer.commit()) == ([AGAIN, AGAIN], INVALID_MAPPING)
 
 
 async def test_expected_sequence_does_not_overtake_a_reused_one(node: Any) -> None:
