@@ -15,6 +15,8 @@ from ..state.stream import Stream
 PAUSE_S: Final = 1.0
 """Time after a step until the next is due."""
 STEP_STREAMS: Final = 4_000
+STEP_CONSUMED: Final = 20_000
+"""Streams and global orders whose number of positions one step looks up."""
 STEP_QUEUES: Final = 10_000
 _RECENT_MS: Final = 600_000
 
@@ -53,6 +55,7 @@ class StateCounts:
     def count_in_steps(self) -> Iterator[bool]:
         """Count all that exists throughout the pass; yield True before each further step."""
         yield from self._count_streams()
+        yield from self._count_positions()
         yield from self._count_queues()
 
     def _count_streams(self) -> Iterator[bool]:
@@ -62,6 +65,14 @@ class StateCounts:
                 yield True
         self.largest_key_table = max(self._key_bytes, key=self._key_bytes.__getitem__, default=None)
         self._key_bytes.clear()
+
+    def _count_positions(self) -> Iterator[bool]:
+        """Visit the table's own names: a global order has positions, but is not a stream."""
+        table = self._machine.groups.position_table
+        for number, name in enumerate(list(table.streams()), 1):
+            self.most_positions = max(self.most_positions, (table.count_in(name), name))
+            if number % STEP_CONSUMED == 0:
+                yield True
 
     def _count_queues(self) -> Iterator[bool]:
         jobs = self._machine.groups.jobs
@@ -78,8 +89,6 @@ class StateCounts:
         self.segment_count += len(stream.segments)
         self.index_count += len(stream.indexes)
         self.most_indexes = max(self.most_indexes, (len(stream.indexes), name))
-        if position_count := self._machine.groups.position_table.count_in(name):
-            self.most_positions = max(self.most_positions, (position_count, name))
         whole, partition = split_partition(name)
         if partition:
             self.most_partitions = max(self.most_partitions, (partition + 1, whole))

@@ -86,3 +86,10 @@ def test_deletion_during_a_pass_is_counted_by_the_next(feed, steps):
     finish_pass(feed, counter)
     counts = finish_pass(feed, counter)
     assert (counts.segment_count, counts.most_open_jobs) == (2, (2, ("g", "t")))
+
+
+def test_positions_in_a_global_order_are_counted(feed, monkeypatch):
+    for group in ("a", "b", "c"):
+        feed.commit(0, group=group, stream="@*")
+    monkeypatch.setattr(state_counts, "STEP_CONSUMED", len(NAMES))
+    assert finish_pass(feed, StateCounter(feed.machine)).most_positions == (3, "@*")
