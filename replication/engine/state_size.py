@@ -32,8 +32,6 @@ class StateSize:
     def __init__(self, machine: StateMachine) -> None:
         self._machine = machine
         self.counter = StateCounter(machine)
-        self._total = 0
-        self._total_version: tuple[int, ...] = ()
 
     @property
     def largest_key_table(self) -> str | None:
@@ -41,18 +39,7 @@ class StateSize:
         return self.counter.latest().largest_key_table
 
     def total(self) -> int:
-        """Return the sum of the parts. It is cached, because even an idle leader polls it."""
-        machine, counts = self._machine, self.counter.latest()
-        version = (
-            machine.applied_index,
-            len(machine.staging_streams),  # they are removed without an entry
-            counts.segment_count,
-            counts.index_count,
-        )
-        if version != self._total_version:
-            self._total = sum(self.parts().values())
-            self._total_version = version
-        return self._total
+        return sum(self.parts().values())
 
     def parts(self) -> dict[str, int]:
         """Return the bytes of each of `PARTS`."""

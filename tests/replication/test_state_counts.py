@@ -93,12 +93,3 @@ def test_positions_in_a_global_order_are_counted(feed, monkeypatch):
         feed.commit(0, group=group, stream="@*")
     monkeypatch.setattr(state_counts, "STEP_CONSUMED", len(NAMES))
     assert finish_pass(feed, StateCounter(feed.machine)).most_positions == (3, "@*")
-
-
-def test_total_follows_each_step_and_each_entry(feed):
-    size = StateSize(feed.machine)
-    totals = [size.total()]
-    size.counter.step()
-    totals.append(size.total())
-    feed.append(b"x", key="another")
-    assert totals[0] < totals[1] < size.total() == sum(size.parts().values())
