@@ -32,7 +32,7 @@ from ..platforms import acquire_interruptibly
 from ..transport.lifetime import Lifetime
 from .client_loop import ClientLoop
 from .log_relay import LogRelay
-from .uwsgi import prepare_for_uwsgi
+from .uwsgi import prepare_for_uwsgi, start_without_stop_signals
 from .waiting import Latch, run_shielded
 
 _log = get_logger("cute_logger.client.loop_thread")  # the released name
@@ -297,9 +297,9 @@ class _Runner:
         own = _LoopAndThread(loop, thread)
         try:
             if thread is None:
-                start_thread(serve)
+                start_without_stop_signals(partial(start_thread, serve))
             else:
-                run_shielded(thread.start)
+                run_shielded(partial(start_without_stop_signals, thread.start))
         except BaseException:
             if unclaimed.pop(loop, False):
                 loop.close()

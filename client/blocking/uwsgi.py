@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import signal
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any, Final
 
 from ..protocol.batches import import_decoders
@@ -15,9 +16,9 @@ _reported: Final[set[str]] = set()
 
 def prepare_for_uwsgi() -> None:
     """Call this before a thread starts. Under uWSGI, it prints each problem once."""
-    uwsgi = sys.modules.get("uwsgi")
-    if not isinstance(getattr(uwsgi, "has_threads", None), int):
-        return  # a program may have its own module of that name, and its tests a mock
+    uwsgi = _running_uwsgi()
+    if uwsgi is None:
+        return
     if _will_fork(uwsgi):
         # Its fork does not wait for the thread's imports, whose locks a worker would find held.
         import_decoders()
@@ -25,6 +26,31 @@ def prepare_for_uwsgi() -> None:
         if problem not in _reported:
             _reported.add(problem)
             write_line(sys.__stderr__, f"cute_logger: {problem}")
+
+
+def start_without_stop_signals(start: Callable[[], object]) -> None:
+    """Call `start`, which starts a thread. Under uWSGI, that thread blocks the stop signals.
+
+    uWSGI runs the exit hooks inside its signal handler, on the thread that the kernel has chosen.
+    A thread of the client would wait there for itself, and its records would be lost. A new thread
+    inherits the mask of its creator; setting its own would be too late.
+    """
+    if sys.platform == "win32" or _running_uwsgi() is None:
+        start()
+        return
+    already_blocked = signal.pthread_sigmask(signal.SIG_BLOCK, ())
+    added = {signal.SIGHUP, signal.SIGINT, signal.SIGTERM} - already_blocked
+    try:
+        signal.pthread_sigmask(signal.SIG_BLOCK, added)
+        start()
+    finally:
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, added)
+
+
+def _running_uwsgi() -> Any | None:
+    """Return the server's module. A program may have its own of that name, and its tests a mock."""
+    uwsgi = sys.modules.get("uwsgi")
+    return uwsgi if isinstance(getattr(uwsgi, "has_threads", None), int) else None
 
 
 def _problems(uwsgi: Any) -> Iterator[str]:

@@ -14,6 +14,7 @@ from time import monotonic
 
 from ..native import is_patched, threads_are_greenlets, unpatched_attribute
 from ..platforms import acquire_interruptibly
+from .uwsgi import start_without_stop_signals
 
 
 class Latch:
@@ -61,12 +62,15 @@ def run_shielded(function: Callable[[], object]) -> None:
         finally:
             done.set()
 
-    try:
-        _thread.start_new_thread(run, ())
-    except RuntimeError as error:
-        if error.__traceback__ and error.__traceback__.tb_next:  # from a signal handler
-            raise
-        run()  # no thread is available, as while Python exits
+    def start() -> None:
+        try:
+            _thread.start_new_thread(run, ())
+        except RuntimeError as error:
+            if error.__traceback__ and error.__traceback__.tb_next:  # from a signal handler
+                raise
+            run()  # no thread is available, as while Python exits
+
+    start_without_stop_signals(start)
     done.wait()
     if errors:
         raise errors.pop()

@@ -10,6 +10,7 @@ import copy
 import pickle  # noqa: TID251
 import subprocess
 import sys
+from importlib.util import find_spec
 from textwrap import dedent
 from unittest.mock import MagicMock
 
@@ -141,6 +142,34 @@ def test_mock_of_uwsgi_is_ignored(remote: ScriptedNode, monkeypatch: pytest.Monk
     monkeypatch.setitem(sys.modules, "uwsgi", MagicMock())
     with Client(remote.url) as log:
         assert log.produce("s", "a").first_offset == 0
+
+
+@pytest.mark.parametrize("patch", ["", "monkey.patch_all()", "monkey.patch_socket()"])
+@pytest.mark.parametrize("is_uwsgi", [True, False])
+def test_clients_threads_block_stop_signals_only_under_uwsgi(
+    remote: ScriptedNode, is_uwsgi: bool, patch: str
+) -> None:
+    if patch and find_spec("gevent") is None:
+        pytest.skip("needs gevent")
+    program = f"""
+        from types import SimpleNamespace
+        expected = {{signal.SIGINT}}
+        signal.pthread_sigmask(signal.SIG_SETMASK, expected)
+        if {is_uwsgi}:
+            sys.modules["uwsgi"] = SimpleNamespace(has_threads=1, worker_id=lambda: 1, opt={{}})
+            expected |= {{signal.SIGHUP, signal.SIGTERM}}
+
+        def blocked():
+            return signal.pthread_sigmask(signal.SIG_BLOCK, ())
+
+        async def blocked_in_loop_and_helper():
+            return blocked(), await asyncio.to_thread(blocked)
+
+        assert log._thread.run(blocked_in_loop_and_helper()) == (expected, expected)
+        log.close()
+        assert blocked() == {{signal.SIGINT}}
+    """
+    assert not run(remote, program, before=patch and f"from gevent import monkey; {patch}")
 
 
 def test_record_from_an_earlier_fork_hook_is_sent(remote: ScriptedNode) -> None:

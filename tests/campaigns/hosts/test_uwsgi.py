@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
+import signal
 import sys
 from contextlib import suppress
 
@@ -77,6 +79,19 @@ def test_default_fork_works_if_the_client_is_first_used_in_a_worker(host) -> Non
     stop(host)
     host.check_visits()
     assert "cute_logger" not in host.output
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs the ids of a process's threads")
+@pytest.mark.parametrize("options", ["--enable-threads", RECOMMENDED])
+def test_stop_signal_offered_to_a_thread_of_the_client_loses_nothing(host, options: str) -> None:
+    """Linux sends a signal for a thread's id to its process, and offers it to that thread first."""
+    serve(host, f"{options} --processes 1")
+    host.visit()
+    (worker,) = re.findall(r"spawned uWSGI worker 1 \(pid: (\d+)", host.output)
+    _main_thread, producers_thread, *_ = os.listdir(f"/proc/{worker}/task")
+    os.kill(int(producers_thread), signal.SIGHUP)
+    until_blocking(lambda: "Respawned uWSGI worker 1" in host.output)
+    host.check_visits()
 
 
 def test_use_before_the_default_fork_is_reported(host) -> None:
