@@ -283,12 +283,13 @@ class Background:
         """Update the core's disk state, and the room for appends."""
         core = self._core
         self.capacity.poll()
+        room_bytes = self.capacity.room_bytes()
         core.set_disk_state(
-            is_short=self.capacity.is_short(),
+            is_short=room_bytes < 0,
             is_full=self.capacity.is_full(),
             entry_room_bytes=self.capacity.reserve_left_bytes() / COPIES,
         )
         # A follower knows only its own disk; it may become leader and accept appends at any time.
         has_room = not core.is_leader or core.majority_has_room()
-        self.room_bytes = self.capacity.room_bytes() if has_room else -1.0
+        self.room_bytes = room_bytes if has_room else -1.0
         self.service.refuses_appends = core.is_leader and self.room_bytes < 0

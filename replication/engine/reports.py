@@ -219,10 +219,11 @@ class Reports:
         )
         self.send_report(peer)
 
-    def send_report(self, peer: str, probe_bytes: int = 0) -> None:
+    def send_report(self, peer: str, probe_bytes: int = 0, health: Health | None = None) -> None:
         """Send a report to `peer`, if it is connected and its build understands reports.
 
         With `probe_bytes`, send it as a probe of that size, and only if a probe is due.
+        Reports that are sent together share their `health`.
         """
         heard = self._heard.get(peer)
         if heard is None or heard.at == math.inf or not self._core.is_connected(peer):
@@ -242,7 +243,7 @@ class Reports:
             tenure = _to_us(length_s), now_us - _to_us(began_at)
         report = Report(
             self._clocks.own_ms(),
-            self._health(),
+            health or self._health(),
             now_us,
             echo,
             listed,
@@ -332,8 +333,9 @@ class Reports:
             before = now - (CAUGHT_UP_S if self.is_lagging else LAG_S)
             voters = sorted(self._heard.keys() & self._core.members.newest.voters())
             self.is_lagging = any(self._is_behind(peer, before) for peer in voters)
+            health = self._health() if self._heard else None
             for peer in sorted(self._heard):
-                self.send_report(peer)
+                self.send_report(peer, health=health)
 
 
 def _to_us(seconds: float) -> int:
