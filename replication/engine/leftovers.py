@@ -15,7 +15,6 @@ from __future__ import annotations
 import logging
 import math
 import re
-from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
 from typing import Final
@@ -27,7 +26,7 @@ from ...storage.folder.data_folder import ASIDE_SUFFIX
 from ..runtime import clock
 from ..runtime.runtime import WorkerThread
 from ..streams.disk.work_context import WorkContext
-from ..streams.snapshots.staging import Staging
+from ..streams.snapshots.staging import DiskSteps, Staging, StepSize
 from .forced_recovery import EVENTS
 
 logger = logging.getLogger(__name__)
@@ -68,9 +67,9 @@ class Leftovers:
             self._due_at = now + KEEP_S
         elif now >= self._due_at:
             self._due_at = now + KEEP_S
-            self._run(self._remove)
+            self._check(removes=True)
         elif not self._is_listed:
-            self._run(self._retained_copies)
+            self._check(removes=False)
         elif now >= self._list_at:
             self._list_at = math.inf
             self._jobs.run(WorkerThread.STREAMS, self._existing_leftovers, self._on_removed)
@@ -79,13 +78,18 @@ class Leftovers:
         found = self.overdue.items()
         return {path: why for path, why in found if why != _KEPT or self._files.exists(path)}
 
-    def _run(self, job: Callable[[set[str]], dict[str, str]]) -> None:
-        """Run `job` on the streams thread, with the names of the copies that may be removed."""
+    def _check(self, *, removes: bool) -> None:
+        """Update `overdue` on the streams thread; with `removes`, remove the leftovers first."""
         self._is_listed, events = True, self._machine.streams.get(EVENTS)
         where = (events.id, events.log_start_offset) if events is not None else None
-        self._jobs.run(
-            WorkerThread.STREAMS, lambda: job(self._expiring_copies(where)), self._on_removed
-        )
+
+        def steps() -> DiskSteps[dict[str, str]]:
+            expiring = self._expiring_copies(where)
+            if removes:
+                return (yield from self._remove(expiring))
+            return self._retained_copies(expiring)
+
+        self._jobs.run_steps(WorkerThread.STREAMS, steps(), self._on_removed)
 
     def _expiring_copies(self, where: tuple[int, int] | None) -> set[str]:
         """Read the recoveries from a stream id and offset on; an unreadable one keeps its copy."""
@@ -107,15 +111,13 @@ class Leftovers:
         names = filter(_REPLACED.fullmatch, self._files.listdir(self._folder.path))
         return {f"{self._folder.path}/{name}": _KEPT for name in names if name not in expiring}
 
-    def _remove(self, expiring: set[str]) -> dict[str, str]:
-        """Remove the leftovers, and return the copies that remain. Blocks."""
-        files, folder, logs = self._files, self._folder, self._stream_files
+    def _remove(self, expiring: set[str]) -> DiskSteps[dict[str, str]]:
+        """Remove the leftovers, and return the copies that remain."""
+        files, folder = self._files, self._folder
+        staging = Staging(files, folder)
         remaining = self._retained_copies(expiring)
         try:
-            Staging(files, folder).discard()
-            for name in filter(str.isdecimal, files.listdir(folder.streams_folder)):
-                if logs.log(int(name)) is None and not logs.held.retained_segments(int(name)):
-                    files.remove_folder(f"{folder.streams_folder}/{name}")
+            yield from staging.until_next_fetch(self._clean_streams_folder(staging))
         except OSError as error:  # such as a file that another program has put there
             remaining[folder.streams_folder] = f"cannot remove leftover files: {error}"
         for name in files.listdir(folder.path):
@@ -130,6 +132,18 @@ class Leftovers:
                 else:
                     logger.info("removed the copy made by a forced recovery", extra={"path": path})
         return remaining
+
+    def _clean_streams_folder(self, staging: Staging) -> DiskSteps[None]:
+        yield from staging.discard_steps()
+        logs = self._stream_files
+        step = StepSize()
+        for name in filter(str.isdecimal, self._files.listdir(self._folder.streams_folder)):
+            if logs.log(int(name)) is None and not logs.held.retained_segments(int(name)):
+                with suppress(FileNotFoundError):  # another job has removed it since the listing
+                    self._files.remove_folder(f"{self._folder.streams_folder}/{name}")
+                step.add_removal()
+            step.add(0)
+            yield from step.end_if_full()
 
     def _on_removed(self, done: Future[dict[str, str]]) -> None:
         known, self.overdue = self.overdue, done.result()

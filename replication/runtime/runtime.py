@@ -246,7 +246,7 @@ class Jobs:
         self,
         thread: WorkerThread,
         steps: Generator[None, None, T],
-        done: Callable[[Future[T]], None],
+        done: Callable[[Future[T]], None] = raise_if_failed,
     ) -> None:
         """Like `run`, for a generator: other jobs of the thread run wherever it yields."""
 

@@ -6,6 +6,7 @@ import asyncio
 import shutil
 from dataclasses import asdict
 from pathlib import Path
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -16,8 +17,10 @@ from cute_logger.commands.health.survey import Survey
 from cute_logger.replication.engine import forced_recovery, leftovers
 from cute_logger.replication.engine.forced_recovery import Recovery, force
 from cute_logger.replication.replica import Replica
+from cute_logger.replication.runtime.runtime import Jobs
 from cute_logger.storage.filesystem import OS_FILES
 from cute_logger.storage.folder.data_folder import set_aside
+from support.in_turn import InTurn
 from support.replicas import Cluster, MakeCluster
 from support.waiting import until
 
@@ -171,3 +174,63 @@ async def test_stray_file_among_the_streams_does_not_stop_the_node(
     assert str(stray) in findings_of(node)[0]
     assert ignored.exists()
     assert not copy.exists()
+
+
+class Sweep:
+    """The daily removal in a folder with many leftovers, whose jobs the test runs one by one."""
+
+    def __init__(self, node: Replica, folder: Path, *, has_pieces: bool) -> None:
+        self.folders = [folder / "streams" / f"{number:010d}" for number in range(100, 700)]
+        self.pieces = [each / f"{0:020d}-{0:020d}.piece" for each in self.folders if has_pieces]
+        for each in self.folders:
+            each.mkdir()
+        for each in self.pieces:
+            each.touch()
+        self.runtime = InTurn()
+        self.sweeper = node._engine.background.leftovers
+        self.sweeper._jobs = Jobs(self.runtime, lambda step, *args: step(*args))
+        self.files = self.sweeper._files = Mock(wraps=self.sweeper._files)
+        self.sweeper.poll(leftovers.clock.now() + 86_400, is_fetching=False)
+
+    def remaining(self) -> list[Path]:
+        return [path for path in self.folders + self.pieces if path.exists()]
+
+    def run_until_first_removal(self) -> None:
+        everything = self.remaining()
+        while self.remaining() == everything:
+            assert self.runtime.run_job()
+        assert self.remaining()
+
+
+@pytest.fixture(params=[False, True], ids=["folders", "pieces"])
+async def sweep(make_cluster: MakeCluster, request: pytest.FixtureRequest) -> Sweep:
+    cluster = await make_cluster(1)
+    return Sweep(await cluster.leader(), cluster.folder_of("n1"), has_pieces=request.param)
+
+
+async def test_removal_works_in_bounded_steps(sweep: Sweep) -> None:
+    while sweep.runtime.run_job():
+        assert sweep.files.listdir.call_count < 300
+        assert sweep.files.remove.call_count + sweep.files.remove_folder.call_count <= 64
+        sweep.files.reset_mock()
+    assert not sweep.remaining()
+
+
+@pytest.mark.parametrize("name", ["checkpoint.fetching", "checkpoint.fetched"])
+async def test_removal_ends_when_a_fetch_begins(sweep: Sweep, name: str) -> None:
+    sweep.run_until_first_removal()
+    fetched = sweep.folders[0].parents[1] / name
+    fetched.touch()
+    needed = sweep.remaining()
+    sweep.runtime.run_jobs()
+    assert sweep.remaining() == needed
+    assert fetched.exists()
+
+
+async def test_folders_may_vanish_between_the_steps_of_a_removal(sweep: Sweep) -> None:
+    sweep.run_until_first_removal()
+    for folder in sweep.folders[::2]:
+        shutil.rmtree(folder, ignore_errors=True)
+    sweep.runtime.run_jobs()
+    assert not sweep.remaining()
+    assert not sweep.sweeper.overdue

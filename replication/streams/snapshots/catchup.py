@@ -163,7 +163,7 @@ class Catchup:
     def cancel(self) -> None:
         """Stop fetching: the leader's log can serve this node after all."""
         self._fetcher.give_up()
-        self._jobs.run(WorkerThread.STREAMS, self._staging.discard)
+        self._jobs.run_steps(WorkerThread.STREAMS, self._staging.discard_steps())
 
     def on_data(self, peer: str, message: SnapshotData) -> None:
         """Handle received snapshot data.

@@ -88,6 +88,9 @@ class StepSize:
     def add(self, size: int) -> None:
         self._bytes += max(size, STEP_BYTES // STEP_FILES)
 
+    def add_removal(self) -> None:
+        self.add(STEP_BYTES // _STEP_REMOVALS)
+
     def counted(self, sections: Iterable[bytes]) -> Iterator[bytes]:
         for section in sections:
             self.add(len(section))
@@ -170,8 +173,7 @@ class Staging:
     def _list_pieces(self) -> DiskSteps[list[str]]:
         paths: list[str] = []
         for count, folder in enumerate(_stream_folders(self._files, self._folder), 1):
-            with suppress(FileNotFoundError):  # a deleted stream's, removed between two steps
-                paths += _pieces_in(self._files, folder)
+            paths += _remaining_pieces_in(self._files, folder)
             if count % STEP_FILES == 0:
                 yield
         return paths
@@ -212,10 +214,35 @@ class Staging:
                 file.sync()
 
     def discard(self) -> None:
-        """Discard everything fetched."""
+        """Like `discard_steps`, in one step."""
+        for _ in self.discard_steps():
+            pass
+
+    def discard_steps(self) -> DiskSteps[None]:
+        """Discard everything fetched. A fetch that begins meanwhile takes over what is left."""
         self.begin()
-        for path in _pieces(self._files, self._folder):
-            self._files.remove(path)
+        yield from self.until_next_fetch(self._remove_pieces())
+
+    def until_next_fetch(self, removal: DiskSteps[None]) -> DiskSteps[None]:
+        """Run the steps of `removal`, but none after a fetch has begun to write its checkpoint.
+
+        From then on, that fetch relies on the pieces and folders that it finds.
+        """
+        for _ in removal:
+            yield
+            if self._files.exists(self._fetching) or self._files.exists(self._fetched):
+                return
+
+    def _remove_pieces(self) -> DiskSteps[None]:
+        step = StepSize()
+        for folder in _stream_folders(self._files, self._folder):
+            for path in _remaining_pieces_in(self._files, folder):
+                with suppress(FileNotFoundError):
+                    self._files.remove(path)
+                step.add_removal()
+                yield from step.end_if_full()
+            step.add(0)
+            yield from step.end_if_full()
 
     def commit(self, pieces: Sequence[Piece], local: Mapping[int, LocalExtent]) -> None:
         """Like `commit_steps`, in one step."""
@@ -233,7 +260,7 @@ class Staging:
         try:
             yield from self._verify(pieces, local)
         except BadSnapshot:
-            self.discard()
+            yield from self.discard_steps()
             raise
         yield from self._remove_others(pieces)
         folders = [*map(self._folder.stream_folder, {piece.stream_id for piece in pieces})]
@@ -417,6 +444,13 @@ def _pieces(files: FileSystem, folder: DataFolder) -> Iterator[str]:
 
 def _pieces_in(files: FileSystem, path: str) -> list[str]:
     return [f"{path}/{name}" for name in files.listdir(path) if name.endswith(PIECE_SUFFIX)]
+
+
+def _remaining_pieces_in(files: FileSystem, path: str) -> list[str]:
+    try:
+        return _pieces_in(files, path)
+    except FileNotFoundError:  # a deleted stream's folder, removed between two steps
+        return []
 
 
 def parse_piece_name(name: str) -> tuple[SegmentName, int]:

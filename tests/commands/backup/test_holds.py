@@ -217,7 +217,7 @@ async def test_daily_removal_of_leftovers_spares_kept_segments(
     async with calls.held_checkpoint() as state:
         await remove(node)
         leftovers = node.replica._engine.background.leftovers
-        await node.replica.backups.run(lambda: leftovers._remove(set()))
+        await node.replica.backups.run(lambda: list(leftovers._remove(set())))
         assert all(await copy(calls, state))
 
 
