@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import _signal  # type: ignore[import-not-found]
 import signal
 import sys
 from collections.abc import Callable, Iterator
@@ -38,13 +39,14 @@ def start_without_stop_signals(start: Callable[[], object]) -> None:
     if sys.platform == "win32" or _running_uwsgi() is None:
         start()
         return
-    already_blocked = signal.pthread_sigmask(signal.SIG_BLOCK, ())
+    already_blocked = _signal.pthread_sigmask(signal.SIG_BLOCK, ())
     added = {signal.SIGHUP, signal.SIGINT, signal.SIGTERM} - already_blocked
     try:
-        signal.pthread_sigmask(signal.SIG_BLOCK, added)
+        _signal.pthread_sigmask(signal.SIG_BLOCK, added)
         start()
     finally:
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, added)
+        # A handler could raise at the entry of the wrapper in `signal`, and leave them blocked.
+        _signal.pthread_sigmask(signal.SIG_UNBLOCK, added)
 
 
 def _running_uwsgi() -> Any | None:

@@ -172,6 +172,26 @@ def test_clients_threads_block_stop_signals_only_under_uwsgi(
     assert not run(remote, program, before=patch and f"from gevent import monkey; {patch}")
 
 
+def test_interrupted_start_of_a_thread_restores_the_callers_mask(remote: ScriptedNode) -> None:
+    """A signal handler can raise at the entry of any Python function."""
+    program = """
+        from contextlib import suppress
+        from types import SimpleNamespace
+        from cute_logger.client.blocking.uwsgi import start_without_stop_signals
+        sys.modules["uwsgi"] = SimpleNamespace(has_threads=1)
+        signal.pthread_sigmask(signal.SIG_SETMASK, ())
+
+        def interrupt(frame, event, argument):
+            raise TimeoutError
+
+        with suppress(TimeoutError):
+            start_without_stop_signals(lambda: sys.settrace(interrupt))
+            sys.settrace(None)
+        assert not signal.pthread_sigmask(signal.SIG_BLOCK, ())
+    """
+    assert not run(remote, program)
+
+
 def test_record_from_an_earlier_fork_hook_is_sent(remote: ScriptedNode) -> None:
     before = "import os; os.register_at_fork(after_in_child=lambda: producer.send('hook'))"
     program = """
