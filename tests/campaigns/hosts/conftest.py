@@ -31,7 +31,7 @@ class Host:
 
     def __init__(self, cluster: CuteCluster, folder: Path) -> None:
         self.folder = folder
-        (self.port,) = free_ports(1)
+        self.port, self.status_port = free_ports(2)
         self.address = f"127.0.0.1:{self.port}"
         # A server that embeds another build of this Python has its own standard library.
         library = sysconfig.get_path("stdlib")

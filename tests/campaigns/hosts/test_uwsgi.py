@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
+import json
 import os
-import re
 import shutil
 import signal
+import socket
 import sys
 from contextlib import suppress
 
 import pytest
 
 from support.extent import beyond_sample
-from support.waiting import until_blocking
+from support.waiting import DEADLINE_S, until_blocking
 
 UWSGI = shutil.which(os.environ.get("UWSGI") or f"uwsgi_python3{sys.version_info.minor}")
 RECOMMENDED = "--enable-threads --lazy-apps"
@@ -26,17 +27,33 @@ pytestmark = [
 
 def serve(host, options: str) -> None:
     common = "--master --processes 2 --module shop --need-app --disable-logging"
+    common += f" --stats 127.0.0.1:{host.status_port} --stats-no-cores"
     # SIGTERM lets the workers finish their requests.
     hooks = ["--hook-master-start", "unix_signal:15 gracefully_kill_them_all"]
-    hooks += ["--hook-accepting", "exec:echo >> accepting"]
-    (host.folder / "accepting").touch()
     host.serve(UWSGI, "--http-socket", host.address, *common.split(), *hooks, *options.split())
 
 
+def workers(host) -> list[dict]:
+    """Return the master's view of its workers; none until the master is ready."""
+    with socket.socket() as stats:
+        stats.settimeout(DEADLINE_S)
+        if stats.connect_ex(("127.0.0.1", host.status_port)) != 0:
+            return []
+        with stats.makefile() as response:
+            return json.load(response)["workers"]
+
+
+def is_idle(host) -> bool:
+    return {(worker["accepting"], worker["status"]) for worker in workers(host)} == {(1, "idle")}
+
+
 def stop(host) -> None:
-    """Stop the server once its workers are ready; one that is still loading misses the signal."""
-    accepting = host.folder / "accepting"
-    until_blocking(lambda: accepting.stat().st_size >= host.output.count("spawned uWSGI worker"))
+    """Stop the server once it is idle.
+
+    A worker that is still loading misses the signal, and one whose thread has not finished a
+    request runs no exit hooks.
+    """
+    until_blocking(lambda: is_idle(host))
     host.stop()
 
 
@@ -87,8 +104,9 @@ def test_stop_signal_offered_to_a_thread_of_the_client_loses_nothing(host, optio
     """Linux sends a signal for a thread's id to its process, and offers it to that thread first."""
     serve(host, f"{options} --processes 1")
     host.visit()
-    (worker,) = re.findall(r"spawned uWSGI worker 1 \(pid: (\d+)", host.output)
-    _main_thread, producers_thread, *_ = os.listdir(f"/proc/{worker}/task")
+    until_blocking(lambda: is_idle(host))
+    (worker,) = workers(host)
+    _main_thread, producers_thread, *_ = os.listdir(f"/proc/{worker['pid']}/task")
     os.kill(int(producers_thread), signal.SIGHUP)
     until_blocking(lambda: "Respawned uWSGI worker 1" in host.output)
     host.check_visits()
