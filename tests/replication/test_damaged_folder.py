@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Callable
+from itertools import pairwise
 from pathlib import Path
 
 import pytest
 
 from cute_logger.replication.config import Limits
+from cute_logger.replication.runtime import runtime
 from cute_logger.storage.errors import Damaged
+from cute_logger.storage.folder.data_folder import set_aside
 from support.replicas import Cluster, MakeCluster
 from support.waiting import until
 
@@ -80,6 +83,35 @@ async def test_damaged_node_rejoins_as_new_and_fetches_everything(
     assert not list(cluster.folder_of(name).glob("*.damaged"))
     await cluster.append(b"more")
     assert await cluster.values(name) == [*VALUES, b"more"]
+
+
+async def test_damaged_streams_are_removed_in_steps(
+    make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    cluster, name = await grown(make_cluster, with_checkpoint=True)
+    folder = cluster.folder_of(name)
+    set_aside(str(folder), name)
+    stream = folder / "streams.damaged" / f"{99:010d}"
+    stream.mkdir()
+    segments = [stream / f"{number:020d}.log" for number in range(100)]
+    foreign = tmp_path / "elsewhere" / "file"
+    foreign.parent.mkdir()
+    for path in [*segments, foreign]:
+        path.touch()
+    stream.with_name(f"{98:010d}").symlink_to(foreign.parent)
+    counts = [len(segments)]
+    take_step = runtime.take_step
+
+    def count_and_take_step(steps):
+        counts.append(sum(path.exists() for path in segments))
+        return take_step(steps)
+
+    monkeypatch.setattr(runtime, "take_step", count_and_take_step)
+    await cluster.start(name)
+    await until(lambda: not cluster.running[name].status.is_repairing, "the repair to end")
+    assert not list(folder.glob("*.damaged"))
+    assert max(more - fewer for fewer, more in pairwise(sorted([0, *counts]))) <= 32
+    assert foreign.exists()
 
 
 async def test_damaged_single_node_refuses_to_start(make_cluster: MakeCluster) -> None:

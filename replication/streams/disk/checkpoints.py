@@ -24,6 +24,7 @@ from ...runtime.runtime import WorkerThread
 from ...state.disk_backlog import UnwrittenChanges
 from ...state.sections import Snapshot, StreamCopies
 from ...state.stream import Stream
+from .damaged_data import end_repair_steps
 from .work_context import WorkContext
 
 logger = logging.getLogger("cute_logger.replication.disk.checkpoints")  # the released name
@@ -116,7 +117,7 @@ class Persistence:
         self._roll_log_if_due()
         if not self._is_repaired and is_synced and self._is_established_member():
             self._is_repaired = True
-            self._jobs.run(WorkerThread.STREAMS, self._folder.end_repair)
+            self._jobs.run_steps(WorkerThread.STREAMS, end_repair_steps(self._files, self._folder))
         if self._replays_long and is_synced:
             # Otherwise a node that keeps crashing within `checkpoint_s` replays more each time.
             self._replays_long, self._checkpoint_at = False, clock.now()
