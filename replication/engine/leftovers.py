@@ -141,7 +141,7 @@ class Leftovers:
             if logs.log(int(name)) is None and not logs.held.retained_segments(int(name)):
                 with suppress(FileNotFoundError):  # another job has removed it since the listing
                     self._files.remove_folder(f"{self._folder.streams_folder}/{name}")
-                step.add_removal()
+                yield
             step.add(0)
             yield from step.end_if_full()
 

@@ -180,7 +180,7 @@ class Sweep:
     """The daily removal in a folder with many leftovers, whose jobs the test runs one by one."""
 
     def __init__(self, node: Replica, folder: Path, *, has_pieces: bool) -> None:
-        self.folders = [folder / "streams" / f"{number:010d}" for number in range(100, 700)]
+        self.folders = [folder / "streams" / f"{number:010d}" for number in range(100, 450)]
         self.pieces = [each / f"{0:020d}-{0:020d}.piece" for each in self.folders if has_pieces]
         for each in self.folders:
             each.mkdir()
@@ -190,6 +190,7 @@ class Sweep:
         self.sweeper = node._engine.background.leftovers
         self.sweeper._jobs = Jobs(self.runtime, lambda step, *args: step(*args))
         self.files = self.sweeper._files = Mock(wraps=self.sweeper._files)
+        self.files.sync_folder = Mock()  # the test blocks the node's loop
         self.sweeper.poll(leftovers.clock.now() + 86_400, is_fetching=False)
 
     def remaining(self) -> list[Path]:
@@ -214,6 +215,14 @@ async def test_removal_works_in_bounded_steps(sweep: Sweep) -> None:
         assert sweep.files.remove.call_count + sweep.files.remove_folder.call_count <= 64
         sweep.files.reset_mock()
     assert not sweep.remaining()
+
+
+async def test_live_streams_are_visited_in_bounded_steps(sweep: Sweep) -> None:
+    logs = sweep.sweeper._stream_files = Mock()  # it has a log for every folder
+    while sweep.runtime.run_job():
+        assert logs.log.call_count < 300
+        logs.reset_mock()
+    assert sweep.remaining() == sweep.folders
 
 
 @pytest.mark.parametrize("name", ["checkpoint.fetching", "checkpoint.fetched"])

@@ -149,19 +149,35 @@ def catchup_of(
     )
 
 
+class Fetching:
+    """A node's attempts to fetch the same snapshot as `fetched`."""
+
+    def __init__(self, disk: SimDisk, node: Recovered) -> None:
+        self.runtime = InTurn()
+        self._asked = deque[SnapshotRead]()
+        self._done = list[bool]()
+        self.catchup = catchup_of(
+            disk, node, self.runtime, self._asked.append, lambda: self._done.append(True)
+        )
+
+    def attempt(self, peer: str = "n2", until: Callable[[], bool] = lambda: False) -> bool:
+        """Offer the snapshot, and serve it until the fetch stops; return whether it is complete."""
+        source, leader = grown(0, THERE)
+        size = len(read_all(source, checkpoint.path_in(leader.folder.path)))
+        self.catchup.on_offer(peer, SnapshotOffer(1, 1, THERE, 1, size))
+        while not until():
+            if self.runtime.run_job():
+                continue
+            if not self._asked:
+                break
+            read = self._asked.popleft()
+            self.catchup.on_data(peer, SnapshotData(read.request, _bytes_of(source, leader, read)))
+        return bool(self._done)
+
+
 def fetch(disk: SimDisk, node: Recovered) -> None:
     """Fetch the same snapshot as `fetched`, except the parts that are already staged."""
-    source, leader = grown(0, THERE)
-    path = checkpoint.path_in(leader.folder.path)
-    runtime, asked, done = InTurn(), deque[SnapshotRead](), list[bool]()
-    catchup = catchup_of(disk, node, runtime, asked.append, lambda: done.append(True))
-    size = len(read_all(source, path))
-    catchup.on_offer("n2", SnapshotOffer(1, 1, THERE, 1, size))
-    runtime.run_jobs()
-    while not done:
-        read = asked.popleft()
-        catchup.on_data("n2", SnapshotData(read.request, _bytes_of(source, leader, read)))
-        runtime.run_jobs()
+    assert Fetching(disk, node).attempt()
 
 
 def _bytes_of(source: SimDisk, leader: Recovered, read: SnapshotRead) -> bytes:

@@ -26,7 +26,7 @@ from ...transport.fetcher import PIECE_BYTES, DiskJob, Fetcher, GiveUp, Pause, P
 from ..disk.local_extent import LocalExtent
 from ..disk.stream_files import StreamFiles
 from .source_choice import SourceChooser
-from .staging import STEP_FILES, BadSnapshot, DiskSteps, Piece, Staging, StepSize, plan_pieces
+from .staging import BadSnapshot, DiskSteps, Piece, Staging, StepSize, plan_pieces
 
 logger = logging.getLogger("cute_logger.replication.snapshots.catchup")  # the released name
 
@@ -180,6 +180,8 @@ class Catchup:
     def _fetch(self, offer: SnapshotOffer) -> Steps:
         staging = self._staging
         yield staging.begin
+        if staging.is_discarding:
+            yield from self._run_steps(staging.discard_steps())
         for path in (yield from self._run_steps(staging.unsynced_paths_steps())):
             yield partial(staging.make_durable, path, UNSYNCED_BYTES_MAX)
         checkpoint = _byte_ranges(None, 0, 0, offer.size)
@@ -203,12 +205,7 @@ class Catchup:
         self._on_fetched()
 
     def _in_fetch_order(self, pieces: list[Piece]) -> DiskSteps[list[tuple[Piece, int]]]:
-        """Return each piece with the position at which its fetch starts."""
-        planned = []
-        for piece in pieces:
-            planned.append((piece, piece.start + self._staging.staged_bytes(piece)))
-            if len(planned) % STEP_FILES == 0:
-                yield
+        planned = yield from self._staging.resume_steps(pieces)
         return sorted(planned, key=_fetch_priority)
 
     def _receive(self, wanted: Iterable[tuple[Write, ByteRange]]) -> Steps:

@@ -88,9 +88,6 @@ class StepSize:
     def add(self, size: int) -> None:
         self._bytes += max(size, STEP_BYTES // STEP_FILES)
 
-    def add_removal(self) -> None:
-        self.add(STEP_BYTES // _STEP_REMOVALS)
-
     def counted(self, sections: Iterable[bytes]) -> Iterator[bytes]:
         for section in sections:
             self.add(len(section))
@@ -120,6 +117,8 @@ class Staging:
         self._fetched = checkpoint.path_in(folder.path) + FETCHED
         self._sure: set[str] = set()
         """Paths of the piece files whose current contents this process has synced."""
+        self.is_discarding = False
+        """True while discarded pieces remain, which a fetch must not reuse."""
 
     def begin(self) -> None:
         """Remove any previously fetched checkpoint; segment pieces are kept for reuse."""
@@ -158,6 +157,19 @@ class Staging:
         with closing(self._files.open(path)) as file:
             return min(file.size(), piece.end - piece.start)
 
+    def resume_steps(self, pieces: Sequence[Piece]) -> DiskSteps[list[tuple[Piece, int]]]:
+        """Return each piece with the position at which its fetch starts.
+
+        All other pieces are removed, since the fetch may need their space.
+        """
+        yield from self._remove_others(pieces)
+        planned = []
+        for piece in pieces:
+            planned.append((piece, piece.start + self.staged_bytes(piece)))
+            if len(planned) % STEP_FILES == 0:
+                yield
+        return planned
+
     def unsynced_paths(self) -> list[str]:
         """Like `unsynced_paths_steps`, in one step."""
         return [path for path in _pieces(self._files, self._folder) if path not in self._sure]
@@ -173,7 +185,8 @@ class Staging:
     def _list_pieces(self) -> DiskSteps[list[str]]:
         paths: list[str] = []
         for count, folder in enumerate(_stream_folders(self._files, self._folder), 1):
-            paths += _remaining_pieces_in(self._files, folder)
+            with suppress(FileNotFoundError):  # a deleted stream's, removed between two steps
+                paths += _pieces_in(self._files, folder)
             if count % STEP_FILES == 0:
                 yield
         return paths
@@ -219,9 +232,14 @@ class Staging:
             pass
 
     def discard_steps(self) -> DiskSteps[None]:
-        """Discard everything fetched. A fetch that begins meanwhile takes over what is left."""
+        """Discard everything fetched. If the caller stops early, another call does the rest."""
+        self.is_discarding = True
         self.begin()
-        yield from self.until_next_fetch(self._remove_pieces())
+        yield from self.until_next_fetch(self._remove_all())
+
+    def _remove_all(self) -> DiskSteps[None]:
+        yield from self._remove_others([])
+        self.is_discarding = False
 
     def until_next_fetch(self, removal: DiskSteps[None]) -> DiskSteps[None]:
         """Run the steps of `removal`, but none after a fetch has begun to write its checkpoint.
@@ -233,17 +251,6 @@ class Staging:
             if self._files.exists(self._fetching) or self._files.exists(self._fetched):
                 return
 
-    def _remove_pieces(self) -> DiskSteps[None]:
-        step = StepSize()
-        for folder in _stream_folders(self._files, self._folder):
-            for path in _remaining_pieces_in(self._files, folder):
-                with suppress(FileNotFoundError):
-                    self._files.remove(path)
-                step.add_removal()
-                yield from step.end_if_full()
-            step.add(0)
-            yield from step.end_if_full()
-
     def commit(self, pieces: Sequence[Piece], local: Mapping[int, LocalExtent]) -> None:
         """Like `commit_steps`, in one step."""
         for _ in self.commit_steps(pieces, local):
@@ -254,13 +261,13 @@ class Staging:
     ) -> DiskSteps[None]:
         """Verify every piece, make all of it durable, and let the next start install it.
 
-        Only the last step commits. Raises BadSnapshot, with everything fetched discarded, or
+        Only the last step commits. Raises BadSnapshot, after which nothing fetched is reused, or
         OSError.
         """
         try:
             yield from self._verify(pieces, local)
         except BadSnapshot:
-            yield from self.discard_steps()
+            next(self.discard_steps(), None)  # after a yield, another offer could hide the error
             raise
         yield from self._remove_others(pieces)
         folders = [*map(self._folder.stream_folder, {piece.stream_id for piece in pieces})]
@@ -444,13 +451,6 @@ def _pieces(files: FileSystem, folder: DataFolder) -> Iterator[str]:
 
 def _pieces_in(files: FileSystem, path: str) -> list[str]:
     return [f"{path}/{name}" for name in files.listdir(path) if name.endswith(PIECE_SUFFIX)]
-
-
-def _remaining_pieces_in(files: FileSystem, path: str) -> list[str]:
-    try:
-        return _pieces_in(files, path)
-    except FileNotFoundError:  # a deleted stream's folder, removed between two steps
-        return []
 
 
 def parse_piece_name(name: str) -> tuple[SegmentName, int]:

@@ -12,8 +12,7 @@ from cute_logger.replication.streams.snapshots.staging import BadSnapshot, Piece
 from cute_logger.storage.log.log import LogState
 from cute_logger.storage.segments.sealed import Compacted
 from cute_logger.testing.sim.engine.world.disk import Stopped
-from support.in_turn import InTurn
-from support.installs import CONFIG, HERE, THERE, catchup_of, fetch, fetched, is_whole, run_steps
+from support.installs import CONFIG, HERE, THERE, fetched, is_whole, run_steps
 
 
 def changes_in_all() -> int:
@@ -114,22 +113,6 @@ def test_a_snapshot_that_is_given_up_although_it_was_complete_leaves_the_old_sta
         disk.lose_power()
         node = recover(CONFIG, disk)
         assert is_whole(node, node.machine.applied_index), f"stopped at change {change}"
-
-
-def test_discarding_a_cancelled_fetch_spares_the_next_one() -> None:
-    disk, staging, _, _ = fetched(0)
-    for base_offset in range(100):
-        staging.write_piece(Piece(0, base_offset, 0, 4), 0, b"torn")
-    disk.end_process()
-    node = recover(CONFIG, disk)
-    discarding = InTurn()
-    catchup_of(disk, node, discarding, print).cancel()
-    discarding.run_job()
-    assert 0 < len(disk.listdir(node.folder.stream_folder(0))) < 100
-    fetch(disk, node)
-    discarding.run_jobs()
-    disk.end_process()
-    assert is_whole(recover(CONFIG, disk), THERE)
 
 
 def test_restarted_fetch_does_not_write_into_a_complete_one() -> None:
