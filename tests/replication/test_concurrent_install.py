@@ -84,6 +84,7 @@ def _threads_and_small_requests(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(staging, "sync_threads", sync_threads)
     monkeypatch.setattr(catchup, "PIECE_BYTES", 2000)
     monkeypatch.setattr(staging, "STEP_FILES", 4)
+    monkeypatch.setattr(catchup, "STEP_FILES", 4)
 
 
 def disk_at(index: int, streams: int, seed: int = 0) -> SimDisk:

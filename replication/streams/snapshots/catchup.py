@@ -26,7 +26,7 @@ from ...transport.fetcher import PIECE_BYTES, DiskJob, Fetcher, GiveUp, Pause, P
 from ..disk.local_extent import LocalExtent
 from ..disk.stream_files import StreamFiles
 from .source_choice import SourceChooser
-from .staging import BadSnapshot, DiskSteps, Piece, Staging, StepSize, plan_pieces
+from .staging import STEP_FILES, BadSnapshot, DiskSteps, Piece, Staging, StepSize, plan_pieces
 
 logger = logging.getLogger("cute_logger.replication.snapshots.catchup")  # the released name
 
@@ -132,6 +132,8 @@ class Catchup:
         self._neighbours = neighbours
         self._keep_alive_at = 0.0
         """Time at which the leader must hear from this fetch; infinite while the disk is full."""
+        self._making_room: DiskSteps[None] | None = None
+        """The removal of unwanted pieces. It runs only if needed: a later offer may want them."""
 
     @property
     def index(self) -> int | None:
@@ -163,6 +165,10 @@ class Catchup:
     def cancel(self) -> None:
         """Stop fetching: the leader's log can serve this node after all."""
         self._fetcher.give_up()
+        self._discard()
+
+    def _discard(self) -> None:
+        self._making_room = None
         self._jobs.run_steps(WorkerThread.STREAMS, self._staging.discard_steps())
 
     def on_data(self, peer: str, message: SnapshotData) -> None:
@@ -179,6 +185,7 @@ class Catchup:
 
     def _fetch(self, offer: SnapshotOffer) -> Steps:
         staging = self._staging
+        self._making_room = None
         yield staging.begin
         if staging.is_discarding:
             yield from self._run_steps(staging.discard_steps())
@@ -187,6 +194,7 @@ class Catchup:
         checkpoint = _byte_ranges(None, 0, 0, offer.size)
         yield from self._receive((staging.write_checkpoint, ask) for ask in checkpoint)
         pieces, local = yield from self._run_steps(self._compare_with_local())
+        self._making_room = staging.make_room_steps(pieces)
         planned = yield from self._run_steps(self._in_fetch_order(pieces))
         yield from self._receive(
             (partial(staging.write_piece, piece), ask)
@@ -205,7 +213,12 @@ class Catchup:
         self._on_fetched()
 
     def _in_fetch_order(self, pieces: list[Piece]) -> DiskSteps[list[tuple[Piece, int]]]:
-        planned = yield from self._staging.resume_steps(pieces)
+        """Return each piece with the position at which its fetch starts."""
+        planned = []
+        for piece in pieces:
+            planned.append((piece, piece.start + self._staging.staged_bytes(piece)))
+            if len(planned) % STEP_FILES == 0:
+                yield
         return sorted(planned, key=_fetch_priority)
 
     def _receive(self, wanted: Iterable[tuple[Write, ByteRange]]) -> Steps:
@@ -227,6 +240,10 @@ class Catchup:
         """Wait until the disk has room for `size` more bytes; the leader need not wait too."""
         if size <= (yield self._room_bytes):
             return
+        if self._making_room is not None:
+            yield from self._run_steps(self._making_room)
+            if size <= (yield self._room_bytes):
+                return
         logger.warning("waiting for disk space to fetch a snapshot", extra={"needed_bytes": size})
         self._keep_alive_at = float("inf")
         while size > (yield self._room_bytes):
@@ -319,6 +336,8 @@ class Catchup:
         if isinstance(ending, BadSnapshot):
             logger.error("fetched snapshot is invalid", extra={"reason": str(ending)})
             self._neighbours = None  # one of them may be the cause
+            if self._staging.is_discarding:
+                self._discard()
             raise GiveUp
         result: T = ending.value
         return result

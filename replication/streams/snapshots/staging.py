@@ -157,18 +157,9 @@ class Staging:
         with closing(self._files.open(path)) as file:
             return min(file.size(), piece.end - piece.start)
 
-    def resume_steps(self, pieces: Sequence[Piece]) -> DiskSteps[list[tuple[Piece, int]]]:
-        """Return each piece with the position at which its fetch starts.
-
-        All other pieces are removed, since the fetch may need their space.
-        """
+    def make_room_steps(self, pieces: Sequence[Piece]) -> DiskSteps[None]:
+        """Remove the pieces of earlier fetches, other than `pieces`, before the commit does."""
         yield from self._remove_others(pieces)
-        planned = []
-        for piece in pieces:
-            planned.append((piece, piece.start + self.staged_bytes(piece)))
-            if len(planned) % STEP_FILES == 0:
-                yield
-        return planned
 
     def unsynced_paths(self) -> list[str]:
         """Like `unsynced_paths_steps`, in one step."""
@@ -261,8 +252,8 @@ class Staging:
     ) -> DiskSteps[None]:
         """Verify every piece, make all of it durable, and let the next start install it.
 
-        Only the last step commits. Raises BadSnapshot, after which nothing fetched is reused, or
-        OSError.
+        Only the last step commits. Raises OSError, or BadSnapshot after the first step of
+        `discard_steps`.
         """
         try:
             yield from self._verify(pieces, local)

@@ -62,12 +62,9 @@ def test_fetch_gets_the_space_of_a_cancelled_one() -> None:
     case.check_installation()
 
 
-def test_invalid_snapshot_is_reported_and_not_reused_if_the_leader_changes(
-    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(f"{Staging.__module__}._STEP_REMOVALS", 1)
+def test_invalid_snapshot_is_reported_and_not_reused_if_the_leader_changes(caplog) -> None:
     case = Interrupted(is_damaged=True)
-    assert not case.fetching.attempt("n2", until=lambda: not case.disk.exists(case.first_piece))
+    assert not case.fetching.attempt("n2", until=lambda: case.stale_count() < STALE_COUNT)
     assert "fetched snapshot is invalid" in caplog.text
     assert case.fetching.attempt("n3")
     case.check_installation()
@@ -84,6 +81,22 @@ def test_fetch_gets_the_space_of_a_replaced_one() -> None:
     case.fetching.catchup._room_bytes = room_bytes
     assert case.fetching.attempt()
     case.check_installation()
+
+
+def test_fetch_with_enough_space_keeps_other_pieces_for_a_later_offer() -> None:
+    case = Interrupted()
+    case.disk.remove(case.first_piece)
+    assert not case.fetching.attempt(until=lambda: case.disk.exists(case.first_piece))
+    assert case.stale_count() == STALE_COUNT
+
+
+def test_invalid_snapshot_is_discarded_without_another_offer(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(f"{Staging.__module__}.STEP_FILES", 1)
+    case = Interrupted(is_damaged=True)
+    assert not case.fetching.attempt()
+    assert Staging(case.disk, case.node.folder).unsynced_paths() == []
 
 
 @pytest.mark.parametrize("seed", range(5))
