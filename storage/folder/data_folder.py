@@ -9,6 +9,7 @@
     wal/         the write-ahead log's segments
     streams/     a folder per stream: its 10-digit number
     *.damaged    damaged data, set aside until everything is fetched again
+    *.obsolete   the damaged streams after that, while they are removed
 
 A folder of another format or another node, or with data but without the files `format` and `node`,
 is refused: a node under another name would vote twice, and another format would be misread. The

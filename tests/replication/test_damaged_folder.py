@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Callable
+from glob import glob
 from itertools import pairwise
 from pathlib import Path
 
@@ -11,8 +12,10 @@ import pytest
 
 from cute_logger.replication.config import Limits
 from cute_logger.replication.runtime import runtime
+from cute_logger.replication.streams.disk.damaged_data import end_repair_steps
 from cute_logger.storage.errors import Damaged
-from cute_logger.storage.folder.data_folder import set_aside
+from cute_logger.storage.filesystem import OS_FILES
+from cute_logger.storage.folder.data_folder import DataFolder, set_aside
 from support.replicas import Cluster, MakeCluster
 from support.waiting import until
 
@@ -103,15 +106,33 @@ async def test_damaged_streams_are_removed_in_steps(
     take_step = runtime.take_step
 
     def count_and_take_step(steps):
-        counts.append(sum(path.exists() for path in segments))
+        counts.append(len(glob(f"streams.*/{stream.name}/*", root_dir=folder)))
         return take_step(steps)
 
     monkeypatch.setattr(runtime, "take_step", count_and_take_step)
     await cluster.start(name)
-    await until(lambda: not cluster.running[name].status.is_repairing, "the repair to end")
-    assert not list(folder.glob("*.damaged"))
+    await until(lambda: not list(folder.glob("streams.*")), "the removal")
     assert max(more - fewer for fewer, more in pairwise(sorted([0, *counts]))) <= 32
     assert foreign.exists()
+
+
+async def test_node_that_stops_during_that_removal_is_repaired_and_continues(
+    make_cluster: MakeCluster,
+) -> None:
+    cluster, name = await grown(make_cluster, with_checkpoint=True)
+    folder = cluster.folder_of(name)
+    shutil.copytree(folder / "streams", folder / "streams.damaged")
+    for number in range(100, 200):
+        (folder / "streams.damaged" / f"{number:010d}").mkdir()
+    (folder / "streams.obsolete" / "0000000001").mkdir(parents=True)  # of an earlier repair
+    with DataFolder.open(str(folder), name) as opened:
+        opened._update_mark(is_repairing=True)
+        next(end_repair_steps(OS_FILES, opened))
+        assert not opened.is_repairing
+    assert [path.name for path in folder.glob("streams.*")] == ["streams.obsolete"]
+    await cluster.start(name)
+    await until(lambda: not list(folder.glob("streams.*")), "the removal")
+    assert await cluster.values(name) == VALUES
 
 
 async def test_damaged_single_node_refuses_to_start(make_cluster: MakeCluster) -> None:

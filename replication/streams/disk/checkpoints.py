@@ -24,7 +24,7 @@ from ...runtime.runtime import WorkerThread
 from ...state.disk_backlog import UnwrittenChanges
 from ...state.sections import Snapshot, StreamCopies
 from ...state.stream import Stream
-from .damaged_data import end_repair_steps
+from .damaged_data import end_repair_steps, obsolete_streams_folder
 from .work_context import WorkContext
 
 logger = logging.getLogger("cute_logger.replication.disk.checkpoints")  # the released name
@@ -78,7 +78,8 @@ class Persistence:
         self._limits = limits = context.limits
         self._measures = context.measures
         self._is_cluster_id_kept = folder.cluster_id == (machine.cluster_id or "")
-        self._is_repaired = not folder.is_repairing
+        has_obsolete_streams = self._files.exists(obsolete_streams_folder(folder))
+        self._is_repaired = not (folder.is_repairing or has_obsolete_streams)
         self._writing: deque[Callable[[], None]] = deque()
         """For each call queued in `StreamFiles`, the callback that follows it on the loop."""
         self.write_at = float("inf")

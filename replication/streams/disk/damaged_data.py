@@ -12,18 +12,35 @@ from cute_logger.storage.folder.data_folder import ASIDE_SUFFIX, DataFolder
 STEP_REMOVALS: Final = 32
 
 
+def obsolete_streams_folder(folder: DataFolder) -> str:
+    return f"{folder.streams_folder}.obsolete"
+
+
 def end_repair_steps(files: FileSystem, folder: DataFolder) -> Generator[None, None, None]:
-    """Remove the former streams, and then end the repair. A restart continues the removal."""
-    for count, _ in enumerate(_remove_streams(files, folder.streams_folder + ASIDE_SUFFIX), 1):
+    """End the repair, if there is one, and remove the former streams. Safe to repeat.
+
+    The first step ends the repair and leaves no `*.damaged`. Otherwise a node that stops during the
+    removal would take its complete data for a partial copy.
+    """
+    damaged = folder.streams_folder + ASIDE_SUFFIX
+    obsolete = obsolete_streams_folder(folder)
+    if folder.is_repairing:
+        if files.exists(damaged):
+            if files.exists(obsolete):  # left by an earlier repair
+                files.remove_folder(obsolete)
+            files.rename(damaged, obsolete)
+        folder.end_repair()
+    for count, _ in enumerate(_remove_streams(files, obsolete), 1):
         if count % STEP_REMOVALS == 0:
             yield
-    folder.end_repair()
 
 
 def _remove_streams(files: FileSystem, path: str) -> Iterator[None]:
     with suppress(FileNotFoundError):  # the operator may delete them too
         for name in filter(str.isdecimal, files.listdir(path)):
             yield from _remove_tree(files, f"{path}/{name}")
+    with suppress(FileNotFoundError):
+        files.remove_folder(path)
 
 
 def _remove_tree(files: FileSystem, path: str) -> Iterator[None]:
