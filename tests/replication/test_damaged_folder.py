@@ -130,8 +130,11 @@ async def test_node_that_stops_during_that_removal_is_repaired_and_continues(
         next(end_repair_steps(OS_FILES, opened))
         assert not opened.is_repairing
     assert [path.name for path in folder.glob("streams.*")] == ["streams.obsolete"]
-    await cluster.start(name)
+    others = list(cluster.running)
+    await cluster.stop()
+    await cluster.start(name)  # without a leader: a catch-up may need that space
     await until(lambda: not list(folder.glob("streams.*")), "the removal")
+    await cluster.start(*others)
     assert await cluster.values(name) == VALUES
 
 

@@ -24,7 +24,7 @@ from ...runtime.runtime import WorkerThread
 from ...state.disk_backlog import UnwrittenChanges
 from ...state.sections import Snapshot, StreamCopies
 from ...state.stream import Stream
-from .damaged_data import end_repair_steps, obsolete_streams_folder
+from .damaged_data import end_repair_steps, obsolete_streams_folder, remove_obsolete_steps
 from .work_context import WorkContext
 
 logger = logging.getLogger("cute_logger.replication.disk.checkpoints")  # the released name
@@ -78,8 +78,8 @@ class Persistence:
         self._limits = limits = context.limits
         self._measures = context.measures
         self._is_cluster_id_kept = folder.cluster_id == (machine.cluster_id or "")
-        has_obsolete_streams = self._files.exists(obsolete_streams_folder(folder))
-        self._is_repaired = not (folder.is_repairing or has_obsolete_streams)
+        self._has_obsolete_streams = self._files.exists(obsolete_streams_folder(folder))
+        self._is_repaired = not folder.is_repairing
         self._writing: deque[Callable[[], None]] = deque()
         """For each call queued in `StreamFiles`, the callback that follows it on the loop."""
         self.write_at = float("inf")
@@ -116,6 +116,10 @@ class Persistence:
             self._write_if_due()
         self._persist_cluster_id()
         self._roll_log_if_due()
+        if self._has_obsolete_streams:
+            self._has_obsolete_streams = False
+            removal = remove_obsolete_steps(self._files, self._folder)
+            self._jobs.run_steps(WorkerThread.STREAMS, removal)
         if not self._is_repaired and is_synced and self._is_established_member():
             self._is_repaired = True
             self._jobs.run_steps(WorkerThread.STREAMS, end_repair_steps(self._files, self._folder))

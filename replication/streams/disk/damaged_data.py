@@ -17,20 +17,24 @@ def obsolete_streams_folder(folder: DataFolder) -> str:
 
 
 def end_repair_steps(files: FileSystem, folder: DataFolder) -> Generator[None, None, None]:
-    """End the repair, if there is one, and remove the former streams. Safe to repeat.
+    """End the repair, and remove the former streams.
 
     The first step ends the repair and leaves no `*.damaged`. Otherwise a node that stops during the
     removal would take its complete data for a partial copy.
     """
     damaged = folder.streams_folder + ASIDE_SUFFIX
     obsolete = obsolete_streams_folder(folder)
-    if folder.is_repairing:
-        if files.exists(damaged):
-            if files.exists(obsolete):  # left by an earlier repair
-                files.remove_folder(obsolete)
-            files.rename(damaged, obsolete)
-        folder.end_repair()
-    for count, _ in enumerate(_remove_streams(files, obsolete), 1):
+    if files.exists(damaged):
+        if files.exists(obsolete):  # left by an earlier repair
+            files.remove_folder(obsolete)
+        files.rename(damaged, obsolete)
+    folder.end_repair()
+    yield from remove_obsolete_steps(files, folder)
+
+
+def remove_obsolete_steps(files: FileSystem, folder: DataFolder) -> Generator[None, None, None]:
+    """Remove the former streams of a repair that has ended; may be repeated after a restart."""
+    for count, _ in enumerate(_remove_streams(files, obsolete_streams_folder(folder)), 1):
         if count % STEP_REMOVALS == 0:
             yield
 
