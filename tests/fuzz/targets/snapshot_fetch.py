@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future
 from functools import cache
-from typing import Any, cast
+from typing import Any
 
 from cute_logger.replication.config import Limits, ReplicaConfig
 from cute_logger.replication.engine.recovery import Recovered, recover
@@ -61,7 +61,7 @@ def _check(here: Disk, fetch: _Fetch) -> None:
     node.close()
 
 
-class _Thread:
+class _Thread(Jobs):
     """A fake `Jobs` on which the test runs each job, and delivers its result, as separate steps."""
 
     def __init__(self) -> None:
@@ -107,7 +107,7 @@ class _Fetch:
         self._catchup = Catchup(
             Staging(disk, node.folder),
             node.stream_files,
-            cast("Jobs", self._thread),
+            self._thread,
             self._ask,
             self._done,
             bytes_per_s=1 << 40,
