@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 from random import Random
@@ -13,6 +14,7 @@ import pytest
 
 from cute_logger.replication.raft.messages import SnapshotData
 from cute_logger.replication.replica import Replica
+from cute_logger.replication.runtime import clock
 from cute_logger.replication.streams.disk import holds
 from cute_logger.replication.streams.snapshots import catchup
 from support.replicas import Cluster, MakeCluster, append_of
@@ -126,16 +128,56 @@ async def test_fetch_finishes_when_no_segment_can_be_kept(
     assert fetch.attempts == 2
 
 
-async def test_leader_low_on_space_gives_up_the_log_after_a_stuck_fetch(
-    fetch: Fetch, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def grow_retained_log(fetch: Fetch) -> Callable[[], bool]:
+    """Write a log that only the fetch needs; return a function that says if it was dropped."""
     engine = fetch.leader._engine
     pinned = engine.background.snapshots.pinned_index
     for _ in range(10):
         await fetch.leader.writes.append(append_of(Random(0).randbytes(20_000)), timeout_s=60)
     await fetch.remove()
     assert engine.recovered.wal.first_index <= pinned + 1
+    return lambda: engine.recovered.wal.first_index > pinned + 1
+
+
+async def test_leader_low_on_space_gives_up_the_log_after_a_stuck_fetch(
+    fetch: Fetch, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    is_dropped = await grow_retained_log(fetch)
     with monkeypatch.context() as patch:
-        patch.setattr(engine.background.capacity, "is_short", lambda: True)
-        await until(lambda: engine.recovered.wal.first_index > pinned + 1, "the log to be dropped")
+        patch.setattr(fetch.leader._engine.background.capacity, "is_short", lambda: True)
+        await until(is_dropped, "the log to be dropped")
+    await fetch.finish()
+
+
+async def test_log_is_dropped_if_space_runs_low_late_in_a_checkpoint(
+    fetch: Fetch, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    is_dropped = await grow_retained_log(fetch)
+    background = fetch.leader._engine.background
+    on_saved = background.persistence._on_saved
+
+    def run_low_once_saved(index: int) -> None:
+        on_saved(index)
+        with monkeypatch.context() as patch:
+            patch.setattr(background.capacity, "is_short", lambda: True)
+            background.poll(clock.now())
+
+    monkeypatch.setattr(background.persistence, "_on_saved", run_low_once_saved)
+    await fetch.checkpoint()
+    await until(is_dropped, "the log to be dropped")
+    await fetch.finish()
+
+
+async def test_log_is_dropped_if_its_checkpoint_ends_while_a_snapshot_is_being_pinned(
+    fetch: Fetch, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    is_dropped = await grow_retained_log(fetch)
+    background = fetch.leader._engine.background
+    with monkeypatch.context() as patch:
+        patch.setattr(type(background.snapshots), "is_pinning", True)
+        background.snapshots.release()
+        background.poll(clock.now())
+        await fetch.checkpoint()
+        assert not is_dropped()
+    await until(is_dropped, "the log to be dropped")
     await fetch.finish()

@@ -99,6 +99,8 @@ class Persistence:
         self._former = self._former_members()
         self._measured = (0, 0, 0)
         self._pinned_index: int | None = None
+        self._is_drop_postponed = False
+        """True if a checkpoint dropped no log, because a snapshot's index was not known yet."""
         self._log_ages_at = clock.now() + limits.wal_retain_s
         self._aging_index = journal.last_index
         """The WAL's last Raft index when `_roll_log_if_due` last rolled it."""
@@ -108,10 +110,12 @@ class Persistence:
     def poll(self, pinned_index: int | None, *, is_synced: bool) -> None:
         """Write batches and take a checkpoint, as they are due.
 
-        `pinned_index`: Raft index of the snapshot that a follower is fetching, if any. `is_synced`:
-        this node has applied everything committed before it started.
+        `pinned_index`: Raft index of the snapshot that a follower is fetching, if any; 0 while it
+        is not known. `is_synced`: this node has applied everything committed before it started.
         """
         self._pinned_index = pinned_index
+        if self._is_drop_postponed:
+            self._drop_covered_log()
         if not self._writing:
             self._write_if_due()
         self._persist_cluster_id()
@@ -411,6 +415,7 @@ class Persistence:
 
         Old entries are always dropped, and their files are not reused: they hold trimmed records.
         """
+        self._is_drop_postponed = self._pinned_index == 0
         journal, covered = self._journal, self._checkpoint_index
         if self._pinned_index is not None:
             covered = min(covered, self._pinned_index)
