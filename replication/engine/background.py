@@ -249,7 +249,8 @@ class Background:
         if self._core.journal.bytes_between(pinned, covered) > spare_bytes:
             logger.warning("low disk space: gave up the log after a snapshot that is being fetched")
             self.snapshots.release()
-            self.persistence.checkpoint(lambda: None)  # one in progress may have kept that log
+            self.persistence.drop_log_soon()
+            self.persistence.start_checkpoint()
 
     def _persist_fence(self) -> None:
         """Write a new fence to the data folder, so that it survives a restart."""

@@ -149,22 +149,15 @@ async def test_leader_low_on_space_gives_up_the_log_after_a_stuck_fetch(
     await fetch.finish()
 
 
-async def test_log_is_dropped_if_space_runs_low_late_in_a_checkpoint(
+async def test_log_is_dropped_although_no_checkpoint_can_be_saved(
     fetch: Fetch, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     is_dropped = await grow_retained_log(fetch)
     background = fetch.leader._engine.background
-    on_saved = background.persistence._on_saved
-
-    def run_low_once_saved(index: int) -> None:
-        on_saved(index)
-        with monkeypatch.context() as patch:
-            patch.setattr(background.capacity, "is_short", lambda: True)
-            background.poll(clock.now())
-
-    monkeypatch.setattr(background.persistence, "_on_saved", run_low_once_saved)
-    await fetch.checkpoint()
-    await until(is_dropped, "the log to be dropped")
+    with monkeypatch.context() as patch:
+        patch.setattr(background.persistence, "checkpoint", lambda then: then())
+        patch.setattr(background.capacity, "is_short", lambda: True)
+        await until(is_dropped, "the log to be dropped")
     await fetch.finish()
 
 

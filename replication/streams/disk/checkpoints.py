@@ -99,8 +99,8 @@ class Persistence:
         self._former = self._former_members()
         self._measured = (0, 0, 0)
         self._pinned_index: int | None = None
-        self._is_drop_postponed = False
-        """True if a checkpoint dropped no log, because a snapshot's index was not known yet."""
+        self._is_drop_due = False
+        """True if the covered log is to be dropped as soon as the pinned index is known."""
         self._log_ages_at = clock.now() + limits.wal_retain_s
         self._aging_index = journal.last_index
         """The WAL's last Raft index when `_roll_log_if_due` last rolled it."""
@@ -114,7 +114,7 @@ class Persistence:
         is not known. `is_synced`: this node has applied everything committed before it started.
         """
         self._pinned_index = pinned_index
-        if self._is_drop_postponed:
+        if self._is_drop_due:
             self._drop_covered_log()
         if not self._writing:
             self._write_if_due()
@@ -398,6 +398,10 @@ class Persistence:
         """Make the periodic checkpoint due now."""
         self._checkpoint_at = clock.now()
 
+    def drop_log_soon(self) -> None:
+        """Drop the covered log without another checkpoint, for which there may be no room."""
+        self._is_drop_due = True
+
     def start_checkpoint(self) -> None:
         """Take a checkpoint now, unless one is in progress."""
         if not self._checkpointing:
@@ -415,7 +419,7 @@ class Persistence:
 
         Old entries are always dropped, and their files are not reused: they hold trimmed records.
         """
-        self._is_drop_postponed = self._pinned_index == 0
+        self._is_drop_due = self._pinned_index == 0
         journal, covered = self._journal, self._checkpoint_index
         if self._pinned_index is not None:
             covered = min(covered, self._pinned_index)
