@@ -84,7 +84,9 @@ async def test_out_of_order_batch_is_resent_after_the_older_batch(node: Scripted
     slow = asyncio.Event()
     node.plays = [Plays.after(slow)]
     async with producing(node.url, batch_records=1, in_flight=3) as producer:
-        futures = [await producer.send(value) for value in (b"a", b"b", b"c")]
+        futures = [await producer.send(b"a")]
+        await node.wait_for_appends(1)  # batches on different connections arrive in any order
+        futures += [await producer.send(value) for value in (b"b", b"c")]
         await node.wait_for_appends(3)
         slow.set()
         assert [await future for future in futures] == [0, 1, 2]
