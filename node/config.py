@@ -206,6 +206,12 @@ class NodeConfig:
     log_format: str = _setting(
         "text", Choice(("text", "json")), "`text` or `json`, one line per event.", metavar="FORMAT"
     )
+    metrics_names_max: int = _setting(
+        200,
+        Number(0, 5_000),
+        "Number of streams, and of pairs of a group and a stream, that have their own series in"
+        " /metrics; 0 turns those series off.",
+    )
     drain_timeout: int = _setting(
         5_000, duration(0, 60_000), "How long a stopping node waits for in-flight requests."
     )
