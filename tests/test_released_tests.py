@@ -1,12 +1,12 @@
 """The client, HTTP, Kafka and command-line tests of the newest release pass on this build.
 
-`tests/builds/tests-0.10.0.tar.xz` has them, with their fixtures, made by
+`tests/builds/tests-0.11.0.tar.xz` has them, with their fixtures, made by
 
-    git archive 1415467a tests/{conftest.py,client,commands,common,data_folders,node,support} \
+    git archive 454040ab tests/{conftest.py,client,commands,common,data_folders,node,support} \
         tests/cluster/{conftest,test_archive,test_backups,test_crashes,test_restore_drill}.py \
         ':!tests/support/mutations' ':!tests/support/surface' | xz -9e
 
-`tests-0.10.0.toml` lists what they need to know about later changes. If one fails, a program
+`tests-0.11.0.toml` lists what they need to know about later changes. If one fails, a program
 written for the release may fail, too: restore the behaviour. Only if the test touches an internal,
 quotes a message or expects a wrong result, add a line there.
 
@@ -38,8 +38,8 @@ pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).parents[1]
 BUILDS = ROOT / "tests/builds"
-ARCHIVE = BUILDS / "tests-0.10.0.tar.xz"
-CHANGES = BUILDS / "tests-0.10.0.toml"
+ARCHIVE = BUILDS / "tests-0.11.0.tar.xz"
+CHANGES = BUILDS / "tests-0.11.0.toml"
 TABLES = tomllib.loads(CHANGES.read_text())
 SELECTED = os.environ.get("RELEASED", "").split()
 EVERY = 1 if SELECTED else extent(24, 1)

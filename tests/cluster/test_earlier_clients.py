@@ -19,6 +19,7 @@ from support.builds import (
     RELEASE_0_8,
     RELEASE_0_9,
     RELEASE_0_10,
+    RELEASE_0_11,
     command_of,
 )
 from support.extent import extent
@@ -32,9 +33,19 @@ def test_earlier_clients_are_served(tmp_path: Path) -> None:
     try:
         asyncio.run(node.leader())
         between = extent(
-            (), (LEVEL_5, LEVEL_6, RELEASE_0_5, RELEASE_0_6, RELEASE_0_7, RELEASE_0_8, RELEASE_0_9)
+            (),
+            (
+                LEVEL_5,
+                LEVEL_6,
+                RELEASE_0_5,
+                RELEASE_0_6,
+                RELEASE_0_7,
+                RELEASE_0_8,
+                RELEASE_0_9,
+                RELEASE_0_10,
+            ),
         )
-        for build in (LEVEL_1, *between, LEVEL_7, RELEASE_0_10):
+        for build in (LEVEL_1, *between, LEVEL_7, RELEASE_0_11):
             name = build.name.removesuffix(".tar.xz")
             command = [*command_of(build), sys.executable, "-P", str(PROGRAM)]
             done = subprocess.run([*command, node.urls[0], name], capture_output=True, check=False)

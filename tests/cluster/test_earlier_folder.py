@@ -17,6 +17,7 @@ from support.builds import (
     RELEASE_0_8,
     RELEASE_0_9,
     RELEASE_0_10,
+    RELEASE_0_11,
     command_of,
     held_at_level,
 )
@@ -43,7 +44,10 @@ async def test_earlier_data_folder_keeps_all_its_data(
 
 
 @pytest.mark.parametrize(
-    "name", sampled_without(["level-6", *level_7.BUILDS], "release-0.5.0", "release-0.9.0")
+    "name",
+    sampled_without(
+        ["level-6", *level_7.BUILDS], "release-0.5.0", "release-0.9.0", "release-0.10.0"
+    ),
 )
 async def test_earlier_data_folder_keeps_its_indexes_kafka_groups_and_open_transaction(
     tmp_path: Path, name: str
@@ -60,7 +64,8 @@ async def test_earlier_data_folder_keeps_its_indexes_kafka_groups_and_open_trans
         beyond_sample(RELEASE_0_7, 8),
         beyond_sample(RELEASE_0_8, 9),
         beyond_sample(RELEASE_0_9, 9),
-        (RELEASE_0_10, 9),
+        beyond_sample(RELEASE_0_10, 9),
+        (RELEASE_0_11, 9),
     ],
 )
 async def test_release_opens_the_folder_of_a_killed_node_of_this_build(

@@ -22,6 +22,7 @@ from support.builds import (
     RELEASE_0_8,
     RELEASE_0_9,
     RELEASE_0_10,
+    RELEASE_0_11,
     command_of,
 )
 from support.extent import beyond_sample
@@ -52,9 +53,22 @@ def log(build: Path, tmp_path: Path) -> Iterator[Client]:
         beyond_sample(RELEASE_0_7),
         beyond_sample(RELEASE_0_8),
         beyond_sample(RELEASE_0_9),
-        RELEASE_0_10,
+        beyond_sample(RELEASE_0_10),
+        RELEASE_0_11,
     ],
-    ids=["0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0"],
+    ids=[
+        "0.1.0",
+        "0.2.0",
+        "0.3.0",
+        "0.4.0",
+        "0.5.0",
+        "0.6.0",
+        "0.7.0",
+        "0.8.0",
+        "0.9.0",
+        "0.10.0",
+        "0.11.0",
+    ],
 )
 def test_client_decodes_responses_of_released_nodes(log: Client, build: Path) -> None:
     assert [node.id for node in log.cluster().nodes] == ["n1"]
@@ -78,6 +92,7 @@ def test_client_decodes_responses_of_released_nodes(log: Client, build: Path) ->
                 RELEASE_0_8,
                 RELEASE_0_9,
                 RELEASE_0_10,
+                RELEASE_0_11,
             ):
                 found = call("s", **filters)
                 assert not (found.total if call == log.count else getattr(found, "records", found))

@@ -31,6 +31,7 @@ from support.builds import (
     RELEASE_0_8,
     RELEASE_0_9,
     RELEASE_0_10,
+    RELEASE_0_11,
     command_of,
     variables_of,
 )
@@ -122,8 +123,9 @@ def connect(nodes: ProcessCluster, *urls: str) -> AsyncClient:
         beyond_sample(RELEASE_0_8),
         beyond_sample(RELEASE_0_9),
         beyond_sample(RELEASE_0_10),
+        beyond_sample(RELEASE_0_11),
     ],
-    ids=["0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0"],
+    ids=["0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0", "0.11.0"],
 )
 async def test_backups_archive_history_and_shipper_outlive_the_upgrade(
     tmp_path: Path, release: Path
@@ -164,7 +166,7 @@ async def test_backups_archive_history_and_shipper_outlive_the_upgrade(
         copied = await site.run("history", "copy", "logs", site.history)
         assert copied.code == 0, copied.stderr
         verified = await site.run("backup", "verify", site.backups)
-        knows_level = release in (RELEASE_0_8, RELEASE_0_9, RELEASE_0_10)
+        knows_level = release in (RELEASE_0_8, RELEASE_0_9, RELEASE_0_10, RELEASE_0_11)
         expected = (0, []) if knows_level else (1, ["verification_unconfirmed"])
         assert (verified.code, await site.findings()) == expected
         verified = await cute_here("backup", "verify", str(site.backups), **site.access)

@@ -49,7 +49,7 @@ async def check_continues(kept: Path, facts: Any, prefix: tuple[str, ...]) -> No
         node.stop()
 
 
-@pytest.mark.parametrize("version", sampled_without(VERSIONS, "0.8.0", "0.9.0"))
+@pytest.mark.parametrize("version", sampled_without(VERSIONS, "0.8.0", "0.9.0", "0.10.0"))
 async def test_this_build_continues_the_history_of_a_release(version: str, tmp_path: Path) -> None:
     name = f"history-{version}"
     await check_continues(copied(name, tmp_path), facts_of(name), ())

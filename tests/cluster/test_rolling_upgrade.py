@@ -27,6 +27,7 @@ from support.builds import (
     RELEASE_0_8,
     RELEASE_0_9,
     RELEASE_0_10,
+    RELEASE_0_11,
     command_of,
 )
 from support.extent import beyond_sample
@@ -131,6 +132,7 @@ async def refusal_of_kafka_batch(cluster: MixedCluster, leader: str, stream: str
         beyond_sample(RELEASE_0_8, 9, "0.8.0"),
         beyond_sample(RELEASE_0_9, 9, "0.9.0"),
         beyond_sample(RELEASE_0_10, 9, "0.10.0"),
+        beyond_sample(RELEASE_0_11, 9, "0.11.0"),
     ],
 )
 async def test_rolling_upgrade_rollback_and_second_upgrade(
@@ -198,7 +200,7 @@ async def test_whole_cluster_is_upgraded_and_rolled_back_under_load(
 ) -> None:
     """Each node is replaced while it leads. The rollback begins with a crash."""
     names = [f"n{number}" for number in range(1, size + 1)]
-    cluster = make(*names, build=RELEASE_0_10, settings=SMALL_LOG, size=size)
+    cluster = make(*names, build=RELEASE_0_11, settings=SMALL_LOG, size=size)
     await cluster.leader()
     steps = [*product([cluster.upgrade, cluster.downgrade], names)]
     async with load_on(cluster) as history, AsyncClient(cluster.urls, timeout=DEADLINE_S) as client:
@@ -219,7 +221,7 @@ async def test_whole_cluster_is_upgraded_and_rolled_back_under_load(
                 await cluster.restart(name)
             await history.wait_acknowledged(len(history.acknowledged) + 50)
             await check_replaced_stream(cluster.url(name), stream)
-        await until_versions(cluster, "0.10.0")
+        await until_versions(cluster, "0.11.0")
 
 
 async def replace_stream(client: AsyncClient, old: str, stream: str) -> None:
@@ -303,8 +305,10 @@ async def test_number_like_text_stays_text_on_both_builds(
         beyond_sample(RELEASE_0_8, "n1", "n3"),
         beyond_sample(RELEASE_0_9, "n3", "n1"),
         beyond_sample(RELEASE_0_9, "n1", "n3"),
-        (RELEASE_0_10, "n3", "n1"),
-        (RELEASE_0_10, "n1", "n3"),
+        beyond_sample(RELEASE_0_10, "n3", "n1"),
+        beyond_sample(RELEASE_0_10, "n1", "n3"),
+        (RELEASE_0_11, "n3", "n1"),
+        (RELEASE_0_11, "n1", "n3"),
     ],
 )
 async def test_a_snapshot_is_fetched_from_the_other_build(

@@ -31,7 +31,7 @@ from support.kafka import kafka
 
 from . import backups, busy, level_6, level_8
 
-VERSIONS: Final = ("0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0")
+VERSIONS: Final = ("0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0", "0.11.0")
 
 
 async def facts(client: AsyncClient) -> dict[str, Any]:

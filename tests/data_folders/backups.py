@@ -34,6 +34,7 @@ from support.builds import (
     RELEASE_0_8,
     RELEASE_0_9,
     RELEASE_0_10,
+    RELEASE_0_11,
     command_of,
 )
 from support.data_folders import commit
@@ -51,6 +52,7 @@ BUILDS: Final = {
     "0.8.0": RELEASE_0_8,
     "0.9.0": RELEASE_0_9,
     "0.10.0": RELEASE_0_10,
+    "0.11.0": RELEASE_0_11,
 }
 AGE_S: Final = 730 * 86_400
 TWO_YEARS_AGO: Final = f"""

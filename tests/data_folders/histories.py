@@ -31,7 +31,7 @@ from support.parquet import rows_in
 
 from .backups import BUILDS
 
-VERSIONS: Final = ("0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0")
+VERSIONS: Final = ("0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0", "0.11.0")
 STREAMS: Final = {"logs": 2, "gapped": 1, "recreated": 1, "expired": 1}
 """The number of partitions, by stream."""
 GROUP: Final = "--group=history-moved"

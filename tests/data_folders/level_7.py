@@ -31,6 +31,7 @@ from support.builds import (
     RELEASE_0_8,
     RELEASE_0_9,
     RELEASE_0_10,
+    RELEASE_0_11,
     command_of,
 )
 from support.consumer_protocol import Member
@@ -48,6 +49,7 @@ BUILDS: Final = {
     "release-0.8.0": RELEASE_0_8,
     "release-0.9.0": RELEASE_0_9,
     "release-0.10.0": RELEASE_0_10,
+    "release-0.11.0": RELEASE_0_11,
 }
 CENTURY_MS: Final = 100 * 365 * 86_400_000
 

@@ -25,7 +25,7 @@ from support.log_files import numbered, rotate, write
 from .backups import BUILDS
 from .histories import run_cute
 
-VERSIONS: Final = ("0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0")
+VERSIONS: Final = ("0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0", "0.11.0")
 
 
 async def ship(prefix: tuple[str, ...], url: str, pattern: Path) -> None:

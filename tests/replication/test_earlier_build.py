@@ -54,6 +54,7 @@ from support.builds import (
     RELEASE_0_8,
     RELEASE_0_9,
     RELEASE_0_10,
+    RELEASE_0_11,
     command_of,
 )
 from support.extent import beyond_sample
@@ -240,7 +241,8 @@ class Life:
         beyond_sample(RELEASE_0_7, 8),
         beyond_sample(RELEASE_0_8, 9),
         beyond_sample(RELEASE_0_9, 9),
-        (RELEASE_0_10, 9),
+        beyond_sample(RELEASE_0_10, 9),
+        (RELEASE_0_11, 9),
     ],
 )
 def test_the_same_entries_make_the_same_state(build: Path, level: int) -> None:

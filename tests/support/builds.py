@@ -8,8 +8,8 @@
 with `c6088e5` for 0.1.0, the last build before there were feature levels, `cd6838a` for 0.2.0,
 which has level 5, `e6792969` for 0.3.0, which has level 6, `059556b5` for 0.4.0, which has
 level 7, `9fb43aec` for 0.5.0 and `8ad806b1` for 0.6.0, which have the same level, `2afee71b` for
-0.7.0, which has level 8, and `aa297672` for 0.8.0, `846eb8ab` for 0.9.0 and `1415467a` for 0.10.0,
-which have level 9.
+0.7.0, which has level 8, and `aa297672` for 0.8.0, `846eb8ab` for 0.9.0, `1415467a` for 0.10.0 and
+`454040ab` for 0.11.0, which have level 9.
 From 0.2.0 on they are without the web UI and `node/cli/{health,certs}`.
 From 0.3.0 on they have `__init__.py` and `common`.
 From 0.6.0 on they also have `history.py` and `node/cli/health`, and lack `node/{bench,certs}`.
@@ -38,6 +38,7 @@ RELEASE_0_7 = _BUILDS / "release-0.7.0.tar.xz"
 RELEASE_0_8 = _BUILDS / "release-0.8.0.tar.xz"
 RELEASE_0_9 = _BUILDS / "release-0.9.0.tar.xz"
 RELEASE_0_10 = _BUILDS / "release-0.10.0.tar.xz"
+RELEASE_0_11 = _BUILDS / "release-0.11.0.tar.xz"
 _CLAIMED_VERSIONS = {
     LEVEL_1: "0.1.0",
     LEVEL_5: "0.1.0",
@@ -49,6 +50,7 @@ _CLAIMED_VERSIONS = {
     RELEASE_0_8: "0.8.0",
     RELEASE_0_9: "0.9.0",
     RELEASE_0_10: "0.10.0",
+    RELEASE_0_11: "0.11.0",
 }
 """The version in each build's package metadata."""
 

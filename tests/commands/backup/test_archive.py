@@ -683,7 +683,9 @@ async def test_invalid_options_are_refused(words: str, message: str) -> None:
     assert (done.code, message in done.stderr) == (2, True), done.stderr
 
 
-@pytest.mark.parametrize("version", sampled_without(kept_archives.VERSIONS, "0.5.0", "0.9.0"))
+@pytest.mark.parametrize(
+    "version", sampled_without(kept_archives.VERSIONS, "0.5.0", "0.9.0", "0.10.0")
+)
 async def test_archive_of_a_release_is_verified_and_replayed(site: Site, version: str) -> None:
     site.path = copied(f"archive-{version}", site.folder)
     verified = await site.cute("verify", "--json")

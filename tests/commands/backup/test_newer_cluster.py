@@ -39,6 +39,7 @@ from support.builds import (
     RELEASE_0_8,
     RELEASE_0_9,
     RELEASE_0_10,
+    RELEASE_0_11,
     command_of,
     held_at_level,
     next_release,
@@ -144,9 +145,10 @@ def lines_of(done: Finished, kind: str) -> list[list[str]]:
         RELEASE_0_7,
         beyond_sample(RELEASE_0_8),
         beyond_sample(RELEASE_0_9),
-        RELEASE_0_10,
+        beyond_sample(RELEASE_0_10),
+        RELEASE_0_11,
     ],
-    ids=["0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0"],
+    ids=["0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0", "0.11.0"],
 )
 async def test_backup_by_a_release_has_the_whole_state_of_a_later_level(
     site: Deployment, newer: tuple[str, ...], release: Path

@@ -33,7 +33,9 @@ pytestmark = pytest.mark.slow
 
 NEWEST = [*BUILDS][-1]
 KEEP_ALL = "--keep=36500d"
-each_release = pytest.mark.parametrize("version", sampled_without(BUILDS, "0.5.0", "0.9.0"))
+each_release = pytest.mark.parametrize(
+    "version", sampled_without(BUILDS, "0.5.0", "0.9.0", "0.10.0")
+)
 newest_in_sample = pytest.mark.parametrize("version", sampled(BUILDS, [NEWEST]))
 each_archive = pytest.mark.parametrize("version", sampled(archives.VERSIONS, [NEWEST]))
 
