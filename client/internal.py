@@ -44,6 +44,17 @@ def treat_trace_headers_as_data(client: GroupCalls) -> None:
     client._trace_headers = frozenset()
 
 
+async def require_latest_state(client: Calls) -> None:
+    """Make all later reads, also of descriptions and listings, include what is committed now."""
+    from .api.listings import list_streams
+    from .transport.call import Call
+
+    client._caller.session.is_strict = True
+    call = Call.read("/v1/streams", {"consistency": "linearizable"})
+    # Every token may ask for this empty listing, whose response has the Raft index.
+    await list_streams(client._caller, call, "_none", client._new_attempts(None))
+
+
 async def groups_on_patterns(client: GroupCalls, timeout: float | None = None) -> list[GroupInfo]:
     """Return the groups with their positions on patterns; an old node adds all others."""
     return await client._list_groups({}, {"global_order": 1}, None, timeout)

@@ -29,6 +29,7 @@ FIRST_CONTACT_S = 5.0
 COMPLETION_S = 1.0
 
 SKIP_GAPS_HINT = "use --skip-gaps to continue with the remaining records"
+STOP_CONSUMERS_HINT = "stop the group's consumers, commit again, and then restart them"
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -86,22 +87,41 @@ def ca_option(command: Callable[P, T]) -> Callable[P, T]:
 def complete_stream_names(ctx: click.Context, _: click.Parameter, incomplete: str) -> list[str]:
     """Return the stream names with this prefix, for shell completion; none without a cluster."""
     from ...client.api.streams import StreamCalls
+
+    return _complete_names(ctx, StreamCalls, StreamCalls.streams, incomplete)
+
+
+def complete_group_names(ctx: click.Context, _: click.Parameter, incomplete: str) -> list[str]:
+    """Return the group names with this prefix, for shell completion; none without a cluster."""
+    from ...client.api.groups import GroupCalls
+
+    return _complete_names(ctx, GroupCalls, GroupCalls.groups, incomplete)
+
+
+def _complete_names(
+    ctx: click.Context,
+    kind: Callable[..., Calls],
+    listing: Callable[..., Coroutine[Any, Any, list[Any]]],
+    incomplete: str,
+) -> list[str]:
     from ...client.errors import CuteError
 
-    async def fetch_streams() -> list[str]:
-        async with create_client(StreamCalls, ctx.params.get("server")) as client:
-            pattern = f"{incomplete}*" if incomplete else None
-            return [info.name for info in await client.streams(pattern, timeout=COMPLETION_S)]
+    async def fetch_names() -> list[str]:
+        pattern = f"{incomplete}*" if incomplete else None
+        async with create_client(kind, ctx.params.get("server")) as client:
+            listed = await asyncio.wait_for(listing(client, pattern), COMPLETION_S)
+        return [info.name for info in listed]
 
     try:
         with ctx.scope():
-            names = asyncio.run(fetch_streams())
-    except (CuteError, click.UsageError, ValueError):
+            names = asyncio.run(fetch_names())
+    except (CuteError, click.UsageError, TimeoutError, ValueError):
         return []
     return [name for name in names if name.startswith(incomplete)]
 
 
 stream_argument = click.argument("stream", shell_complete=complete_stream_names)
+group_argument = click.argument("name", shell_complete=complete_group_names)
 
 
 def json_option(command: Callable[P, T]) -> Callable[P, T]:

@@ -2,35 +2,31 @@
 
 from __future__ import annotations
 
-import re
 import sys
-import time
-from contextlib import suppress
 from dataclasses import asdict
-from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING
 
 import click
 
 from ...client import partitions
 from ...client.api.jobs import JobCalls
-from ...client.errors import CuteError, InvalidRequest, LeaseLost, UnknownGroup
-from ...client.internal import partial_results
-from ...client.protocol.wire import PATTERN
-from ...common.moments import END_MS
+from ...client.errors import InvalidRequest, LeaseLost, UnknownGroup
+from ...common.units import count_text
+from ..admin.group_moves import has_consumers
+from ..admin.selection import matching_groups
 from ..health.diagnosis import group_gap_findings
+from .changes import confirm, dry_run_option, print_note, yes_option
 from .connect import (
     async_command,
-    connected_client,
+    group_argument,
     json_option,
     responding_client,
     server_option,
-    stream_argument,
 )
 from .dead_letter_commands import dead_letters, dismiss, resend
 from .deletions import delete_all
-from .global_order.log import index_at
-from .option_types import Position, PositionType, span_ms
+from .group_commit_command import commit
+from .option_types import span_ms
 from .output import (
     can_prompt,
     human_readable,
@@ -41,12 +37,12 @@ from .output import (
 )
 
 if TYPE_CHECKING:
-    from ...client import AsyncClient, GroupInfo, GroupPosition, JobCounts, JobInfo
+    from ...client import GroupInfo, GroupPosition, JobCounts, JobInfo
 
 
 @click.group(epilog="Example: cute group ls")
 def group() -> None:
-    """List, show and remove consumer groups; commit offsets; manage dead letters."""
+    """List, show and remove consumer groups; move their offsets; manage dead letters."""
 
 
 @group.command(epilog="Example: cute group ls 'billing-*' --json")
@@ -68,7 +64,7 @@ async def ls(pattern: str | None, server: str | None, as_json: bool) -> None:
 
 
 @group.command(epilog="Example: cute group info billing")
-@click.argument("name")
+@group_argument
 @server_option
 @json_option
 @async_command
@@ -84,7 +80,7 @@ async def info(name: str, server: str | None, as_json: bool) -> None:
 
 
 @group.command(epilog="Example: cute group show mailers")
-@click.argument("name")
+@group_argument
 @click.option("--max", "count", type=click.IntRange(min=1), help="Maximum jobs per stream.")
 @server_option
 @json_option
@@ -113,63 +109,16 @@ async def show(name: str, count: int | None, server: str | None, as_json: bool) 
     _print_gaps([described])
 
 
+group.add_command(commit)
 group.add_command(dead_letters)
 group.add_command(resend)
 group.add_command(dismiss)
 
 
-class NegativeArgumentCommand(click.Command):
-    """A command whose last argument can start with a minus, as in `-10m`."""
-
-    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        positions = [each for each in args if re.match("-[0-9]", each)]
-        if positions and "--" not in args:
-            args = [*(each for each in args if each not in positions), "--", *positions]
-        return super().parse_args(ctx, args)
-
-
-@group.command(
-    cls=NegativeArgumentCommand,
-    epilog="Examples: cute group commit billing orders 17        "
-    "cute group commit billing orders earliest",
-)
-@click.argument("name")
-@stream_argument
-@click.argument("position", metavar="OFFSET|TIME", type=PositionType())
-@click.option("--lease", type=click.IntRange(min=0), help="Number of the currently held lease.")
-@server_option
-@json_option
-@async_command
-async def commit(
-    name: str,
-    stream: str,
-    position: Position,
-    lease: int | None,
-    server: str | None,
-    as_json: bool,
-) -> None:
-    """Set the position of the group NAME in STREAM. It can move back if no one holds the lease.
-
-    The position is an offset, -10 for the last ten records, a time such as 09:00 or -10m, earliest
-    or latest. In the global order, such as '@orders-*', a number is the last processed Raft index.
-
-    A time and earliest refer to the records that the nodes retain. To replay history too, commit 0.
-    """
-    async with connected_client(server) as client:
-        offset = await _resolve_offset(client, stream, position)
-        receipt = await client.commit_offset(name, stream, offset, lease=lease)
-        if offset and position.timestamp is not None and position.timestamp < END_MS:
-            await _warn_of_skipped_history(client, stream, position.timestamp)
-    told = f"at offset {receipt.offset} of {stream}, {receipt.lag} behind"
-    if stream.startswith("@"):
-        told = f"after index {receipt.offset} of {stream}, lag {receipt.lag} in Raft entries"
-    print_result(asdict(receipt), f"{name} goes on {told}", as_json=as_json)
-
-
 @group.command(
     epilog="Examples: cute group rm billing        cute group rm 'console-*' --idle 30d --yes"
 )
-@click.argument("name")
+@group_argument
 @click.option(
     "idle_ms",
     "--idle",
@@ -177,77 +126,59 @@ async def commit(
     callback=span_ms,
     help="Only groups with no consumer and no commit for this long, such as 30d.",
 )
-@click.option("is_sure", "--yes", "-y", is_flag=True, help="Skip the confirmation prompt.")
+@yes_option
+@dry_run_option
 @server_option
 @json_option
 @async_command
 async def rm(
-    name: str, idle_ms: int | None, is_sure: bool, server: str | None, as_json: bool
+    name: str, idle_ms: int | None, is_sure: bool, is_dry: bool, server: str | None, as_json: bool
 ) -> int:
     """Remove the group NAME and its committed offsets.
 
-    NAME can be a quoted pattern: 'console-*' matches all groups with that prefix.
+    NAME can be a quoted pattern: 'console-*' matches all groups with that prefix. Only a terminal
+    is asked for confirmation, so check a script's pattern with --dry-run.
     """
+    is_selection = idle_ms is not None or any(each in name for each in "*?[")
     async with responding_client(JobCalls, server) as client:
-        if idle_ms is not None or any(each in name for each in "*?["):
-            return await _remove_matching(client, name, idle_ms, is_sure=is_sure, as_json=as_json)
+        if is_selection:
+            found = await matching_groups(client, name, idle_ms)
+            if is_dry:
+                return _preview_removal(found, as_json=as_json)
+            return await _remove_all(client, found, is_sure=is_sure, as_json=as_json)
+        if is_dry:
+            return _preview_removal([await client.group(name)], as_json=as_json)
         await client.delete_group(name)
     print_result({"name": name, "deleted": True}, f"{name} deleted", as_json=as_json)
     return 0
 
 
-async def _remove_matching(
-    client: JobCalls, pattern: str, idle_ms: int | None, *, is_sure: bool, as_json: bool
+def _preview_removal(groups: list[GroupInfo], *, as_json: bool) -> int:
+    names = [each.name for each in groups]
+    kept = {each.name for each in groups if has_consumers(each)}
+    lines = [f"{name}: has consumers, will be kept" if name in kept else name for name in names]
+    lines.append(f"{count_text(len(names) - len(kept), 'group')} would be deleted")
+    print_result({"matched": names, "kept": sorted(kept)}, "\n".join(lines), as_json=as_json)
+    return 0
+
+
+async def _remove_all(
+    client: JobCalls, groups: list[GroupInfo], *, is_sure: bool, as_json: bool
 ) -> int:
-    """Remove the matching groups and print the count; groups with consumers are kept."""
-    # A node knows only the wildcard `*`, which here replaces all from the first `?` or `[` on.
-    wider = re.sub(r"[^A-Za-z0-9._*-].*", "*", pattern, flags=re.DOTALL)
-    listed = await client.groups(wider if PATTERN.fullmatch(wider) else None)
-    found = [each for each in listed if fnmatchcase(each.name, pattern)]
-    names = [each.name for each in found if idle_ms is None or _is_idle(each, idle_ms)]
-    if names and not is_sure and can_prompt():
-        some = ", ".join(names[:3]) + (", …" if len(names) > 3 else "")
-        click.confirm(f"Remove {len(names):,} groups ({some})?", abort=True, err=True)
+    """Remove the groups and print the count; groups with consumers are kept."""
+    names = [each.name for each in groups]
+    if names and not is_sure:
+        examples = ", ".join(names[:3]) + (", …" if len(names) > 3 else "")
+        selected = f"{len(names):,} groups ({examples})"
+        if can_prompt():
+            confirm(client, f"Remove {selected}?")
+        else:
+            print_note(f"no terminal, so removing {selected} unconfirmed; see --dry-run and --yes")
     deleted, _, kept = await delete_all(
         client.delete_group, names, missing_on=UnknownGroup, kept_on=LeaseLost
     )
     print_result({"deleted": sorted(deleted)}, f"{len(deleted):,} groups deleted", as_json=as_json)
     return 1 if kept else 0
-
-
-def _is_idle(group: GroupInfo, idle_ms: int) -> bool:
-    before = time.time() * 1000 - idle_ms
-    return all(
-        (each.committed_at or 0) < before and not (each.lease and each.lease.expires_in_ms)
-        for each in group.streams
-    )
-
-
-async def _resolve_offset(client: AsyncClient, stream: str, position: Position) -> int:
-    """Resolve a position to an offset in the stream's current state."""
-    if stream.startswith("@"):
-        return await index_at(client, stream[1:], position)
-    if position.timestamp is not None:
-        return await client.offset_at(stream, position.timestamp)
-    offset = position.offset or 0
-    if offset >= 0:
-        return offset
-    page = await client.read_page(stream, offset, limit=1, consistency="linearizable")
-    return (page.records[0].offset or 0) if page.records else page.high_watermark
-
-
-async def _warn_of_skipped_history(client: AsyncClient, stream: str, since: int) -> None:
-    """Warn if a group that was moved to a time misses records of that time that were removed."""
-    advice = "commit the offset 0 instead, and consume with HistoryClient"
-    results = partial_results(client)
-    with suppress(CuteError):  # the commit has succeeded
-        if stream.startswith("@"):
-            page = await client.read_log_page(stream[1:], limit=1)
-            await results.check(stream[1:], page.trimmed, (since, None), advice)
-            await results.check_emptied(stream[1:], page.emptied, since)
-        else:
-            starts = {stream: (await client.stream(stream)).log_start_offset}
-            await results.check(stream, starts, (since, None), advice)
 
 
 def _progress_text(position: GroupPosition) -> str:

@@ -21,7 +21,7 @@ import click
 
 from ...commands.platforms.console import prepare_output  # this file also runs as node.cli.main
 from ...common.platforms import UnsupportedPlatform, is_unix, require_unix
-from .connect import SKIP_GAPS_HINT, ca_option, token_option
+from .connect import SKIP_GAPS_HINT, STOP_CONSUMERS_HINT, ca_option, token_option
 from .output import escape_terminal_output
 from .repeated_options import REPEATED, find_repetitions, print_notes
 
@@ -46,13 +46,15 @@ COMMANDS = {
     "drill": Command("...testing.drill.command:drill", "Test clients against node failures."),
     "export": Command(".transfer.lines_command:export", "Print a stream as JSON Lines."),
     "get": Command(".search.command:get", "Print the newest record of a key."),
-    "group": Command(".group_command:group", "Consumer groups: offsets, lag, leases."),
+    "group": Command(".group_command:group", "Consumer groups: lag, members, moving offsets."),
     "history": Command(".history_command:history", "Copy streams to Parquet files."),
-    "import": Command(".transfer.lines_command:import_", "Import an export, or history."),
+    "import": Command(
+        ".transfer.lines_command:import_", "Import an export, or history; copy a stream."
+    ),
     "index": Command(".index_command:index", "Secondary indexes: create, list, remove."),
     "log": Command(".log_command:log", "Inspect and verify a stopped node's files."),
     "node": Command(".node_command:node", "Run one node in the foreground."),
-    "produce": Command(".produce_command:produce", "Append records, one per line."),
+    "produce": Command(".produce_command:produce", "Append records, one per line; delete a key."),
     "read": Command(".read_command:read", "Print records and exit."),
     "recover": Command(
         ".recover_command:recover", "Recover from the permanent loss of a majority."
@@ -128,6 +130,15 @@ GROUPS_OF_VERBS = {
     "trim": "stream",
 }
 """The command group to suggest when a subcommand is typed without its group."""
+_EMPTY_STREAM = "To remove all records of a stream: cute stream trim NAME --before latest"
+_COPY_STREAM = "To copy a stream: cute export OLD | cute import NEW --create"
+OTHER_TASKS = {
+    **dict.fromkeys(("purge", "truncate", "empty"), _EMPTY_STREAM),
+    **dict.fromkeys(("copy", "cp", "rename"), _COPY_STREAM),
+}
+"""Advice on the commands of other tools that are typed after `cute` or `cute stream`."""
+NEVER_SUGGESTED = ("--yes", "--force")
+"""Options that remove a safeguard, and so are no correction for a mistyped option."""
 _CLIENT_OPTIONS = {
     "--bootstrap-server": "Name the nodes with --server.",
     "--broker-list": "Name the nodes with --server.",
@@ -148,6 +159,12 @@ OTHER_OPTIONS = {
     "node": _NODE_OPTIONS,
     "produce": _CLIENT_OPTIONS,
     "read": _CONSUMER_OPTIONS,
+    "stream rm": {
+        "--key": "This command deletes a whole stream. To delete a key:"
+        " cute produce STREAM --key KEY --tombstone",
+        "--before": "This command deletes a whole stream. To remove old records:"
+        " cute stream trim NAME --before OFFSET|TIME",
+    },
     "tail": _CONSUMER_OPTIONS,
 }
 """Advice on the options of other servers and of Kafka's console tools, by command."""
@@ -188,6 +205,9 @@ class LazyGroup(click.Group):
         if args[0] == "help":
             args = [*args[1:], "--help"]
         args = [*OTHER_NAMES.get(args[0], args[0]).split(), *args[1:]]
+        verb = args[1] if args[0] == "stream" and args[1:] else args[0]
+        if verb in OTHER_TASKS and not ctx.resilient_parsing:
+            raise click.UsageError(f"No such command {verb!r}. {OTHER_TASKS[verb]}", ctx)
         is_known = args[0].startswith("-") or args[0] in COMMANDS
         if not (is_known or ctx.resilient_parsing):
             from difflib import get_close_matches
@@ -219,6 +239,8 @@ class LazyGroup(click.Group):
             if advice := OTHER_OPTIONS.get(command, {}).get(error.option_name):
                 message = f"{error.message.removesuffix('.')}. {advice}"
                 raise click.UsageError(message, error.ctx) from error
+            similar = error.possibilities or ()
+            error.possibilities = [name for name in similar if name not in NEVER_SUGGESTED]
             raise
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
@@ -258,7 +280,10 @@ def _list_examples(command: click.Command) -> None:
 @click.group(
     cls=LazyGroup,
     context_settings={"help_option_names": ["-h", "--help"]},
-    epilog="\b\nExample, in two terminals:\n  cute up\n  cute stream create orders\n\nAliases: "
+    epilog="\b\nExample, in two terminals:\n  cute up\n  cute stream create orders\n"
+    'Shell completion (also zsh_source):\n  eval "$(_CUTE_COMPLETE=bash_source cute)"\n'
+    "A name for a cluster:\n"
+    '  prod() { cute --server URL --token-file FILE --ca FILE "$@"; }\n\nAliases: '
     + ", ".join(f"{name} ({meant})" for name, meant in OTHER_NAMES.items()),
 )
 @click.option(
@@ -334,7 +359,13 @@ def _error_hint(error: Exception) -> str | None:
     from ...client.errors import ClusterUnreachable, Unauthenticated, UnknownStream
     from ...client.transport.proxies import is_from_proxy
 
-    for hint in (SKIP_GAPS_HINT, NEEDS_NEWER_NODES, NEEDS_0_8_NODES, NEEDS_0_9_NODES):
+    for hint in (
+        SKIP_GAPS_HINT,
+        STOP_CONSUMERS_HINT,
+        NEEDS_NEWER_NODES,
+        NEEDS_0_8_NODES,
+        NEEDS_0_9_NODES,
+    ):
         if hint in getattr(error, "__notes__", ()):
             return hint
     if isinstance(error, Unauthenticated) and is_from_proxy(error):

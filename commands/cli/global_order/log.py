@@ -99,20 +99,9 @@ async def tail_global_order(
             )
 
 
-async def index_at(client: AsyncClient, streams: str, position: Position) -> int:
-    """Return the Raft index to commit so that a group resumes at `position` in the global order.
-
-    A non-negative number is returned unchanged; a negative one counts records from the end.
-    """
-    await warn_of_unmatched_patterns(client, streams)
-    if position.timestamp:
-        page = await client.read_log_page(
-            streams, timestamp=position.timestamp, limit=1, consistency="linearizable"
-        )
-        return page.after
-    if (number := position.offset or 0) >= 0:
-        return number
-    newest, end = await _newest_records(client, streams, -number, consistency="linearizable")
+async def index_before_last(client: AsyncClient, streams: str, count: int) -> int:
+    """Return the Raft index to commit so that a group resumes at the last `count` records."""
+    newest, end = await _newest_records(client, streams, count, consistency="linearizable")
     return (newest[-1].index or 1) - 1 if newest else end
 
 

@@ -35,6 +35,7 @@ def url(real_node: ProcessCluster) -> Iterator[str]:
     yield real_node.urls[0]
     with Client(real_node.urls) as log:
         for stream in log.streams():
-            log.delete_stream(stream.name)
+            if "@" not in stream.name:
+                log.delete_stream(stream.name)
         for group in log.groups():
             log.delete_group(group.name)

@@ -1,0 +1,61 @@
+"""The options, prompts and reports that the commands which change streams and groups share."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING
+
+import click
+
+from ...client.errors import OutcomeUnknown
+from ...client.internal import caller_of
+from ...client.partitions import told
+from ...client.transport.urls import mask_passwords
+from .output import escape_controls
+
+if TYPE_CHECKING:
+    from ...client.api.base import Calls
+    from ..admin.calls import Outcome
+
+yes_option = click.option(
+    "is_sure", "--yes", "-y", is_flag=True, help="Skip the confirmation prompt."
+)
+dry_run_option = click.option(
+    "is_dry", "--dry-run", is_flag=True, help="Only show what would change."
+)
+
+
+def print_note(text: str) -> None:
+    click.echo(f"cute: {escape_controls(text)}", err=True)
+
+
+def confirm(client: Calls, question: str) -> None:
+    """Ask a question that names the server. Raises click.Abort unless the answer is yes."""
+    server = mask_passwords(caller_of(client).urls[0])
+    click.confirm(f"[{server}] {question}", abort=True, err=True)
+
+
+def report_failures(outcome: Outcome, participle: str) -> int:
+    """Name the streams that were not changed, and return the exit code. Raises OutcomeUnknown."""
+    for name, reason in sorted(outcome.failed.items()):
+        print_note(f"{name} was not {participle}: {reason}")
+    for name, reason in sorted(outcome.unknown.items()):
+        print_note(f"{name} may not have been {participle}: {reason}")
+    if outcome.unknown:
+        raise OutcomeUnknown("the change may be incomplete: check it with --dry-run")
+    return 1 if outcome.failed else 0
+
+
+def failure_fields(outcome: Outcome) -> dict[str, object]:
+    """Return the members of a JSON result that name the streams that were not changed."""
+    return {"failed": outcome.failed, "unknown": outcome.unknown}
+
+
+@contextmanager
+def advice_on_partitions(stream: str, advice: str) -> Iterator[None]:
+    """Print `advice` if the client warns that it has used only the first partition of `stream`."""
+    had_warned = stream in told
+    yield
+    if stream in told and not had_warned:
+        print_note(advice)

@@ -1,0 +1,242 @@
+"""`cute group commit`: move a consumer group."""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+from dataclasses import asdict
+from typing import TYPE_CHECKING
+
+import click
+
+from ...client.errors import CuteError, LeaseLost
+from ...client.internal import partial_results, require_latest_state
+from ...common.moments import END_MS
+from ...common.units import count_text
+from ..admin.calls import advisory, map_concurrently
+from ..admin.group_moves import (
+    MovePlan,
+    apply_move,
+    is_new_group,
+    kafka_conflict,
+    offset_at,
+    plan_move,
+    plan_move_to_time,
+)
+from .changes import (
+    advice_on_partitions,
+    dry_run_option,
+    failure_fields,
+    print_note,
+    report_failures,
+)
+from .connect import (
+    STOP_CONSUMERS_HINT,
+    async_command,
+    complete_stream_names,
+    connected_client,
+    group_argument,
+    json_option,
+    server_option,
+)
+from .global_order.log import index_before_last, warn_of_unmatched_patterns
+from .option_types import Position, PositionType
+from .output import print_json, print_result, print_table
+
+if TYPE_CHECKING:
+    from ...client import AsyncClient
+
+
+class NegativeArgumentCommand(click.Command):
+    """A command whose last argument can start with a minus, as in `-10m`."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        positions = [each for each in args if re.match("-[0-9]", each)]
+        if positions and "--" not in args:
+            args = [*(each for each in args if each not in positions), "--", *positions]
+        return super().parse_args(ctx, args)
+
+
+@click.command(
+    cls=NegativeArgumentCommand,
+    epilog="Examples: cute group commit billing orders 17        "
+    "cute group commit billing orders earliest --all        "
+    "cute group commit billing -1h --all --dry-run",
+)
+@group_argument
+@click.argument("stream", metavar="[STREAM]", shell_complete=complete_stream_names)
+@click.argument("position", metavar="OFFSET|TIME", type=PositionType(), required=False)
+@click.option(
+    "is_all",
+    "--all",
+    is_flag=True,
+    help="Cover all partitions of STREAM, or without STREAM all of the group's positions. Takes a"
+    " time, earliest or latest, and prints the old offsets.",
+)
+@dry_run_option
+@click.option("--lease", type=click.IntRange(min=0), help="Number of the currently held lease.")
+@server_option
+@json_option
+@async_command
+async def commit(
+    name: str,
+    stream: str,
+    position: Position | None,
+    is_all: bool,
+    is_dry: bool,
+    lease: int | None,
+    server: str | None,
+    as_json: bool,
+) -> int:
+    """Move the group NAME: rewind, reset or skip.
+
+    The position is an offset, -10 for the last ten records, a time such as 09:00 or -10m, earliest
+    or latest. In the global order, such as '@orders-*', a number is the last processed Raft index.
+
+    Stop the group's consumers first. A lease prevents the move, and a running Kafka member
+    overwrites it. With --all, nothing is moved in either case.
+
+    A time and earliest refer to the records that the nodes retain. To replay history too, commit 0.
+    """
+    scope = None if position is None else stream
+    if position is None:
+        if not is_all:
+            raise click.UsageError("expected STREAM and OFFSET|TIME, or a TIME with --all")
+        position = PositionType().convert(stream, None, click.get_current_context())
+    if is_all and position.timestamp is None:
+        raise click.UsageError(f"--all: expected a time, earliest or latest, got {position.offset}")
+    if lease is not None and (is_all or is_dry):
+        raise click.UsageError("--lease cannot be used with --all or --dry-run")
+    async with connected_client(server) as client:
+        if scope is not None and scope.startswith("@"):
+            await warn_of_unmatched_patterns(client, scope[1:])
+        try:
+            if not (is_all or is_dry):
+                await _commit_one(client, name, stream, position, lease, as_json=as_json)
+                return 0
+            if is_all:
+                plan = await plan_move_to_time(client, name, scope, position.timestamp or 0)
+            else:
+                await require_latest_state(client)
+                offset = await _resolve_offset(client, stream, position)
+                plan = await plan_move(client, name, {stream: offset})
+            await map_concurrently(
+                lambda move: _warn_of_skipped_history(client, move.stream, move.offset, position),
+                plan.moves,
+            )
+            if is_dry:
+                _preview(plan, as_json=as_json)
+                return 0
+            return await _commit_all(client, plan, as_json=as_json)
+        except LeaseLost as refusal:
+            if lease is None:
+                refusal.add_note(STOP_CONSUMERS_HINT)
+            raise
+
+
+async def _commit_one(
+    client: AsyncClient,
+    name: str,
+    stream: str,
+    position: Position,
+    lease: int | None,
+    *,
+    as_json: bool,
+) -> None:
+    is_new = await advisory(is_new_group(client, name))
+    with advice_on_partitions(stream, "to move the group in all partitions, use a time and --all"):
+        offset = await _resolve_offset(client, stream, position)
+        receipt = await client.commit_offset(name, stream, offset, lease=lease)
+    await _warn_of_skipped_history(client, stream, offset, position)
+    text = f"at offset {receipt.offset} of {stream}, {receipt.lag} behind"
+    if stream.startswith("@"):
+        text = f"after index {receipt.offset} of {stream}, lag {receipt.lag} in Raft entries"
+    print_result(asdict(receipt), f"{name} goes on {text}", as_json=as_json)
+    if is_new:
+        print_note(f"created the new group {name}")
+    await _warn_of_members(client, name, [stream])
+
+
+async def _commit_all(client: AsyncClient, plan: MovePlan, *, as_json: bool) -> int:
+    plan.check()
+    if not as_json:
+        _print_moves(plan)  # first, so that an interrupted move can be undone too
+    outcome = await apply_move(client, plan)
+    if as_json:
+        print_json(_plan_fields(plan) | failure_fields(outcome))
+    if plan.is_new and outcome.done:
+        print_note(f"created the new group {plan.group}")
+    _warn_of_uncovered(plan)
+    await _warn_of_members(client, plan.group, outcome.done)  # one may have joined meanwhile
+    return report_failures(outcome, "moved")
+
+
+def _preview(plan: MovePlan, *, as_json: bool) -> None:
+    if as_json:
+        print_json(_plan_fields(plan) | {"obstacles": plan.obstacles})
+    else:
+        _print_moves(plan)
+    if plan.is_new:
+        print_note(f"this would create the new group {plan.group}")
+    for move in plan.moves:
+        if move.skipped:
+            is_pattern = move.stream.startswith("@")
+            records = "unread records" if is_pattern else count_text(move.skipped, "unread record")
+            print_note(f"{plan.group} would skip {records} of {move.stream}")
+    _warn_of_uncovered(plan)
+    for obstacle in plan.obstacles:
+        print_note(f"warning: stop the consumers first: {obstacle}")
+
+
+def _plan_fields(plan: MovePlan) -> dict[str, object]:
+    positions = [asdict(move) for move in plan.moves]
+    return {"group": plan.group, "new_group": plan.is_new, "positions": positions}
+
+
+def _print_moves(plan: MovePlan) -> None:
+    rows = [
+        (plan.group, each.stream, each.old_offset, each.offset, each.lag) for each in plan.moves
+    ]
+    print_table(("GROUP", "STREAM", "OLD OFFSET", "NEW OFFSET", "LAG"), rows)
+
+
+def _warn_of_uncovered(plan: MovePlan) -> None:
+    for stream in plan.uncovered:
+        print_note(f"this covers only some partitions of {stream}; for all, name it with --all")
+
+
+async def _warn_of_members(client: AsyncClient, name: str, streams: list[str]) -> None:
+    if conflict := await advisory(kafka_conflict(client, name, streams)):
+        print_note(f"warning: {conflict}; {STOP_CONSUMERS_HINT}")
+
+
+async def _resolve_offset(client: AsyncClient, stream: str, position: Position) -> int:
+    """Resolve a position to an offset in the stream's current state."""
+    if position.timestamp is not None:
+        return await offset_at(client, stream, position.timestamp)
+    offset = position.offset or 0
+    if offset >= 0:
+        return offset
+    if stream.startswith("@"):
+        return await index_before_last(client, stream[1:], -offset)
+    page = await client.read_page(stream, offset, limit=1, consistency="linearizable")
+    return (page.records[0].offset or 0) if page.records else page.high_watermark
+
+
+async def _warn_of_skipped_history(
+    client: AsyncClient, stream: str, offset: int, position: Position
+) -> None:
+    """Warn if a group that was moved to a time misses records of that time that were removed."""
+    since = position.timestamp
+    if not offset or since is None or since >= END_MS:
+        return
+    advice = "commit the offset 0 instead, and consume with HistoryClient"
+    results = partial_results(client)
+    with suppress(CuteError):  # a warning must not fail the command
+        if stream.startswith("@"):
+            page = await client.read_log_page(stream[1:], limit=1)
+            await results.check(stream[1:], page.trimmed, (since, None), advice)
+            await results.check_emptied(stream[1:], page.emptied, since)
+        else:
+            starts = {stream: (await client.stream(stream)).log_start_offset}
+            await results.check(stream, starts, (since, None), advice)
