@@ -22,6 +22,7 @@ from typing import Protocol, TypeAlias, runtime_checkable
 
 from ..common.platforms import descriptor_path
 from .errors import FolderLocked
+from .numbers import clamp
 from .platforms import BUFFERS_MAX, lock_file, start_writeback, sync_data, sync_names
 
 Buffer: TypeAlias = bytes | bytearray | memoryview
@@ -435,11 +436,11 @@ class OsFileSystem:
 
     def free_bytes(self, path: str) -> int:
         disk = os.statvfs(path)
-        return disk.f_bavail * disk.f_frsize
+        return clamp(disk.f_bavail * disk.f_frsize)
 
     def disk_bytes(self, path: str) -> int:
         disk = os.statvfs(path)
-        return disk.f_blocks * disk.f_frsize
+        return clamp(disk.f_blocks * disk.f_frsize)
 
 
 OS_FILES: FileSystem = OsFileSystem()

@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from .. import levels
 from ..model.cluster_status import Health
+from ..model.measurements import bounded
 from ..model.memory import MemoryLimit
 from ..model.metrics import Counters
 from ..raft.core import RaftCore
@@ -135,7 +136,7 @@ class Reports:
     def health_of(self, node: str) -> Health:
         """Return the health that `node` reports; all fields are None if it is silent."""
         if node == self._core.node_id:
-            return self._health()
+            return bounded(self._health())
         report = self._heard[node].report if self.is_responsive(node) else None
         return report.health if report is not None and report.health is not None else Health()
 
@@ -255,7 +256,7 @@ class Reports:
             self._clocks.leader_time(),
             memory=self._memory_limits.get(self._core.node_id),
         )
-        self._core.gate.post(peer, report)
+        self._core.gate.post(peer, bounded(report))
 
     def on_report(self, peer: str, report: Report) -> None:
         now = clock.now()

@@ -101,3 +101,8 @@ def test_streams_without_a_predictable_end_of_growth_are_omitted() -> None:
     quiet = stream(10, retention_ms=48 * HOUR_MS)
     assert not [*growth_limits([held, endless, compacted, empty], 10 * HOUR_MS)]
     assert not [*growth_limits([quiet], 20 * HOUR_MS)]
+
+
+def test_there_is_no_forecast_beyond_a_century(after) -> None:
+    assert after([0.001] * 6) == pytest.approx(300_000)
+    assert after([0.0001] * 6) is None

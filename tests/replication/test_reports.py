@@ -2,16 +2,27 @@
 
 from __future__ import annotations
 
+import os
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from cute_logger.replication.engine.reports import LEADERLESS_S, REPORT_S, SILENT_S, Reports
+from cute_logger.replication.model.memory import MemoryLimit
 from cute_logger.replication.model.metrics import Counters
 from cute_logger.replication.raft.members import Config, Member, Members
-from cute_logger.replication.raft.messages import Report
+from cute_logger.replication.raft.messages import (
+    FRAME_HEAD,
+    Behind,
+    Reach,
+    Report,
+    decode_message,
+    encode_frame,
+)
 from cute_logger.replication.runtime import clock
+from cute_logger.storage.filesystem import OS_FILES
+from cute_logger.storage.numbers import NUMBER_MAX
 
 TRAVEL_S = 0.004
 INITIAL_MEMBERS = Config.of(Member(name, name, 0) for name in ("n1", "n2"))
@@ -144,3 +155,31 @@ def test_node_detects_a_long_absence_of_a_leader(world: World) -> None:
     world.led_at = float("-inf")
     world.pass_time(REPORT_S)
     assert not n1.is_leaderless, "the leader has only just gone"
+
+
+@pytest.mark.parametrize(("measured", "sent"), [(-1, 0), (2**63, NUMBER_MAX), (2**90, NUMBER_MAX)])
+def test_a_peer_can_decode_any_measurement(world: World, measured: int, sent: int) -> None:
+    sender: Any = world.nodes["n1"]
+    inodes = SimpleNamespace(free=measured, reserve=7)
+    sender._capacity.inodes = SimpleNamespace(counts=lambda: inodes)
+    sender._capacity.free_bytes = measured
+    sender._capacity.full_in_ms = lambda: measured
+    sender._clocks.own_ms = lambda: measured
+    sender._clocks.leader_time = lambda: (3, measured)
+    sender._lag.own_progress = lambda: Reach(5, None, {"n2": Behind(4, measured, measured)})
+    sender.set_memory_limit(MemoryLimit(measured, 6))
+    world.introduce()
+
+    head, body = encode_frame(world.posted[0][2])
+    report: Any = decode_message(memoryview(body), FRAME_HEAD.unpack(head)[1])
+    assert (report.wall_ms, report.log_time, report.memory) == (sent, (3, sent), (sent, 6))
+    assert report.reach == Reach(5, None, {"n2": Behind(4, sent, sent)})
+    for health in (report.health, sender.health_of("n1")):
+        assert health.disk_free_bytes == health.disk_full_in_ms == health.disk_free_inodes == sent
+        assert (health.disk_bytes, health.disk_is_short) == (100, False)
+
+
+def test_the_size_of_an_elastic_disk_fits_a_response(monkeypatch: pytest.MonkeyPatch) -> None:
+    disk = SimpleNamespace(f_frsize=2**20, f_blocks=2**50, f_bavail=2**43)
+    monkeypatch.setattr(os, "statvfs", lambda path: disk)
+    assert OS_FILES.disk_bytes(".") == OS_FILES.free_bytes(".") == NUMBER_MAX

@@ -18,6 +18,8 @@ from ...runtime import clock
 HOUR_S: Final = 3600.0
 TRENDS: Final = ((1, 6), (24, 3))
 """Windows that establish a trend, each as (hours per period, consecutive periods)."""
+HORIZON_S: Final = 100 * 365 * 86_400.0
+"""Longest forecast. An elastic file system, such as Amazon EFS, reports exabytes of free space."""
 _LOOKS_MAX: Final = max(hours * times for hours, times in TRENDS) + 1
 
 Bounds: TypeAlias = Callable[[], Iterable[Iterable[tuple[float, float]]]]
@@ -71,11 +73,14 @@ class Forecast:
         return min(before - after for after, before in pairwise(seen)) / (hours * HOUR_S)
 
     def full_in_s(self, left_bytes: int) -> float | None:
-        """Return the forecast seconds until `left_bytes` are used up; None if never."""
+        """Return the forecast seconds until `left_bytes` are used up; None beyond `HORIZON_S`."""
         pace, passed_s = self._pace, 0.0
         for end_s, less in self._ends:
             taken = pace * (end_s - passed_s)
             if pace <= 0 or taken >= left_bytes:
                 break
             left_bytes, passed_s, pace = left_bytes - int(taken), end_s, pace - less
-        return passed_s + left_bytes / pace if pace > 0 else None
+        if pace <= 0:
+            return None
+        full_in_s = passed_s + left_bytes / pace
+        return full_in_s if full_in_s <= HORIZON_S else None
