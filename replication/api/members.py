@@ -29,6 +29,7 @@ from ..raft.core import NO_MAJORITY, RaftCore
 from ..raft.members import (
     VOTER,
     Config,
+    Member,
     cancel_hint,
     with_address_vacated,
     with_drained,
@@ -61,6 +62,10 @@ class _Change(NamedTuple):
     """True if the node is to be a voter, False if not; None if its role is not affected."""
 
 
+class _TooLittleMemory(Exception):
+    """The learner's vote would start the refusals for lack of memory."""
+
+
 class Members:
     """Membership changes and leadership transfers. All raise NotLeader and NoLeader.
 
@@ -79,6 +84,7 @@ class Members:
     def attach(self, engine: Engine) -> None:
         self._engine = engine
         self._core = engine.core
+        self._core.hold_promotions(self._is_refusing_promotion)
 
     async def add(
         self, node: str, address: Address, role: str | None, *, timeout_s: float
@@ -87,7 +93,8 @@ class Members:
 
         Adds it, moves it, promotes or demotes it. Without a role a member keeps its current one,
         and a new member becomes a voter. Raises MembershipConflict, OutcomeUnknown (the change
-        continues in the background).
+        continues in the background). A node whose vote would start the refusals for lack of memory
+        stays a learner, with MembershipConflict.
         """
         self._writes.check_accepting()
         known = self._core.members.newest.get(node)
@@ -99,11 +106,7 @@ class Members:
             await self._refuse_if_in_other_cluster(node, timeout_s)  # demoting it is always safe
         if node == self._core.node_id and not as_voter:
             await self._yield_leadership(timeout_s)
-        if known is not None and known.address != address and self._is_alive(node):
-            announced = self._status.announced_address(node) or known.address
-            if announced != address:
-                detail = f"{node} is still running at another address, {address_text(announced)}"
-                raise MembershipConflict(detail, node=node)
+        self._refuse_if_running_elsewhere(known, address)
 
         def plan(config: Config) -> Config:
             running = self._running_addresses()
@@ -117,6 +120,8 @@ class Members:
             if as_voter and not will_vote and self._core.is_leader:
                 detail = f"another request has cancelled the promotion of {node}"
                 raise MembershipConflict(detail, node=node)
+            if shortage := self._memory_shortage(node):
+                raise _TooLittleMemory(shortage)
             return (
                 member is not None
                 and (member.address, member.is_voter) == (address, as_voter)
@@ -127,6 +132,14 @@ class Members:
         description = f"adding {node} at {address_text(address)} as a {new_role}"
         try:
             await self._run(_Change(node, description, votes=as_voter), plan, is_done, timeout_s)
+        except _TooLittleMemory as shortage:
+            await self._cancel_promotion(node, timeout_s)
+            raise MembershipConflict(
+                f"{node} stays a learner, since with its vote new streams, groups and idempotency"
+                f" keys would be refused: {shortage}. Add memory, then run"
+                f" `cute cluster add {node} {address_text(address)} --role voter`",
+                node=node,
+            ) from None
         except OutcomeUnknown:
             member = self._core.members.newest.get(node)
             if not self._core.is_leader or member is None or not member.becomes_voter:
@@ -134,6 +147,35 @@ class Members:
             late = f"{node} has not caught up in time; the change continues in the background"
             raise OutcomeUnknown(f"{late}, and {cancel_hint(node, address)}") from None
         return next(each for each in self._status.cluster().nodes if each.id == node)
+
+    def _memory_shortage(self, node: str) -> str | None:
+        """Describe the lack of memory that rules out the pending promotion of `node`, if any.
+
+        A node reports its limit only once it is a member, so this cannot be checked beforehand.
+        """
+        member = self._core.members.newest.get(node)
+        if member is None or not member.becomes_voter or not self._core.is_leader:
+            return None
+        return self._engine.background.memory.why_promotion_stops_growth(node)
+
+    def _is_refusing_promotion(self, node: str) -> bool:
+        """Return whether a waiting call is about to cancel the promotion of `node`.
+
+        Other promotions proceed, such as that of a voter with a new disk: no caller would learn of
+        their refusal, and the cluster would lack a vote.
+        """
+        is_requested = any(change.node == node for change in self._running)
+        return is_requested and self._memory_shortage(node) is not None
+
+    async def _cancel_promotion(self, node: str, timeout_s: float) -> None:
+        def plan(config: Config) -> Config:
+            member = config.get(node)
+            if member is None:
+                return config
+            return with_member(config, node, member.address, as_voter=False)
+
+        change = _Change(node, f"cancelling the promotion of {node}", votes=False)
+        await self._run(change, plan, lambda config: True, timeout_s)
 
     async def bootstrap(self, lost: Sequence[str], *, timeout_s: float) -> str:
         """Bootstrap the cluster without the nodes in `lost`, and return its first leader.
@@ -280,6 +322,15 @@ class Members:
                     node=node,
                 )
             await asyncio.sleep(POLL_S)
+
+    def _refuse_if_running_elsewhere(self, member: Member | None, address: Address) -> None:
+        """Raise MembershipConflict if a member is to move to `address`, but runs at another."""
+        if member is None or member.address == address or not self._is_alive(member.id):
+            return
+        announced = self._status.announced_address(member.id) or member.address
+        if announced != address:
+            detail = f"{member.id} is still running at another address, {address_text(announced)}"
+            raise MembershipConflict(detail, node=member.id)
 
     def _running_addresses(self) -> dict[str, Address]:
         """Return the Raft address in the settings of each member that is running."""

@@ -1,13 +1,14 @@
 """Compares the state's counted size with the members' memory limits.
 
-Every member holds the whole state, so the one with the least room decides, even a learner. A silent
-member counts with the limit that it last reported, since it has to start again.
+Every member holds the whole state, so the voter with the least room decides. A learner's limit
+causes only a warning. A silent member counts with the limit that it last reported, since it has to
+start again.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 
 from ...common.health.status import MEMORY_LIMIT
 from ...common.units import approx_size
@@ -52,53 +53,99 @@ class MemoryBudget:
         self.is_exhausted = not self._context.core.is_leader or not self.has_room()
 
     def has_room(self, more_bytes: int = 0) -> bool:
-        """Return whether all members can hold the state, and `more_bytes` of counted size."""
+        """Return whether all voters can hold the state, and `more_bytes` of counted size."""
         state_bytes = self.size.total() + more_bytes
-        limits = self._reports.memory_limits().values()
-        return all(limit.free_bytes(state_bytes) > 0 for limit in limits)
+        return all(limit.free_bytes(state_bytes) > 0 for limit in self._voter_limits().values())
 
     def refusal(self, refused: str, more_bytes: int = 0) -> LimitReached:
         """Return the error for `refused`, for which there is no room. It names no other stream."""
         parts = self.size.parts()
-        node, limit = _tightest(self._reports.memory_limits())
-        needed_bytes = limit.needed_bytes(sum(parts.values()) + more_bytes)
+        node, limit = _tightest(self._voter_limits())
+        need = _describe_need(node, limit, sum(parts.values()) + more_bytes)
         return LimitReached(
-            f"not enough memory for {refused}: {_describe(node, limit, needed_bytes, parts)}",
+            f"not enough memory for {refused}: {need}; {_describe_remedy(parts)}",
             limit=MEMORY_LIMIT,
             limit_count=limit.limit_bytes,
         )
 
+    def why_promotion_stops_growth(self, learner: str) -> str | None:
+        """Describe the learner's lack of memory, if it has no room while all voters have some."""
+        limit = self._reports.current_memory_limit(learner)
+        state_bytes = self.size.total()
+        if limit is None or limit.free_bytes(state_bytes) > 0 or not self.has_room():
+            return None
+        return _describe_need(learner, limit, state_bytes)
+
     def usage(self) -> LimitUse | None:
-        """Return the use of the deciding member's limit; None if no member has one."""
+        """Return the use of the limit that matters most; None if no member has one.
+
+        That is the deciding voter's if it is nearly used, and otherwise the tightest member's.
+        """
         limits = self._reports.memory_limits()
         if not limits:
             return None
         parts = self.size.parts()
-        node, limit = _tightest(limits)
-        needed_bytes = limit.needed_bytes(sum(parts.values()))
-        detail = ""
-        if needed_bytes >= NEAR * limit.limit_bytes:
-            when = "are" if needed_bytes >= limit.limit_bytes else "will soon be"
-            cause = _describe(node, limit, needed_bytes, parts)
-            detail = f"new streams, groups and idempotency keys {when} refused: {cause}"
+        state_bytes = sum(parts.values())
+        warnings = dict(self._warnings(state_bytes))
+        if warnings:
+            limit = limits[next(iter(warnings))]
+            detail = "; ".join([*warnings.values(), _describe_remedy(parts)])
+        else:
+            _, limit = _tightest(limits)
+            detail = ""
         stream = self.size.largest_key_table if _largest(parts) == "keys" else None
         owner = {} if stream is None else {"stream": stream}
+        needed_bytes = limit.needed_bytes(state_bytes)
         return LimitUse(MEMORY_LIMIT, needed_bytes, limit.limit_bytes, owner, detail)
+
+    def _warnings(self, state_bytes: int) -> Iterator[tuple[str, str]]:
+        """Yield the deciding voter and then the learners, with a warning, if they need one."""
+        voters = self._voter_limits()
+        if voters:
+            node, limit = _tightest(voters)
+            if _is_near(limit, state_bytes):
+                when = "will soon be" if limit.free_bytes(state_bytes) > 0 else "are"
+                need = _describe_need(node, limit, state_bytes)
+                yield node, f"new streams, groups and idempotency keys {when} refused: {need}"
+        for node, limit in _by_room(self._reports.memory_limits()):
+            if node not in voters and _is_near(limit, state_bytes):
+                need = _describe_need(node, limit, state_bytes)
+                yield node, f"a learner may run out of memory: {need}"
+
+    def _voter_limits(self) -> dict[str, MemoryLimit]:
+        voters = self._context.core.members.newest.voters()
+        limits = self._reports.memory_limits()
+        return {node: limit for node, limit in limits.items() if node in voters}
+
+
+def _is_near(limit: MemoryLimit, state_bytes: int) -> bool:
+    return limit.needed_bytes(state_bytes) >= NEAR * limit.limit_bytes
+
+
+def _by_room(limits: Mapping[str, MemoryLimit]) -> list[tuple[str, MemoryLimit]]:
+    """Return the nodes with their limits, the one with the least room first."""
+    nodes = sorted(limits, key=lambda node: (limits[node].free_bytes(0), node))
+    return [(node, limits[node]) for node in nodes]
 
 
 def _tightest(limits: Mapping[str, MemoryLimit]) -> tuple[str, MemoryLimit]:
-    node = min(sorted(limits), key=lambda node: limits[node].free_bytes(0))
-    return node, limits[node]
+    return _by_room(limits)[0]
 
 
 def _largest(parts: Mapping[str, int]) -> str:
     return max(parts, key=parts.__getitem__)
 
 
-def _describe(node: str, limit: MemoryLimit, needed_bytes: int, parts: Mapping[str, int]) -> str:
+def _describe_need(node: str, limit: MemoryLimit, state_bytes: int) -> str:
+    return (
+        f"{node} needs {approx_size(limit.needed_bytes(state_bytes))} of memory, and its"
+        f" `memory_limit` is {approx_size(limit.limit_bytes)}"
+    )
+
+
+def _describe_remedy(parts: Mapping[str, int]) -> str:
     largest = _largest(parts)
     return (
-        f"{node} needs {approx_size(needed_bytes)} of memory, and its `memory_limit` is"
-        f" {approx_size(limit.limit_bytes)}; {PARTS[largest].things} use the most,"
-        f" {approx_size(parts[largest])}. Add memory, or {PARTS[largest].remedy}"
+        f"{PARTS[largest].things} use the most, {approx_size(parts[largest])}. Add memory, or"
+        f" {PARTS[largest].remedy}"
     )

@@ -149,7 +149,14 @@ class Reports:
             if limit is not None and (node == self._core.node_id or members.get(node) is not None)
         }
 
+    def current_memory_limit(self, peer: str) -> MemoryLimit | None:
+        """Return the limit of the process that runs as `peer` now; None if it has reported none."""
+        report = self._heard[peer].report if self.is_responsive(peer) else None
+        return None if report is None else report.memory
+
     def set_memory_limit(self, limit: MemoryLimit | None) -> None:
+        if limit != self._memory_limits.get(self._core.node_id):
+            self.poll_soon()
         self._memory_limits[self._core.node_id] = limit
 
     def round_trip_ms(self, peer: str) -> float | None:

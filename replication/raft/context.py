@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 
 from ..config import Timing
@@ -45,5 +45,7 @@ class RaftContext:
     """The voters that become the successor only if no other can."""
     unelectable_peers: Collection[str] = ()
     """The voters that hear no majority."""
+    holds_promotion: Callable[[str], bool] = lambda learner: False
+    """A check for a learner that must not be promoted now, even if it has caught up."""
     sequence: int = 0
     """Number of the newest message that expects a reply. Replies echo it."""

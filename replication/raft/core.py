@@ -361,6 +361,10 @@ class RaftCore:
         self._context.slow_peers = slow
         self._context.unelectable_peers = unelectable
 
+    def hold_promotions(self, is_held: Callable[[str], bool]) -> None:
+        """Promote no learner while `is_held` returns True for its id."""
+        self._context.holds_promotion = is_held
+
     def watch_subscribers(self, *tables: Sized) -> None:
         """Ask the leader for commit notices without delay while any of `tables` has a reader."""
         self._follower.subscribers = tables

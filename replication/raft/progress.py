@@ -109,6 +109,8 @@ class Tracker:
 
         A remote learner always lags, so rounds below the minimum election timeout also qualify.
         """
+        if self._context.holds_promotion(peer):
+            return False
         if self.is_caught_up(peer):
             return True
         progress = self.progress.get(self._roster.peers[peer])
