@@ -353,7 +353,7 @@ class NodeConfig:
         parse_memory_limit,
         "Memory that this node may use: a size, `off`, or by default `auto`, the limit of its"
         " container, service or machine. New streams, groups and idempotency keys are refused"
-        " before the state outgrows any member's limit.",
+        " before the state outgrows any voter's limit.",
         metavar="SIZE",
         replica="memory_limit_bytes",
     )

@@ -53,13 +53,13 @@ from .config import Limits, ReplicaConfig, Timing, copy_settings
 from .engine.assembly import assemble
 from .engine.engine import Engine, Host
 from .engine.forced_recovery import recover_at_startup
+from .engine.memory_watch import MemoryWatch
 from .errors import ReplicationError
 from .model.metrics import Counters
 from .runtime import clock, descriptors, gc_tuning
 from .runtime.memory import release_free_memory
 from .runtime.runtime import AsyncioRuntime
 from .runtime.steps import next_step
-from .runtime.system_memory import system_memory_limit
 from .state.release import release_in_steps
 from .transport.peers import Peers
 
@@ -101,6 +101,7 @@ class Replica:
         )
         self.resolver = self._peers.resolver
         self.measures = Counters(file_limit=descriptors.file_limit())
+        self._memory = MemoryWatch(self.measures, self._adopt_memory_limit)
         self._detect_memory()
         self._opening = asyncio.Lock()
         self._is_stopping = False
@@ -155,6 +156,7 @@ class Replica:
                 self.on_check()
             if self._is_real:
                 self.measures.open_files = descriptors.open_files()
+                self._memory.poll()
             asyncio.get_running_loop().call_later(CHECK_S, self._check_alarms)
 
     def _report_state_size(self) -> None:
@@ -247,7 +249,11 @@ class Replica:
 
     def _detect_memory(self) -> None:
         if self._is_real:
-            self.measures.system_memory_bytes = system_memory_limit()
+            self._memory.read_limit_now()
+
+    def _adopt_memory_limit(self) -> None:
+        if not self._engine.stopped:  # otherwise the next engine adopts it
+            self._engine.background.memory.reconfigure()
 
     async def stop(self) -> None:
         """Transfer leadership, take a checkpoint and close.

@@ -1,4 +1,4 @@
-"""Rules about each node's disk, files, clock and speed."""
+"""Rules about each node's disk, memory, files, clock and speed."""
 
 from __future__ import annotations
 
@@ -28,6 +28,8 @@ BEHIND_MS: Final = 60_000
 DISK_SOON_MS: Final = 72 * 3_600_000
 FILES_MIN: Final = 4_096
 FILES_USED_MAX: Final = 0.8
+MEMORY_HIGH_SHARE: Final = 0.9
+MEMORY_HIGH_MS: Final = 300_000
 CPU_SHARE: Final = 0.25
 """Share of a slow operation's time that a node's timer delay must reach to explain it.
 
@@ -56,6 +58,7 @@ def findings(status: ClusterInfo, views: Sequence[ClusterInfo]) -> Iterator[Find
         _check_lag,
         _check_disk_latency,
         _check_file_limit,
+        _check_memory,
     ):
         for node in status.nodes if check is _check_lag else nodes:
             if (found := check(node)) is not None:
@@ -271,3 +274,14 @@ def _check_file_limit(node: NodeInfo) -> _Found:
     if limit < FILES_MIN:
         return "few_files", f"{node.id} has an open file limit of only {limit}", "settings"
     return None
+
+
+def _check_memory(node: NodeInfo) -> _Found:
+    if node.memory_high_ms is None or node.memory_high_ms < MEMORY_HIGH_MS:
+        return None
+    reason = (
+        f"{node.id} may run out of memory: it uses {approx_size(node.anonymous_memory_bytes or 0)}"
+        f" of the {approx_size(node.system_memory_bytes or 0)} that its system allows, and has been"
+        f" above {MEMORY_HIGH_SHARE:.0%} for {approx_duration(node.memory_high_ms)}. Add memory"
+    )
+    return "memory_high", reason, "memory"

@@ -138,6 +138,12 @@ class NodeInfo:
     """The `memory_limit` that the node last reported; None if that is off, and before 0.11.0."""
     has_stalled_work: bool | None = None
     """True if the node's own status lists `stalled_work`; None before 0.11.0."""
+    system_memory_bytes: int | None = None
+    """Memory that the node's container, service or machine allows; None before 0.12.0."""
+    anonymous_memory_bytes: int | None = None
+    """The node's resident memory that no file backs; reported on Linux, from 0.12.0 on."""
+    memory_high_ms: int | None = None
+    """Time for which that memory has exceeded 90 % of `system_memory_bytes`; 0 if it does not."""
 
 
 @dataclass(frozen=True, slots=True)

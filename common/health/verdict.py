@@ -26,7 +26,7 @@ CODES: Final = (
     *("backup_old", "no_backup", "backup_damaged", "verification_unconfirmed", "verification_old"),
     *("archive_behind", "archive_gap", "limit", "jobs_removed", "old_copy", "damage"),
     *("apply_paused", "transaction_waits", "disk_soon", "few_inodes", "clock_off", "behind"),
-    *("hung_disk", "slow_disk", "slow_network", "files_used", "few_files"),
+    *("memory_high", "hung_disk", "slow_disk", "slow_network", "files_used", "few_files"),
     *("versions_differ", "settings_differ", "drained", "work_stalled"),
     *("bootstraps_alone", "address_differs"),
     *load.CODES,

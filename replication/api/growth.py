@@ -1,4 +1,4 @@
-"""The commands that the leader refuses when the state would outgrow a member's memory.
+"""The commands that the leader refuses when the state would outgrow a voter's memory.
 
 They are those that add a stream, add a group, or enlarge a table of idempotency keys. All other
 tables have limits of their own, and running programs depend on them.

@@ -123,7 +123,7 @@ class Background:
         self.leftovers = Leftovers(context)
         self.repairs = Repairs(context, self.persistence.start_checkpoint)
         self.lag = FollowerLag(context.core)
-        self.service = ServiceWatch(context.core, self.repairs)
+        self.service = ServiceWatch(context.core, self.repairs, context.measures)
         self.reports = Reports(
             context.core,
             clocks,

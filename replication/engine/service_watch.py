@@ -6,6 +6,7 @@ import math
 
 from ...common.health.model import StalledWork
 from ..model.cluster_status import Service
+from ..model.metrics import Counters
 from ..raft.core import RaftCore
 from ..runtime import clock
 from ..streams.repair.repairs import Repairs
@@ -14,13 +15,14 @@ from ..streams.repair.repairs import Repairs
 class ServiceWatch:
     """Tracks whether this node, as the leader, refuses appends or lets them wait."""
 
-    def __init__(self, core: RaftCore, repairs: Repairs) -> None:
+    def __init__(self, core: RaftCore, repairs: Repairs, measures: Counters) -> None:
         self.refuses_appends = False
         self.handover_reason: str | None = None
         self.links_are_full = False
         self.stalled_work: list[StalledWork] = []
         self._core = core
         self._repairs = repairs
+        self._measures = measures
         self._applied_index, self._applied_at = 0, math.inf
         """The leader's last progress while it has entries in flight; otherwise infinity."""
 
@@ -42,4 +44,7 @@ class ServiceWatch:
             handover_reason=self.handover_reason,
             links_are_full=self.links_are_full,
             has_stalled_work=bool(self.stalled_work),
+            system_memory_bytes=self._measures.system_memory_bytes,
+            anonymous_memory_bytes=self._measures.anonymous_memory_bytes,
+            memory_high_ms=self._measures.memory_high_ms,
         )

@@ -64,6 +64,10 @@ class Counters:
     """Number of files that the process may open; None if it was not looked up."""
     system_memory_bytes: int | None = None
     """Memory that the system allows the process; None if that is unknown."""
+    anonymous_memory_bytes: int | None = None
+    """Resident memory that no file backs; None if that is unknown."""
+    memory_high_ms: int | None = None
+    """Time for which the anonymous memory has been close to `system_memory_bytes`."""
     flushes: Durations = field(default_factory=lambda: Durations(FLUSH_BOUNDS_S))
     """Durations of writes of the write-ahead log, with their fdatasync."""
     flushed_bytes: int = 0

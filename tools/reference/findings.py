@@ -166,6 +166,12 @@ KINDS: Final = {
         "slow peer-down",
         f"A node lacks over {approx_duration(resources.BEHIND_MS)} of appends.",
     ),
+    "memory_high": Kind(
+        "attention",
+        "memory",
+        f"A node's anonymous memory has exceeded {resources.MEMORY_HIGH_SHARE:.0%} of its system's"
+        f" limit for {approx_duration(resources.MEMORY_HIGH_MS)}.",
+    ),
     "hung_disk": Kind("attention", "slow", f"A disk has not responded for {_HUNG}."),
     "slow_disk": Kind(
         "attention",

@@ -146,7 +146,7 @@ def limits() -> str:
             "`memory`",
             "`memory_limit`",
             "[bytes that a node needs](../sizing.md#memory) for the whole state",
-            "New streams, new groups and keys that enlarge a table are refused. The member with"
+            "New streams, new groups and keys that enlarge a table are refused. The voter with"
             " the least room decides. Its alert is `CuteMemoryLow`.",
             "add memory, or [shrink the state](../runbooks/memory.md)",
         )
