@@ -104,8 +104,10 @@ def cut_to_known_durable(
             damage = _incomplete(path, found, size)
             if not fills:
                 raise damage
-            _logger.warning("segment is incomplete: %s", str(damage), extra={"reason": str(damage)})
-            filled.append(name.base_offset)
+            if size:  # a snapshot brings no file for an empty segment
+                reason = str(damage)
+                _logger.warning("segment is incomplete: %s", reason, extra={"reason": reason})
+                filled.append(name.base_offset)
         if found != size:
             others.append((path, size))
     for path, size in others:

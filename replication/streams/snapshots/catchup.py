@@ -63,6 +63,13 @@ class ByteRange(NamedTuple):
     generation: int = 0
 
 
+class FetchProgress(NamedTuple):
+    """The segment bytes that this node needs of a snapshot, and those that it has staged."""
+
+    staged_bytes: int
+    total_bytes: int
+
+
 Write: TypeAlias = Callable[[int, bytes], None]
 """Writes bytes at a position."""
 
@@ -128,6 +135,7 @@ class Catchup:
         self.bytes_per_s = bytes_per_s
         self._next_ask_at = 0.0
         self.fetched_bytes = 0
+        self._progress: FetchProgress | None = None
         self._send = send
         self._neighbours = neighbours
         self._keep_alive_at = 0.0
@@ -139,6 +147,11 @@ class Catchup:
     def index(self) -> int | None:
         """Raft index of the snapshot being fetched; None if none is."""
         return self._offer.index if self._offer is not None and self._fetcher.is_busy else None
+
+    @property
+    def progress(self) -> FetchProgress | None:
+        """The current fetch's progress, with that of earlier ones; None until it is planned."""
+        return self._progress if self._fetcher.is_busy else None
 
     def on_offer(self, leader: str, offer: SnapshotOffer) -> None:
         """Start or continue fetching the offered snapshot; an offer comes with each heartbeat."""
@@ -186,6 +199,7 @@ class Catchup:
     def _fetch(self, offer: SnapshotOffer) -> Steps:
         staging = self._staging
         self._making_room = None
+        self._progress = None
         yield staging.begin
         if staging.is_discarding:
             yield from self._run_steps(staging.discard_steps())
@@ -196,6 +210,8 @@ class Catchup:
         pieces, local = yield from self._run_steps(self._compare_with_local())
         self._making_room = staging.make_room_steps(pieces)
         planned = yield from self._run_steps(self._in_fetch_order(pieces))
+        size = sum(piece.size for piece in pieces)
+        self._progress = FetchProgress(sum(start - piece.start for piece, start in planned), size)
         yield from self._receive(
             (partial(staging.write_piece, piece), ask)
             for piece, start in planned
@@ -208,7 +224,6 @@ class Catchup:
             max((p.end - p.start for p in pieces if p.start), default=0)
         )
         yield from self._run_steps(staging.commit_steps(pieces, local))
-        size = sum(piece.end - piece.start for piece in pieces)
         logger.info("fetched a snapshot", extra={"index": offer.index, "segment_bytes": size})
         self._on_fetched()
 
@@ -276,6 +291,9 @@ class Catchup:
         yield from self._wait_for_space(size + len(writes) * FILE_OVERHEAD_BYTES)
         yield partial(self._staging.write_pieces, writes)
         self.fetched_bytes += size
+        if self._progress is not None:
+            staged_bytes, total_bytes = self._progress
+            self._progress = FetchProgress(staged_bytes + size, total_bytes)
         return size
 
     def _take_arrived(self, in_flight: deque[_Request]) -> tuple[list[_JoinedWrite], int]:

@@ -9,7 +9,7 @@ from cute_logger.storage.errors import DamagedBatch
 from ...raft.messages import SnapshotData, SnapshotRead
 from ...raft.snapshot_offers import SnapshotMark
 from ..disk.work_context import WorkContext
-from .catchup import Catchup
+from .catchup import Catchup, FetchProgress
 from .source import SegmentSource, SnapshotSource
 from .source_choice import SourceChooser
 from .staging import Staging
@@ -74,6 +74,11 @@ class SnapshotExchange:
     def fetched_bytes(self) -> int:
         """Bytes of snapshots that this node has fetched since it opened its folder."""
         return self._catchup.fetched_bytes
+
+    @property
+    def progress(self) -> FetchProgress | None:
+        """The progress of the fetch; None if there is none, or it is not planned yet."""
+        return self._catchup.progress
 
     def poll(self) -> None:
         """Pin a snapshot for the core to offer, and act on an offer that it has received."""

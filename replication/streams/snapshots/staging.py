@@ -25,35 +25,43 @@ from functools import partial
 from typing import TypeAlias, TypeVar
 
 from cute_logger.storage.batches.batch import CHAIN_START
-from cute_logger.storage.errors import CorruptBatch, Damaged, StorageError
-from cute_logger.storage.filesystem import FileSystem, file_size, rewrite_file
+from cute_logger.storage.errors import Damaged, StorageError
+from cute_logger.storage.filesystem import (
+    FileSystem,
+    file_size,
+    read_around_bad_blocks,
+    rewrite_file,
+)
 from cute_logger.storage.folder import checkpoint
 from cute_logger.storage.folder.data_folder import DataFolder
-from cute_logger.storage.log.log import LogState
+from cute_logger.storage.log.log import LogConfig, LogState
 from cute_logger.storage.log.state import Compacted
 from cute_logger.storage.segments.names import (
     STORE_SUFFIX,
     SegmentName,
+    index_path,
     parse_stem,
     stem,
     store_path,
 )
-from cute_logger.storage.segments.store import Store
+from cute_logger.storage.segments.offset_index import OffsetIndex
 from cute_logger.storage.segments.store_pool import call_all
 
 from ..disk.local_extent import LocalExtent, segment_sizes
 from ..disk.stream_files import sync_threads
+from .piece_scan import PieceScan
 
 FETCHING = ".fetching"
 FETCHED = ".fetched"
 PIECE_SUFFIX = ".piece"
 SMALL_PIECE_BYTES = 1 << 20
-"""The size up to which pieces are installed concurrently."""
+"""The size up to which pieces are installed concurrently, and get no offset index."""
 STEP_FILES = 256
 STEP_BYTES = 4 << 20
 """A step ends after `STEP_FILES` files or folders, or with the piece that reaches this size."""
 _STEP_REMOVALS = 32
 _COPY_BYTES = 1 << 20
+_INDEX_INTERVAL_BYTES = LogConfig().index_interval_bytes
 
 T = TypeVar("T")
 DiskSteps: TypeAlias = Generator[None, None, T]
@@ -73,6 +81,10 @@ class Piece:
     """Chain digests at the end of a compacted segment; None if the segment is not compacted."""
     digest: bytes | None = None
     """Digest of the stream's newest batch, if this piece ends with that batch; else None."""
+
+    @property
+    def size(self) -> int:
+        return self.end - self.start
 
     @property
     def name(self) -> str:
@@ -117,6 +129,8 @@ class Staging:
         self._fetched = checkpoint.path_in(folder.path) + FETCHED
         self._sure: set[str] = set()
         """Paths of the piece files whose current contents this process has synced."""
+        self._scans: dict[str, PieceScan] = {}
+        """The verified part of each piece file, by path."""
         self.is_discarding = False
         """True while discarded pieces remain, which a fetch must not reuse."""
 
@@ -128,6 +142,8 @@ class Staging:
             self._files.sync_folder(self._folder.path)
         if self._files.exists(self._fetching):
             self._files.remove(self._fetching)
+        for path, scan in self._scans.items():
+            self._suspend_scan(path, scan)
 
     def write_checkpoint(self, position: int, data: bytes) -> None:
         self._write(self._fetching, position, data)
@@ -155,7 +171,7 @@ class Staging:
         if not self._files.exists(path):
             return 0
         with closing(self._files.open(path)) as file:
-            return min(file.size(), piece.end - piece.start)
+            return min(file.size(), piece.size)
 
     def make_room_steps(self, pieces: Sequence[Piece]) -> DiskSteps[None]:
         """Remove the pieces of earlier fetches, other than `pieces`, before the commit does."""
@@ -206,6 +222,46 @@ class Staging:
         self._files.make_folder(self._folder.stream_folder(piece.stream_id))
         self._write(path, position - piece.start, data, syncs=True)
         self._sure.add(path)
+        scan = self._scan_up_to(piece, position - piece.start)
+        scan.add(data)
+        if position + len(data) == piece.end:
+            self._suspend_scan(path, scan)
+
+    def _scan_up_to(self, piece: Piece, size: int) -> PieceScan:
+        """Return the scan of a piece's first `size` bytes, after reading those that it lacks."""
+        path = self._path(piece)
+        scan = self._scans.get(path)
+        if scan is None or scan.reaches_beyond(size):
+            scan = self._scans[path] = PieceScan()
+        if scan.index is None and scan.verified_bytes < piece.size:
+            scan.index = self._open_index(piece, scan.verified_bytes)
+        if scan.error is None and scan.received_bytes < size:
+            with closing(self._files.open(path)) as file:
+                for position in range(scan.received_bytes, size, _COPY_BYTES):
+                    length = min(_COPY_BYTES, size - position)
+                    scan.add(read_around_bad_blocks(file.read_at, position, length))
+        return scan
+
+    def _open_index(self, piece: Piece, size: int) -> OffsetIndex | None:
+        """Return the offset index of a piece's first `size` bytes; None if it needs none."""
+        path = self._index_path(self._path(piece)) if piece.size > SMALL_PIECE_BYTES else None
+        if path is None:
+            return None
+        return OffsetIndex.open(self._files, path, _INDEX_INTERVAL_BYTES, store_size=size)
+
+    def _index_path(self, piece_path: str) -> str | None:
+        """Return the path of a piece's offset index; None if that belongs to a local segment."""
+        folder, _, name = piece_path.rpartition("/")
+        segment, start = parse_piece_name(name)
+        if start or self._files.exists(store_path(folder, *segment)):
+            return None
+        return index_path(folder, *segment)
+
+    def _suspend_scan(self, path: str, scan: PieceScan) -> None:
+        """Save a piece's offset index, and keep only the result of its scan in memory."""
+        if scan.index is not None and self._files.exists(path) and self._index_path(path):
+            scan.index.seal()
+        scan.suspend()
 
     def write_pieces(self, writes: Sequence[Callable[[], None]]) -> None:
         """Make calls of `write_piece` for different pieces at once, so their fsyncs overlap."""
@@ -278,10 +334,18 @@ class Staging:
         paths = yield from self._list_pieces()
         for count, path in enumerate((path for path in paths if path not in wanted), 1):
             if self._files.exists(path):  # a deleted stream's folder can go between two steps
-                self._files.remove(path)
-                self._files.sync_folder(path.rpartition("/")[0])
+                self._remove_piece(path)
             if count % _STEP_REMOVALS == 0:
                 yield
+
+    def _remove_piece(self, path: str) -> None:
+        self._scans.pop(path, None)
+        self._sure.discard(path)
+        index = self._index_path(path)
+        if index is not None and self._files.exists(index):
+            self._files.remove(index)
+        self._files.remove(path)
+        self._files.sync_folder(path.rpartition("/")[0])
 
     def _verify(self, pieces: Sequence[Piece], local: Mapping[int, LocalExtent]) -> DiskSteps[None]:
         """Verify each stream's pieces in order: checksums, offsets, and the chain of digests."""
@@ -293,36 +357,27 @@ class Staging:
                 stream_id = piece.stream_id
                 chain, due = _expected_link(piece, local.get(stream_id))
             chain, due = self._verify_piece(piece, chain, due)
-            step.add(piece.end - piece.start)
+            step.add(piece.size)
             yield from step.end_if_full()
 
     def _verify_piece(self, piece: Piece, chain: bytes | None, due: int) -> tuple[bytes, int]:
         """Verify a piece, and return the chain digest and offset of the batch after it."""
         path = self._path(piece)
         assert path in self._sure, "the piece has not been prepared"
-        store = Store.open(self._files, path, is_durable=True)
-        try:
-            if store.size > piece.end - piece.start:
-                store.cut(piece.end - piece.start)
-            if store.size < piece.end - piece.start:
-                raise BadSnapshot(
-                    f"{path}: expected {piece.end - piece.start} bytes, got {store.size}"
-                )
-            for batches in store.scan(0, _COPY_BYTES):
-                for batch in batches:
-                    # A log that begins with a trim has no known digest before its first batch.
-                    linked = chain is None or batch.chain == chain
-                    if batch.base_offset != due or not linked:
-                        raise BadSnapshot(
-                            f"{path}: batch {batch.base_offset} does not follow the previous one"
-                        )
-                    chain, due = batch.digest(), batch.next_offset
-            store.sync()
-        except CorruptBatch as error:
-            raise BadSnapshot(str(error)) from error
-        finally:
-            store.close()
-        assert chain is not None, "a piece must not be empty"
+        with closing(self._files.open(path)) as file:
+            if file.size() < piece.size:
+                raise BadSnapshot(f"{path}: expected {piece.size} bytes, got {file.size()}")
+            if file.size() > piece.size:  # fetched for a later snapshot than this one
+                file.truncate(piece.size)
+                file.sync()
+        scan = self._scan_up_to(piece, piece.size)
+        self._suspend_scan(path, scan)
+        if scan.first is None or scan.following is None or scan.verified_bytes != piece.size:
+            raise BadSnapshot(f"{path}: {scan.error or 'its last batch is incomplete'}")
+        # A log that begins with a trim has no known digest before its first batch.
+        if scan.first.offset != due or chain not in (None, scan.first.chain):
+            raise BadSnapshot(f"{path}: batch {scan.first.offset} does not follow the previous one")
+        chain, due = scan.following
         if piece.seam is None:
             if piece.digest not in (None, chain):
                 raise BadSnapshot(f"{path}: its last batch does not match the stream's digest")

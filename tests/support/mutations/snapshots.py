@@ -16,7 +16,6 @@ from cute_logger.replication.streams.snapshots.staging import Piece, Staging
 from cute_logger.storage.filesystem import FileSystem
 from cute_logger.storage.folder import checkpoint
 from cute_logger.storage.folder.data_folder import DataFolder
-from cute_logger.storage.segments.store import Store
 from cute_logger.testing.sim.engine.modes import Mode
 from support.mutations.files import state_of
 from support.mutations.registry import mutation
@@ -91,15 +90,7 @@ def _(patch: pytest.MonkeyPatch) -> None:
         self._write(self._path(piece), position - piece.start, data)
         self._sure.add(self._path(piece))
 
-    original = Staging._verify_piece
-
-    def verify_piece(self: Staging, *args: Any) -> tuple[bytes, int]:
-        with pytest.MonkeyPatch.context() as inner:
-            inner.setattr(Store, "sync", lambda self: None)
-            return original(self, *args)
-
     patch.setattr(Staging, "write_piece", write_piece)
-    patch.setattr(Staging, "_verify_piece", verify_piece)
 
 
 def all_that_is_applied_is_forgotten(patch: pytest.MonkeyPatch) -> None:
