@@ -20,13 +20,14 @@ follow. Numbers are little-endian.
     6     node    PAGE     head_size u16 │ head: msgpack `PageHead` │ stored batches, as they are in
                            a response to `Accept: application/vnd.cute.batch`
     7     client  CREDIT   u32: additional bytes of pages
-    8     client  UNFOLLOW nothing
+    8     client  UNFOLLOW nothing; with request_id 0, the name of the application, as text
     9     client  TOKEN    the token, as text: the first frame, where HELLO has `needs_token`
 
 A FOLLOW gets pages until a PROBLEM or an UNFOLLOW with its request_id ends it: one immediately,
 then as records are committed, and an empty one every `beat_ms` while there are none. The node sends
 while any credit is left, so one page may exceed it. Trimmed records end it with `offset_trimmed`.
-CREDIT and UNFOLLOW for a FOLLOW that has ended are ignored.
+CREDIT and UNFOLLOW for a FOLLOW that has ended are ignored. So an older node ignores the name,
+where it would refuse a new kind of frame.
 
 A node that requires a token reveals nothing until it has a valid one: its first HELLO names no
 leader and no cluster, and a second HELLO responds to the TOKEN. Any other frame in place of the

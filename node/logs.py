@@ -171,7 +171,7 @@ class RecentLogHandler(logging.Handler):
     """
 
     def __init__(self) -> None:
-        super().__init__()
+        super().__init__(logging.INFO)  # at `debug`, the web UI would list its own requests
         self._records: list[logging.LogRecord] = []
 
     def emit(self, record: logging.LogRecord) -> None:

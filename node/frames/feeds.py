@@ -15,6 +15,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Iterator
+from time import perf_counter
 from typing import Final, Protocol
 
 from msgspec import UNSET
@@ -25,6 +27,7 @@ from ...common.rate_limit import rate_limited
 from ...common.units import KiB, MiB
 from ...replication.errors import ReplicationError
 from ...replication.model.types import StreamInfo
+from ..requests.activity.summary import RequestSummary, Sender
 from ..requests.admission.access import Caller
 from ..requests.context import Context
 from ..requests.problems import Problem, to_problem
@@ -55,6 +58,8 @@ _EVERYTHING: Final = ReadQuery(limit=INTEGER_MAX, max_bytes=INTEGER_MAX)
 class SubscriberConnection(Protocol):
     """The part of a connection that a subscriber needs."""
 
+    sender: Sender
+
     @property
     def is_congested(self) -> bool:
         """Whether the write buffer is full because the client does not read."""
@@ -74,6 +79,10 @@ class Feeds:
         self._feeds: dict[str, _Feed] = {}
         """Feeds by stream id."""
         self._subscribers: set[Subscriber] = set()
+        context.activity.open_reads.append(self._open_reads)
+
+    def _open_reads(self) -> Iterator[RequestSummary]:
+        return (subscriber.summary for subscriber in self._subscribers)
 
     def __len__(self) -> int:
         return len(self._subscribers)
@@ -142,6 +151,9 @@ class Subscriber:
         self.stream_id = ""
         self.offset = 0
         """The next offset to send."""
+        self.summary = RequestSummary(
+            ROUTE, caller, outlet.sender, "read", [head.stream], perf_counter(), has_waited=True
+        )
         self._head = head
         self._feeds = feeds
         self._outlet = outlet
@@ -185,12 +197,15 @@ class Subscriber:
             logger.error("read for a FOLLOW request failed", exc_info=error, extra=rate_limited())
         context = self._feeds.context
         context.traffic.count_response(ROUTE, problem.status)
+        self.summary.errors = [(self._head.stream, problem.code)]
         self._outlet.push(problem_frame(context, self._request_id, problem))
         self._outlet.forget(self._request_id)
         self.end()
 
     def end(self) -> None:
         """End the subscription without notifying the client."""
+        if not self._is_over:
+            self._feeds.context.activity.record(self.summary)
         self._is_over = True
         self._feeds.leave(self)
         if self._task is not asyncio.current_task():

@@ -19,12 +19,21 @@ CONTINUED: Final = "Cute-Continued"
 
 def origin_of(request: Request) -> str:
     """Return the address of the client, or of the proxy between it and the nodes."""
+    return _signed_address(request) or request.remote or ""
+
+
+def is_from_node(request: Request) -> bool:
+    """Return whether a request's header `Cute-Forwarded` is a node's; open nodes cannot tell."""
+    return request.context.access.is_open or _signed_address(request) is not None
+
+
+def _signed_address(request: Request) -> str | None:
     address, _, signature = request.headers.get(ORIGIN, "").partition(" ")
     if is_address(address) and request.context.access.is_valid_signature(
         _signed_text(request, address), signature
     ):
         return address
-    return request.remote or ""
+    return None
 
 
 def signed_origin(request: Request) -> str:

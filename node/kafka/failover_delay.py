@@ -22,15 +22,18 @@ class FailoverDelay:
         self._context = context
         self._known = self._leadership()
 
-    async def wait(self) -> None:
+    async def wait(self) -> bool:
         """Wait, if the term has changed or a leader was missing since the opening or last wait.
 
-        Other requests prove nothing about the connection: they may be just as late.
+        Return whether it has waited. Other requests prove nothing about the connection: they may be
+        just as late.
         """
         leadership = self._leadership()
-        if leadership is not None and leadership != self._known:
-            await asyncio.sleep(DELAY_S)
-            self._known = leadership
+        if leadership is None or leadership == self._known:
+            return False
+        await asyncio.sleep(DELAY_S)
+        self._known = leadership
+        return True
 
     def _leadership(self) -> tuple[int, int] | None:
         """Return a value that each outage changes; None while no leader could execute a request."""

@@ -48,7 +48,9 @@ async def describe_each(
 
 
 class ListingEncoder:
-    def __init__(self, request: Request) -> None:
+    def __init__(self, request: Request, on_values: Callable[[Values], None]) -> None:
+        """`on_values` sees the response's fields, and each member that is generated."""
+        self._on_values = on_values
         self._message = request.message
         self._writer = Writer(
             request.version, is_flexible=request.version >= request.message.flexible
@@ -57,6 +59,7 @@ class ListingEncoder:
 
     async def encode(self, values: Values) -> ListingBody:
         """Encode the part of a response that follows its size and correlation id."""
+        self._on_values(values)
         body = ListingBody()
         self._writer.tags()
         await self._write_structure(body, self._message.response, values)
@@ -83,6 +86,7 @@ class ListingEncoder:
         encoded = ListingBody()
         count = 0
         async for member in members:
+            self._on_values(member)
             if AsyncGeneratorType in map(type, member.values()):
                 await self._write_structure(encoded, kind.member, member)
             else:

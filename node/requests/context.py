@@ -23,6 +23,8 @@ from cute_logger.replication.runtime.descriptors import descriptor_shares
 from cute_logger.replication.state.settings import APPEND_BYTES
 
 from ..config import LOG_BYTES_MAX, Default, NodeConfig
+from .activity.recorder import Activity
+from .activity.refusals import Refusals
 from .admission.access import Access, Caller, root_tokens
 from .admission.audit import Audit
 from .admission.certificates import load_certificates
@@ -144,6 +146,7 @@ class Context:
         """Long polls in progress, by client connection."""
         self.readers = WaitingReaders()
         self.traffic = RequestStats()
+        self.activity = Activity(Refusals(lambda: self.config.metrics_names_max, self._has_stream))
         self.time_slices = TimeSlices()
         self.has_members: Callable[[str], bool] = lambda _: False
         """A function that returns whether a group has Kafka members; always False on followers."""
@@ -235,6 +238,13 @@ class Context:
             return self.live_replica().reads.stream_config(stream)
         except UnknownStream:
             return {}
+
+    def _has_stream(self, stream: str) -> bool:
+        try:
+            self.live_replica().reads.find(stream)
+        except (Problem, ReplicationError):
+            return False
+        return True
 
     def record_read_error(self, stream: str, error: BaseException) -> None:
         """Log and count an unexpected error in decoding or converting a stream's records.

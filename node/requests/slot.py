@@ -24,9 +24,9 @@ class ConnectionSlot:
 
     __slots__ = (
         "_context",
-        "_peer",
         "_silence",
         "_transport",
+        "address",
         "is_released",
         "is_surplus",
         "share",
@@ -36,7 +36,9 @@ class ConnectionSlot:
         self._context = context
         self.share = CpuShare("")
         self._transport = transport
-        self._peer = transport.get_extra_info("peername")
+        peer = transport.get_extra_info("peername")
+        self.address = str(peer[0]) if peer else None
+        """The client's IP address."""
         self._silence: asyncio.TimerHandle | None = None
         self.is_released = False
         shares = context.shares
@@ -53,11 +55,6 @@ class ConnectionSlot:
         loop = asyncio.get_running_loop()
         self._silence = loop.call_later(FIRST_REQUEST_TIMEOUT_S, transport.close)
         self.mark_idle()
-
-    @property
-    def address(self) -> str | None:
-        """The client's IP address."""
-        return str(self._peer[0]) if self._peer else None
 
     @property
     def stream(self) -> str | None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from codecs import BOM_UTF8
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Annotated, Final
@@ -10,6 +11,7 @@ import msgspec
 from aiohttp import web
 from msgspec import UNSET, Meta, UnsetType
 
+from cute_logger.replication.model.partitions import base_stream_name
 from cute_logger.replication.model.types import Append, DoneJobs, OffsetCommit, Transaction
 
 from ...requests.admission.access import Caller
@@ -20,7 +22,7 @@ from ...requests.problems import Problem, invalid
 from ...requests.queries import Count, WriteQuery
 from ...requests.writes.compression import compress_append
 from ...stream_settings import RECORDS_MAX
-from ..bodies import end_work
+from ..bodies import MSGPACK, end_work
 from ..request import Request
 from ..responses import respond
 from .groups import LeaseNumber, Metadata, lease_number
@@ -81,6 +83,35 @@ class JsonTx(TxBody, kw_only=True):
 class MsgpackTx(TxBody, kw_only=True):
     appends: Annotated[list[MsgpackPart], Meta(max_length=PARTS_MAX)] | UnsetType | Null = UNSET
     """Batches to append, each to its stream."""
+
+
+class _PartOutline(msgspec.Struct, gc=False):
+    stream: str
+
+
+class _Outline(msgspec.Struct):
+    appends: Annotated[list[_PartOutline], Meta(max_length=PARTS_MAX)] | None = None
+
+
+def appended_streams(request: Request) -> list[str]:
+    """Return the stream of each append; none if the body is malformed or was not read.
+
+    The records are skipped, so a follower can afford this for a body that it forwards.
+    """
+    raw = request.body or b""
+    try:
+        if request.content_type == MSGPACK:
+            outline = msgspec.msgpack.decode(raw, type=_Outline)
+        else:
+            outline = msgspec.json.decode(raw.removeprefix(BOM_UTF8), type=_Outline)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        return []
+    return [part.stream for part in outline.appends or ()]
+
+
+def requested_streams(request: Request) -> list[str]:
+    """Return each stream that a transaction appends to, once and without its partition."""
+    return sorted(set(map(base_stream_name, appended_streams(request))))
 
 
 async def transact(request: Request, query: WriteQuery, body: JsonTx | MsgpackTx) -> web.Response:

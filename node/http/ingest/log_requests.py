@@ -47,6 +47,11 @@ def _given_stream(request: Request) -> tuple[str, str]:
     return "Cute-Stream", request.headers.get("Cute-Stream", STREAM)
 
 
+def requested_streams(request: Request) -> list[str]:
+    _, name = _given_stream(request)
+    return [name]
+
+
 def count_refusal(request: Request, error: Exception, failure: web.Response) -> web.Response:
     """Count a refused request for its stream, and return its response unchanged."""
     assert request.address is not None

@@ -42,6 +42,7 @@ from .assignors import ASSIGNORS, DEFAULT_ASSIGNOR, Topic
 from .group import EMPTY, STABLE
 from .member import CONSUMER
 from .pending_metadata import PendingMetadata
+from .rebalance_log import RebalanceLog
 from .reconciliation import Owned, as_owned, reconcile
 
 ASSIGNING: Final = "Assigning"
@@ -96,6 +97,7 @@ class ConsumerGroup:
         pending_metadata: PendingMetadata,
         metadata: GroupMetadata,
         store: GroupMetadataStore,
+        log: RebalanceLog,
     ) -> None:
         """Restore the group from `metadata`, giving each member its full timeouts."""
         self.name = name
@@ -107,6 +109,9 @@ class ConsumerGroup:
         self.protocol = metadata.protocol or DEFAULT_ASSIGNOR
         self._is_due = not metadata.is_stable
         """Whether members or subscriptions have changed since the last target assignment."""
+        self._reason = "the leader changed"
+        """The first cause for which the assignment `_is_due`."""
+        self._log = log
         self._topics_version: object = None
         self._topics: dict[str, tuple[int, list[str]]] | None = None
         """Number and streams of each topic in the target assignment, if this leader computed it."""
@@ -198,7 +203,7 @@ class ConsumerGroup:
             self._room.take(row.size)
             known = self.members[row.id] = Consumer(row)
             self.pending_metadata.update(row)
-            self._request_assignment()
+            self._request_assignment("a member joined")
         elif (former := known.row.id) == row.id:
             self._put_row(known, replace(row, consumer=known.state))
         elif known.state.epoch != AWAY or row.id in self.members:
@@ -215,10 +220,10 @@ class ConsumerGroup:
         """Remove a member by request. Raises Refusal."""
         self.leave(self.member(member_id, instance))
 
-    def leave(self, member: Consumer) -> None:
+    def leave(self, member: Consumer, reason: str = "a member left") -> None:
         self._release(member)
         self.pending_metadata.remove(member.row.id)
-        self._is_due, self._no_room_at = True, None
+        self._mark_due(reason)
 
     def suspend(self, member: Consumer) -> None:
         """Keep a static member's partitions for the instance that replaces it."""
@@ -251,7 +256,8 @@ class ConsumerGroup:
             member.revocation = self._schedule_leave(member, member.row.rebalance_ms)
 
     def _schedule_leave(self, member: Consumer, delay_ms: int) -> asyncio.TimerHandle:
-        return asyncio.get_running_loop().call_later(delay_ms / 1000, self.leave, member)
+        loop = asyncio.get_running_loop()
+        return loop.call_later(delay_ms / 1000, self.leave, member, "a member timed out")
 
     # ---- heartbeats
 
@@ -272,7 +278,7 @@ class ConsumerGroup:
                 self._drop_matches(pattern)
                 self._drop_matches(old_pattern)
         if (new.topics, pattern, new.assignor) != (old.topics, old_pattern, old.assignor):
-            self._request_assignment()
+            self._request_assignment("a subscription changed")
 
     def _set_matches(self, pattern: tuple[str, str], matches: tuple[str, ...]) -> None:
         known = self._matches.get(pattern)
@@ -310,8 +316,13 @@ class ConsumerGroup:
             # At an old epoch it may yet adopt an earlier assignment, with partitions it has lost.
             member.is_informed = epoch == state.epoch and owned == as_owned(state.assigned)
 
-    def _request_assignment(self) -> None:
+    def _mark_due(self, reason: str) -> None:
+        if not self._is_due:
+            self._reason = reason
         self._is_due, self._no_room_at = True, None
+
+    def _request_assignment(self, reason: str) -> None:
+        self._mark_due(reason)
         self._record_group_fields()
 
     def _record_group_fields(self) -> None:
@@ -362,7 +373,9 @@ class ConsumerGroup:
             for member in sorted(rows, key=growths.__getitem__):
                 self._put_row(member, rows[member])
             if rows or self._is_due:
+                reason = self._reason if self._is_due else "the topics changed"
                 self.generation, self.protocol, self._is_due = self.generation + 1, assignor, False
+                self._log.record(self.name, self.generation, len(self.members), reason)
                 self._record_group_fields()
         self._topics_version, self._topics = self._store.topics_version, topics
 

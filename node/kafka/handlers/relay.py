@@ -11,9 +11,8 @@ from ..calls import Call
 from ..protocol.envelope import SIZE, encode_request, parse_response
 from ..protocol.fields import MalformedRequest, Values
 from ..protocol.messages import MESSAGES, SASL_AUTHENTICATE, Message
+from ..summaries import RELAY_CLIENT
 
-_NAME: Final = "cute-relay"
-"""The client id of forwarded requests, which are not forwarded again."""
 _TIMEOUT_S: Final = 5.0
 
 
@@ -21,7 +20,7 @@ async def forward_to_leader(call: Call, message: Message) -> Values | None:
     """Forward the request with the client's own token; return the leader's response, if any."""
     context = call.broker.context
     url = context.live_replica().status.leader_http
-    if url is None or call.client == _NAME:
+    if url is None or call.client == RELAY_CLIENT:  # a request is forwarded only once
         return None
     try:
         async with asyncio.timeout(_TIMEOUT_S):
@@ -42,6 +41,6 @@ async def _send_request(
     version: int,
     fields: Values,
 ) -> Values:
-    writer.write(b"".join(encode_request(message, version, _NAME, fields)))
+    writer.write(b"".join(encode_request(message, version, RELAY_CLIENT, fields)))
     (size,) = SIZE.unpack(await reader.readexactly(SIZE.size))
     return parse_response(message, version, await reader.readexactly(size))

@@ -12,6 +12,7 @@ from msgspec import UNSET
 
 from cute_logger.common.type_mismatch import TypeMismatch, listed_mismatches
 from cute_logger.node.requests.admission.time_slices import PAGE_US
+from cute_logger.node.requests.names import PATTERNS_MAX
 from cute_logger.node.requests.reads import log_pages
 from cute_logger.node.requests.reads.cursor_validation import check_cursor_history
 from cute_logger.node.requests.reads.freshness import (
@@ -91,6 +92,10 @@ async def read_log(request: Request, query: LogQuery) -> web.StreamResponse:
     finally:
         page.budget.release()
     return response
+
+
+def requested_patterns(request: Request) -> list[str]:
+    return request.parameters.get("streams", "*").replace(", ", ",").split(",", PATTERNS_MAX)
 
 
 async def _trimmed_streams(request: Request, query: LogQuery, wanted: Range) -> dict[str, int]:

@@ -1,0 +1,10 @@
+"""The name by which an application appears in a node's table of clients and in its log."""
+
+from __future__ import annotations
+
+from typing import Final
+
+APPLICATION_HEADER: Final = "Cute-Application"
+"""The HTTP header with the name; without it, a node uses `User-Agent`."""
+NAME_CHARS_MAX: Final = 128
+"""Length to which a node cuts the name."""
