@@ -1,5 +1,8 @@
 """The choice of node for `cute_cluster.client()` while followers are held back.
 
+**Kept for tests written against 0.11.0, which rely on this routing. Do not extend it:** no rule can
+know whose read it is. Tests say so with `read_from`, and `stale_checks.py` tells them to.
+
 A test uses such a client to check the log, which needs the leader. But it may also hand one to the
 code under test, which must get stale reads. A check comes from a file of the tests. Since that may
 contain the application too, the order of calls counts as well: the application acts first after

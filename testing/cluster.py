@@ -35,6 +35,7 @@ from typing import Any, Final, Self, TypeVar
 
 from ..client import Client, LeaseLost
 from ..client.arguments import checked_choice, checked_count, checked_group, checked_stream
+from ..client.internal import caller_of
 from ..commands.local_cluster import HOST, MAIN, NodeLayout, query_readiness
 from ..common.platforms import require_unix
 from ..replication.model.partitions import base_stream_name
@@ -57,6 +58,7 @@ from .request_fault import (
     Note,
     RequestFault,
 )
+from .stale_checks import StaleChecks
 
 T = TypeVar("T")
 NAMES: Final = ("n1", "n2", "n3")
@@ -104,7 +106,11 @@ class CuteCluster:
         self._request_faults: list[RequestFault] = []
         self._fault_list = FaultList(f"{folder}/faults.jsonl")
         self._checks = CheckingClients(self._fault_list, self._find_leader)
-        self._local_clients = LocalClients(self.urls, self._fault_list, self._checks)
+        nodes_by_url = {self.url(node): node for node in self.nodes}
+        self._stale_checks = StaleChecks(nodes_by_url)
+        self._local_clients = LocalClients(
+            nodes_by_url, self._fault_list, self._checks, self._stale_checks, self._find_leader
+        )
         self._earlier_doubts: list[str] = []
         """Doubts about this test that its present faults and programs do not show."""
         self._is_strict = False
@@ -208,8 +214,8 @@ class CuteCluster:
         """Return a new client, which is closed when the test ends.
 
         It gets the addresses of `nodes`, by default all, and discovers the others. `options` are
-        those of `Client`, such as `timeout`. During `hold_back`, a client without `nodes` or
-        `read_from` reads at the leader once the application has made its read with another client.
+        those of `Client`, such as `timeout`. Check the log with `read_from="leader"`, and give the
+        application `read_from="followers"` or a client of its own.
         """
         every_url = (
             self._followers_first() if options.get("read_from") == "followers" else self.urls
@@ -217,7 +223,13 @@ class CuteCluster:
         urls = [self.url(node) for node in nodes] or every_url
         client = FixtureClient(urls, **options)
         self._clients.append(client)
-        self._checks.add(client, is_placed=bool(nodes or options.get("read_from")))
+        is_placed = bool(nodes or options.get("read_from"))
+        self._checks.add(client, is_placed=is_placed)
+        endpoints = caller_of(client._client)._endpoints
+        if not is_placed:
+            self._stale_checks.add_plain_client(endpoints)
+        elif endpoints.read_from == "leader":
+            self._local_clients.add_leader_reader(endpoints)
         return client
 
     def new_sessions(self) -> None:
@@ -300,7 +312,9 @@ class CuteCluster:
                 raise AssertionError("\n".join(failures))
             if _unfrozen_time() > deadline:
                 message = f"the condition still returned {result!r} after {timeout:g} s"
-                raise TimeoutError("\n".join([message, *self._program_failures()]))
+                raise TimeoutError(
+                    "\n".join([message, *self._program_failures(), *self._stale_checks.doubts()])
+                )
             time.sleep(5 * POLL_S)
 
     def lose_responses(
@@ -330,7 +344,9 @@ class CuteCluster:
                 raise ValueError(f"expected a follower, got the leader {node}")
         self._catch_up_followers()
         description = f"hold_back({', '.join(map(repr, nodes))})"
-        self._inject(RequestFault(HOLD_BACK, self._new_folder("fault-"), description, nodes=nodes))
+        hold = RequestFault(HOLD_BACK, self._new_folder("fault-"), description, nodes=nodes)
+        self._inject(hold)
+        self._stale_checks.add_hold(hold)
         self._checks.begin_request(has_new_sessions=False)
 
     def kill_leader(self) -> str:
@@ -415,13 +431,14 @@ class CuteCluster:
     def _begin_test(self, *, is_strict: bool) -> None:
         self._is_strict = is_strict
         self._earlier_doubts.clear()
+        self._stale_checks.clear()
         self._local_clients.clear()
         self._wait_for_leader()  # the last test may have transferred leadership
         self.new_sessions()
 
     def _doubts(self) -> list[str]:
         """Return the reasons why the current test may have passed without testing anything."""
-        doubts = [*self._earlier_doubts, *self._program_failures()]
+        doubts = [*self._earlier_doubts, *self._program_failures(), *self._stale_checks.doubts()]
         was_program_killed = any(program._was_killed for program in self.programs)
         others = self._local_clients.other_addresses
         for fault in self._request_faults:

@@ -96,9 +96,13 @@ def was_noticed_by_a_read(fault: RequestFault) -> bool:
     return bool(paths) or not any(_of_hold_back(fault))
 
 
+def paths_read_in_session(fault: RequestFault) -> set[str]:
+    """Return the paths whose reads would wait only for their own client's session token."""
+    return fault.notes(Note.SESSION_READ) - fault.notes(Note.EXPLICIT_READ)
+
+
 def _of_hold_back(fault: RequestFault) -> Iterator[str]:
     waited = fault.notes(Note.READ_WAITED)
-    for_own_session = fault.notes(Note.SESSION_READ) - fault.notes(Note.EXPLICIT_READ)
     if not fault.notes(Note.WITHHELD):
         yield "Nothing was written while the followers were held back. Write after hold_back()."
     elif not waited:
@@ -106,7 +110,7 @@ def _of_hold_back(fault: RequestFault) -> Iterator[str]:
             "No read at a follower that was held back asked for what was written meanwhile: a"
             f" client reads at the leader after an append. {_SECOND_READER}"
         )
-    elif waited <= for_own_session:
+    elif waited <= paths_read_in_session(fault):
         yield (
             "The reader's client had made or seen the write itself, and so waited for it even"
             f" without after=. {_SECOND_READER}"

@@ -19,8 +19,16 @@ from ..replication.engine.engine import Engine
 from ..replication.engine.reports import Reports
 from ..replication.errors import NotCaughtUp
 from ..replication.raft.messages import AppendEntries, CommitNotice, Message
+from .doubts import paths_read_in_session
 from .faulty_requests import GROUP_PREFIX, active, is_from_python_client
 from .request_fault import HOLD_BACK, Note, RequestFault
+from .stale_checks import (
+    DISCARDED_HEADER,
+    OTHER_CLIENT,
+    READER_HEADER,
+    UNKNOWN_SUBSCRIBER,
+    note_stale_read,
+)
 
 _true_receive: Final = Engine.receive
 _true_is_behind: Final = Reports._is_behind
@@ -50,6 +58,7 @@ def _note_subscribers(fault: RequestFault, tables: tuple[Any, ...]) -> None:
             fault.mark_met()
             if _is_withheld(fault, subject):
                 fault.note(Note.NOTICED)
+                fault.note(Note.READER, UNKNOWN_SUBSCRIBER)
 
 
 def _is_behind(reports: Reports, peer: str, before: float) -> bool:
@@ -92,10 +101,19 @@ def _note_read(fault: RequestFault, request: Request, query: LevelQuery) -> None
     if not _is_withheld(fault, subject):
         return
     waits = _awaits_index(request, query)
-    if waits and query.consistency != "linearizable" and is_from_python_client(request):
+    is_linearizable = query.consistency == "linearizable"
+    reader = request.headers.get(READER_HEADER, OTHER_CLIENT)
+    if not (waits or is_linearizable or DISCARDED_HEADER in request.headers):
+        name = subject.text if isinstance(subject, Patterns) else subject or request.path
+        is_of_stream = subject is not None and not name.startswith(GROUP_PREFIX)
+        note_stale_read(fault, reader, name, is_of_stream=is_of_stream)
+    if waits and not is_linearizable and is_from_python_client(request):
         fault.note(Note.READ_WAITED, request.path)  # only the client knows who asked for that
+        if request.path not in paths_read_in_session(fault):
+            fault.note(Note.READER, reader)
     else:
         fault.note(Note.NOTICED, request.path)
+        fault.note(Note.READER, reader)
 
 
 def _is_withheld(fault: RequestFault, subject: str | Patterns | None) -> bool:

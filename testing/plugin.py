@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 STRICT: Final = "cute_strict"
 UNCHECKED: Final = "cute_unchecked"
 _DOUBTS: Final = pytest.StashKey[list[str]]()
+_ADVICE: Final = pytest.StashKey[Callable[[], list[str]]]()
 _RESTORE: Final = pytest.StashKey[Callable[[], None]]()
 _SHELL_SERVER: Final = os.environ.get("CUTE_SERVER")
 """The developer's own cluster. Any other value was chosen by the tests or the application."""
@@ -108,6 +109,7 @@ def cute_cluster(
     cluster = _cute_clusters()
     cluster._begin_test(is_strict=_is_strict(request.node))
     _in_use.append(cluster)
+    request.node.stash[_ADVICE] = cluster._stale_checks.advice
     request.node.stash[_RESTORE] = _redirect_clients(cluster, _shell_server(request.config))
     yield cluster
     _in_use.remove(cluster)
@@ -160,11 +162,24 @@ def pytest_runtest_call(item: pytest.Item) -> None:
     for cluster in _in_use:
         cluster.check_faults()
         _report_doubts(item, [*_stray_clients(cluster, item.config), *cluster._doubts()])
+        _warn(item, cluster._stale_checks.warnings())
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) -> None:
+    """Add a note to a failure that a stale check may have caused."""
+    if call.excinfo is not None and _ADVICE in item.stash:
+        for advice in item.stash[_ADVICE]():
+            call.excinfo.value.add_note(advice)
 
 
 def _report_doubts(item: pytest.Item, doubts: list[str]) -> None:
     if doubts and _is_strict(item):
         pytest.fail("\n".join(doubts), pytrace=False)
+    _warn(item, doubts)
+
+
+def _warn(item: pytest.Item, doubts: list[str]) -> None:
     if not item.get_closest_marker(UNCHECKED):
         item.stash.setdefault(_DOUBTS, []).extend(doubts)
 

@@ -58,6 +58,10 @@ class Note(StrEnum):
     """A read of this path would wait for its client's session token."""
     EXPLICIT_READ = auto()
     """A read of this path would wait for the program's `after=`."""
+    READER = auto()
+    """This reader has noticed `hold_back`; `stale_checks.py` has the names."""
+    STALE_READ = auto()
+    """A plain `client()` got a response without a change that was withheld."""
     HOOKED = auto()
     """The program has installed the hooks for its moment."""
     PYTHON_MEMBER = auto()

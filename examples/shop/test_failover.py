@@ -25,7 +25,7 @@ def log(cute_cluster: CuteCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPat
     monkeypatch.setenv("SHOP_TTL", "2")
     monkeypatch.setenv("no_proxy", "127.0.0.1")
     Path("mails.jsonl").touch()
-    client = cute_cluster.client()
+    client = cute_cluster.client(read_from="leader")
     client.create_stream("orders")
     return client
 
