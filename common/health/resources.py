@@ -68,8 +68,18 @@ def findings(status: ClusterInfo, views: Sequence[ClusterInfo]) -> Iterator[Find
 def notes(status: ClusterInfo) -> Iterator[Finding]:
     for node in status.nodes:
         if node.links_are_full:
-            reason = f"appends fill the network links of {node.id}, so its round trips are slow"
-            yield node_finding(node, "links_full", reason, "slow")
+            yield node_finding(node, "links_full", _full_links_reason(status, node), "slow")
+
+
+def _full_links_reason(status: ClusterInfo, node: NodeInfo) -> str:
+    """Explain slow round trips beside quick probes, which a lack of CPU can cause too."""
+    voters = voters_of(status)
+    slowest_ms = max([ROUND_TRIP_SLOW_MS, *(voter.round_trip_ms or 0 for voter in voters)])
+    symptom = f"the round trips of {node.id} are slow"
+    return (
+        blame_processor(symptom, slowest_ms, node, *voters)
+        or f"appends fill the network links of {node.id}, so its round trips are slow"
+    )
 
 
 def blame_processor(symptom: str, taken_ms: float, *nodes: NodeInfo) -> str | None:

@@ -52,6 +52,15 @@ def test_starved_node_is_named_if_it_misses_a_peers_reports() -> None:
     assert found.reason.startswith("n2 is short of CPU")
 
 
+@pytest.mark.parametrize("starved", ["n1", "n2"])
+def test_full_links_name_a_lack_of_cpu_and_stay_a_note(starved: str) -> None:
+    nodes = {"n1": {"links_are_full": True}, "n2": {"round_trip_ms": 300}}
+    nodes[starved]["timer_delay_ms"] = 250
+    found = assessed(**nodes)
+    assert found.verdict == "fine"
+    assert found.notes[0].reason.startswith(f"{starved} is short of CPU")
+
+
 def test_full_links_are_a_note_and_blame_no_node() -> None:
     slow = {"round_trip_ms": 300}
     found = assessed(n1={"links_are_full": True}, n2=slow, n3=slow)
