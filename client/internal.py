@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:  # a command imports only the parts of the client that it uses
     from collections.abc import AsyncGenerator
 
+    from ..common.health.model import Finding
     from .api.base import Calls
     from .api.counts import CountCalls
     from .api.dead_letters import DeadLetterCalls, Selection
@@ -58,6 +59,11 @@ async def require_latest_state(client: Calls) -> None:
 async def groups_on_patterns(client: GroupCalls, timeout: float | None = None) -> list[GroupInfo]:
     """Return the groups with their positions on patterns; an old node adds all others."""
     return await client._list_groups({}, {"global_order": 1}, None, timeout)
+
+
+async def group_notes(client: GroupCalls, timeout: float | None = None) -> list[Finding]:
+    """Return the notes on groups that wait or lose records. A node before 0.12.0 refuses."""
+    return await client._fetch_group_notes(timeout)
 
 
 async def groups_in_streams(client: GroupCalls, streams: list[str]) -> list[GroupInfo]:

@@ -10,6 +10,7 @@
     replica.group_metadata     the members of Kafka consumer groups
     replica.jobs               records that a group's workers share
     replica.dead_letters       failed jobs and their marks; `letter_counts` counts the open ones
+    replica.applications       waiting times, losses and series of groups and streams
     replica.indexes            secondary indexes and searches
     replica.tokens             clients' access tokens
     replica.members            changes of members and of the leader
@@ -40,6 +41,7 @@ from .api.jobs import Jobs
 from .api.letter_counts import LetterCounts
 from .api.lost_transactions import LostTransactions
 from .api.members import TRANSFER_TIMEOUT_S, Members
+from .api.monitoring.applications import Applications
 from .api.open_transactions import OpenTransactions
 from .api.probe import WriteProbe
 from .api.producer_listings import ProducerListings
@@ -115,6 +117,7 @@ class Replica:
         self.producer_listings = ProducerListings()
         self.group_metadata = GroupMetadataStore(self.writes)
         self.jobs = Jobs(self.writes, self.reads, self.groups)
+        self.applications = Applications(self.writes, self.reads, self.groups, self.jobs)
         self.dead_letters = DeadLetters(self.writes, self.reads)
         self.letter_counts = LetterCounts(self.dead_letters, self.reads)
         self.indexes = Indexes(self.writes, self.reads)
@@ -151,6 +154,9 @@ class Replica:
                 self._alarms.check(self.logged_status(), self._engine.clocks.wall_ms())
                 removed = self._engine.machine.groups.jobs.removed
                 removed.flush(clock.now(), is_leader=self.status.is_leader)
+                self.applications.poll(
+                    has_other_leader=self.status.leader_id not in (None, self.id)
+                )
                 self.letter_counts.refresh()
                 self._report_state_size()
                 self.on_check()
@@ -195,6 +201,7 @@ class Replica:
             self.producer_listings,
             self.group_metadata,
             self.jobs,
+            self.applications,
             self.dead_letters,
             self.letter_counts,
             self.indexes,
@@ -278,6 +285,7 @@ class Replica:
     async def _close(self) -> None:
         """Wait for the running jobs and release the data folder."""
         self.letter_counts.cancel()
+        self.applications.cancel()
         loop = asyncio.get_running_loop()
         await loop.run_in_executor(None, self._runtime.close)
         await loop.run_in_executor(None, self._engine.recovered.close)

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from typing import Any, TypeVar
 
+from ...common.health.model import Finding
 from ...common.patterns import group_matcher
 from ..arguments import (
     checked_choice,
@@ -44,6 +45,7 @@ from ..models.groups import (
     TxReceipt,
     commit_receipt_from,
     group_from,
+    group_notes_from,
     groups_from,
     lease_from,
     position_from,
@@ -65,6 +67,8 @@ T = TypeVar("T")
 
 LIST_S = 10.0
 """Extra wait for the list of all groups: there may be a hundred thousand."""
+_WAITS_S = 2.0
+"""Extra wait for a group's waiting times, which the node may have to read from disk."""
 
 
 class GroupCalls(TermCalls):
@@ -202,6 +206,7 @@ class GroupCalls(TermCalls):
         *,
         uncommitted: bool = False,
         stream: str | None = None,
+        waits: bool = False,
         after: int | None = None,
         timeout: float | None = None,
     ) -> list[GroupInfo]:
@@ -214,12 +219,15 @@ class GroupCalls(TermCalls):
 
         With `stream`, only the groups that read that partition, with their positions in it and on
         patterns that match it. Nodes before 0.6.0 refuse that with InvalidRequest.
+
+        With `waits`, each position has `wait_ms` and `has_lost_records`, which may cost a read.
         """
         query: dict[str, wire.Parameter] = {"uncommitted": 1} if uncommitted else {}
         if stream is not None:
             query["stream"] = checked_stream(stream)
         text = None if pattern is None else checked_patterns(pattern, "group")
-        listed = await self._list_groups(query, {"groups": text}, after, timeout)
+        filters: dict[str, wire.Parameter] = {"groups": text, "waits": 1 if waits else None}
+        listed = await self._list_groups(query, filters, after, timeout)
         matches = group_matcher(text or "*")
         return [group for group in listed if matches(group.name)]
 
@@ -242,12 +250,28 @@ class GroupCalls(TermCalls):
         return await call_with_filters(self._caller, call, filters, attempts, groups_from)
 
     async def group(
-        self, name: str, *, after: int | None = None, timeout: float | None = None
+        self,
+        name: str,
+        *,
+        waits: bool = False,
+        after: int | None = None,
+        timeout: float | None = None,
     ) -> GroupInfo:
-        """Return a group with its offsets, lags and leases. Raises UnknownGroup."""
+        """Return a group with its offsets, lags and leases. Raises UnknownGroup.
+
+        With `waits`, each position has `wait_ms` and `has_lost_records`, which may cost a read.
+        """
         path = wire.build_path("v1", "groups", checked_group(name))
         call = Call.read(path, freshness=Freshness(checked_min_index(after)))
-        return await self._caller.call(call, self._new_attempts(timeout), group_from)
+        attempts = self._new_attempts(timeout)
+        if not waits:
+            return await self._caller.call(call, attempts, group_from)
+        call = replace(call, wait_s=_WAITS_S)
+        return await call_with_filters(self._caller, call, {"waits": 1}, attempts, group_from)
+
+    async def _fetch_group_notes(self, timeout: float | None) -> list[Finding]:
+        call = Call("GET", wire.build_path("v1", "group-notes"), wait_s=LIST_S)
+        return await self._caller.call(call, self._new_attempts(timeout), group_notes_from)
 
     async def delete_group(self, name: str, *, timeout: float | None = None) -> None:
         """Delete a group and its offsets. Raises UnknownGroup; LeaseLost while it has a lease."""

@@ -8,6 +8,7 @@ from datetime import timedelta
 
 from msgspec import UNSET, UnsetType
 
+from ...common.health.model import Finding
 from ..delays import DelayedRecords, due_after, with_due_time
 from ..protocol.wire import parse_item
 from ..record import Data, Record, build_records, check_one_source
@@ -94,6 +95,14 @@ class GroupPosition:
     """Id of the stream that `offset` belongs to; None from an older node."""
     jobs: JobCounts | None = None
     """Unfinished jobs; None if no workers share the stream, or from an older node."""
+    wait_ms: int | None = None
+    """Time since the first unprocessed record became due; 0 if there is none. None without
+    `waits=True`, from a node before 0.12.0, or if the node could not read the record in time.
+    """
+    has_lost_records: bool | None = None
+    """Whether the position is before records that were removed, or the group has lost records of
+    this stream in the last hour. None without `waits=True`, or from a node before 0.12.0.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -194,4 +203,5 @@ position_from = Decoder(
 )
 group_from = Decoder(GroupInfo, parts={"streams": list_decoder(position_from)})
 groups_from = field_decoder("groups", list_decoder(lambda item: group_from(parse_item(item))))
+group_notes_from = field_decoder("notes", list_decoder(Decoder(Finding)))
 tx_receipt_from = Decoder(TxReceipt, parts={"appends": list_decoder(receipt_from)})

@@ -13,6 +13,7 @@ from cute_logger.client.errors import ClusterUnreachable, CuteError, Forbidden, 
 from cute_logger.client.models.cluster import ClusterInfo, NodeInfo
 from cute_logger.client.models.groups import GroupInfo
 from cute_logger.common.health.availability import fenced_finding, foreign_node_findings, how_to_add
+from cute_logger.common.health.groups import gap_note
 from cute_logger.common.health.model import ConnectionFault, Finding
 from cute_logger.common.health.status import certificates_of, member_of, node_finding
 from cute_logger.common.health.verdict import CODES, Assessment, assess, kind_of, ranked
@@ -45,7 +46,8 @@ def assess_survey(survey: Survey) -> Assessment:
         and not (finding.code == "wrong_address" and finding.address in wrong)
     ]
     findings += [*clusters, *addresses, *_unknown(view.findings for view in views)]
-    notes = [*inside.notes, *group_gap_findings(survey.groups), *_retention_notes(survey)]
+    on_groups = dict.fromkeys([*group_gap_findings(survey.groups), *survey.group_notes])
+    notes = [*inside.notes, *on_groups, *_retention_notes(survey)]
     notes += _internal_address_notes(survey, info)
     notes += _unknown(view.notes for view in views)
     (notes if info.leader else findings).extend(_unlisted_failures(survey, info))
@@ -260,7 +262,4 @@ def group_gap_findings(groups: Sequence[GroupInfo]) -> Iterator[Finding]:
     """Yield a note for each gap: an unused group has such a gap forever."""
     for group in groups:
         for name in group.gaps:
-            lost = f"group {group.name} has lost records of {name}"
-            yield Finding(
-                "group_gap", f"{lost}: they were removed before it read them", "group-lag"
-            )
+            yield gap_note(group.name, name)

@@ -17,12 +17,12 @@ from cute_logger.client.api.cluster import ClusterCalls
 from cute_logger.client.api.groups import GroupCalls
 from cute_logger.client.api.reads import ReadCalls
 from cute_logger.client.errors import ClusterUnreachable, CuteError
-from cute_logger.client.internal import groups_on_patterns
+from cute_logger.client.internal import group_notes, groups_on_patterns
 from cute_logger.client.models.cluster import ClusterInfo, NodeInfo
 from cute_logger.client.models.groups import GroupInfo
 from cute_logger.client.transport.trust import failure_reason, load_ca_context, system_tls_context
 from cute_logger.client.transport.urls import without_password
-from cute_logger.common.health.model import CertificateValidity
+from cute_logger.common.health.model import CertificateValidity, Finding
 from cute_logger.node.addresses import is_loopback
 
 from .log_streams import find_log_streams
@@ -57,6 +57,8 @@ class Survey:
     """Sizes in bytes of the streams of log lines that have no retention."""
     internal_urls: Set[str] = frozenset()
     """Advertised addresses that exist only in the cluster's network, which the caller is not in."""
+    group_notes: Sequence[Finding] = ()
+    """The leader's notes on groups that wait or lose records."""
 
     def best_view(self) -> ClusterInfo:
         """Return the leader's view, or else the most advanced one; replaced clusters rank last."""
@@ -210,6 +212,8 @@ async def _with_replicated_state(survey: Survey, url: str, view: ClusterInfo) ->
     ca = os.environ.get("CUTE_CA")
     async with GroupCalls(url, ca=ca) as client:
         groups = await groups_on_patterns(client, RESPONSE_S)
+        with suppress(CuteError):  # a node before 0.12.0 has no such notes
+            survey = replace(survey, group_notes=await group_notes(client, RESPONSE_S))
     sizes = view.stream_usage.without_retention if view.stream_usage else {}
     async with ReadCalls(url, ca=ca) as reader:
         logs = await find_log_streams(reader, sizes, RESPONSE_S)

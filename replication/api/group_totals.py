@@ -14,6 +14,7 @@ from ..model.open_jobs import JobCounts
 from ..runtime import clock
 from ..runtime.steps import next_step
 from ..state.machine import StateMachine
+from .monitoring.census import Census
 
 STEP_ROWS: Final = 10_000
 """Number of positions and jobs after which a step ends."""
@@ -48,29 +49,38 @@ class GroupCounter:
         self._clocks = clocks
         self._counting = asyncio.Lock()
         self._totals = GroupTotals()
+        self._cached_s = 0.0
         self._valid_until = -math.inf
+        self.step_count = 0
+        """Number of steps that the last pass took."""
 
-    async def totals(self) -> GroupTotals:
+    async def totals(self, census: Census | None = None) -> GroupTotals:
+        """Return the totals. With a `census`, count them now, and fill it in the same pass."""
         async with self._counting:
-            if clock.now() >= self._valid_until:
-                await self._count()
+            if census is not None or clock.now() >= self._valid_until:
+                await self._count(census)
             return self._totals
 
-    async def _count(self) -> None:
+    async def _count(self, census: Census | None) -> None:
         totals = GroupTotals()
         now = self._machine.groups.now(self._clocks.log_ms())
         step_rows = step_count = 0
-        for rows in add_up(self._machine, now, totals):
+        for rows in add_up(self._machine, now, totals, census):
             step_rows += _TABLE_ROWS + rows
             if step_rows >= STEP_ROWS:
                 step_rows = 0
                 step_count += 1
                 await next_step()
         self._totals = totals
-        self._valid_until = clock.now() + _CACHED_S_PER_STEP * (step_count - _UNCACHED_STEPS)
+        self.step_count = step_count
+        if census is None:  # a census must not make the totals older
+            self._cached_s = _CACHED_S_PER_STEP * (step_count - _UNCACHED_STEPS)
+        self._valid_until = clock.now() + self._cached_s
 
 
-def add_up(machine: StateMachine, now: int, totals: GroupTotals) -> Iterator[int]:
+def add_up(
+    machine: StateMachine, now: int, totals: GroupTotals, census: Census | None = None
+) -> Iterator[int]:
     """Add each queue and each stream's positions to `totals`, yielding its number of rows.
 
     `now` is the groups' time. The state may change wherever this yields.
@@ -92,3 +102,7 @@ def add_up(machine: StateMachine, now: int, totals: GroupTotals) -> Iterator[int
             if lowest is not None:
                 totals.lag_max = max(totals.lag_max, stream.next_offset - lowest)
         yield positions.count_in(name)
+        if census is not None:
+            yield from census.add_groups(name, worker_groups)
+    if census is not None:
+        yield from census.add_streams()

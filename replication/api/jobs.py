@@ -35,6 +35,7 @@ from ..engine.matching import INLINE_BYTES, small_body
 from ..errors import OffsetTrimmed, OutcomeUnknown, Refused, ReplicationError, unknown_stream
 from ..model.derived_work import reporting_errors
 from ..model.open_jobs import JobInfo
+from ..model.polls import member_of
 from ..model.types import (
     CommitReceipt,
     LeasedJobs,
@@ -101,7 +102,8 @@ class _Dispatcher:
     """The offers and worker requests in flight for one group and stream."""
 
     def __init__(self) -> None:
-        self.users = 0
+        self.users: list[str] = []
+        """The holder of each request in flight."""
         self.lock = asyncio.Lock()
         """Lock that is held while the leader reads ahead."""
         self.offered = 0
@@ -202,6 +204,11 @@ class Jobs:
     def has_workers(self, group: str) -> bool:
         """Return whether a worker of the group is asking for jobs right now."""
         return any(of == group for of, _ in self._dispatchers)
+
+    def polling_workers(self, group: str, stream: str) -> Iterable[str]:
+        """Return the names of the workers that have a request in flight."""
+        dispatcher = self._dispatchers.get((group, stream))
+        return () if dispatcher is None else map(member_of, dispatcher.users)
 
     async def catch_up(self, timeout_s: float) -> None:
         """Wait until all earlier leaders' entries are applied. Raises as `Reads.barrier` does."""
@@ -361,11 +368,11 @@ class Jobs:
     def _use_dispatcher(self, work: WorkerRequest) -> Iterator[_Dispatcher]:
         key = work.group, work.stream
         dispatcher = self._dispatchers.setdefault(key, _Dispatcher())
-        dispatcher.users += 1
+        dispatcher.users.append(work.member)
         try:
             yield dispatcher
         finally:
-            dispatcher.users -= 1
+            dispatcher.users.remove(work.member)
             if not dispatcher.users and self._dispatchers.get(key) is dispatcher:
                 del self._dispatchers[key]
 

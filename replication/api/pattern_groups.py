@@ -26,6 +26,8 @@ _BEGAN: Final = re.compile(r"[0-9]{19}")
 class _Measurement(NamedTuple):
     lag_max: int = 0
     with_gap: frozenset[str] = frozenset()
+    last_index: int | None = None
+    """Raft index of the newest matching record; None until it is measured."""
 
 
 class PatternGroups:
@@ -53,9 +55,14 @@ class PatternGroups:
     def has_gap(self, group: str, name: str) -> bool:
         return name in self._measured and group in self._measured[name].with_gap
 
+    def may_lag(self, name: str, position: Position) -> bool:
+        """Return False if the position had no record left to read at the last measurement."""
+        last_index = self._measured.get(name, _Measurement()).last_index
+        return last_index is None or (position.offset or 0) < last_index
+
     async def refresh(self, only: list[str] | None = None) -> None:
         """Measure the positions named in `only`, or else as many as the time allows."""
-        names = dict.fromkeys(filter(is_global_order, self._positions.streams()), _Measurement())
+        names = dict.fromkeys(self._positions.patterns, _Measurement())
         known = {name: each for name, each in self._measured.items() if name in names}
         self._measured = {name: each for name, each in names.items() if name not in known} | known
         ends_at = thread_time() + REFRESH_CPU_S
@@ -78,10 +85,10 @@ class PatternGroups:
             group: table.find(group, name) or Position() for group in table.groups_in(name)
         }
         lowest = min((each.offset or 0 for each in positions.values()), default=order.applied_index)
-        lag_max = max(0, order.last_index(patterns) - lowest)
+        last_index = order.last_index(patterns)
         gaps = await order.gaps(patterns, lowest, order.applied_index)
         lost = frozenset(group for group, at in positions.items() if _has_gap(at, gaps))
-        return _Measurement(lag_max, lost)
+        return _Measurement(max(0, last_index - lowest), lost, last_index)
 
 
 def _has_gap(position: Position, gaps: list[LogGap]) -> bool:

@@ -222,6 +222,14 @@ class GroupPosition:
     """The number that a Kafka client committed in place of an offset, such as -2 for the earliest
     record; `offset` is null then.
     """
+    wait_ms: int | msgspec.UnsetType | None = msgspec.UNSET
+    """With `waits=1`: time since the first unprocessed record became due; 0 if there is none, and
+    null if it could not be read in time.
+    """
+    has_lost_records: bool | msgspec.UnsetType = msgspec.UNSET
+    """With `waits=1`: whether the position is before records that were removed, or the group has
+    lost records of this stream in the last hour.
+    """
 
 
 @dataclass(frozen=True, slots=True)

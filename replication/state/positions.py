@@ -13,6 +13,8 @@ from typing import TypeAlias
 
 import msgspec
 
+from ..model.patterns import is_global_order
+
 
 class Lease(msgspec.Struct, frozen=True, array_like=True, gc=False):
     id: int
@@ -96,11 +98,15 @@ class PositionTable:
         """Number of positions by group."""
         self._uncommitted: dict[tuple[str, str], None] = {}
         """Group and stream of the positions that have only a lease, and no offset."""
+        self.patterns: dict[str, None] = {}
+        """The names in `streams` that are patterns."""
         self.count = 0
         self.text_length = 0
         """Total length of the positions' group names and metadata."""
         self.on_change: Callable[[str], None] = lambda stream: None
         """An observer of the streams whose positions change; it must not change the state."""
+        self.on_remove: Callable[[str, str], None] = lambda group, stream: None
+        """An observer of removed positions; it must not change the state."""
 
     def groups(self) -> Mapping[str, int]:
         """Return the number of positions by group."""
@@ -126,6 +132,11 @@ class PositionTable:
         """Return the positions without a committed offset: they hold a lease, or held one."""
         return [(*key, self._streams[key[1]].by_group[key[0]]) for key in self._uncommitted]
 
+    def copy_of(self, stream: str) -> dict[str, Position]:
+        """Return a shallow copy of a stream's positions, by group."""
+        found = self._streams.get(stream)
+        return found.by_group.copy() if found is not None else {}
+
     def count_in(self, stream: str) -> int:
         found = self._streams.get(stream)
         return len(found.by_group) if found is not None else 0
@@ -141,6 +152,8 @@ class PositionTable:
         found = self._streams.get(stream)
         if found is None:
             found = self._streams[stream] = _StreamPositions()
+            if is_global_order(stream):
+                self.patterns[stream] = None
         self.text_length += len(position.metadata)
         if group in found.by_group:
             self.text_length -= len(found.by_group[group].metadata)
@@ -164,6 +177,8 @@ class PositionTable:
         self.on_change(stream)
         if not found.by_group:
             del self._streams[stream]
+            self.patterns.pop(stream, None)
+        self.on_remove(group, stream)
         self._uncommitted.pop((group, stream), None)
         self.count -= 1
         self._counts[group] -= 1

@@ -240,6 +240,12 @@ KINDS: Final = {
     "group_gap": Kind(
         "note", "group-lag", "Doctor finds a group whose unread records were removed."
     ),
+    "group_retention": Kind(
+        "note", "group-lag", "Doctor finds a group that has used over 75% of a stream's retention."
+    ),
+    "group_waiting": Kind(
+        "note", "group-lag", "Doctor finds a group with a record that has waited for 3 minutes."
+    ),
     "never_verified": Kind("note", "backups", "Backups exist, but were never verified."),
     "verified": Kind("note", "backups", "The backups were verified; the reason says when."),
 }

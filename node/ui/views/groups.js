@@ -1,7 +1,6 @@
 // Consumer groups: their offsets, lags and members.
 
-import { get } from "../api.js";
-import { NOTHING, count, span } from "../format.js";
+import { NOTHING, about, count, plural, span } from "../format.js";
 import { getListing, useRows } from "../listings.js";
 import { Ago, Empty, Find, Loaded, Long, Table } from "../parts.js";
 import { link } from "../router.js";
@@ -16,7 +15,7 @@ export function Groups({ path: [name] }) {
 
 function All() {
   const [wanted, setWanted] = useState("");
-  const groups = useRows((filters, signal) => getListing("v1/groups", filters, signal), wanted);
+  const groups = useRows((filters, signal) => getListing("v1/groups", { ...filters, waits: 1 }, signal), wanted);
   return html`<div class="heading">
       <h1>Groups</h1>
       <${Find} wanted=${wanted} onFind=${setWanted} />
@@ -34,7 +33,7 @@ function All() {
 
 function Group({ name }) {
   const path = `v1/groups/${encodeURIComponent(name)}`;
-  const group = usePolled((signal) => get(path, { signal }), 2_000, [path]);
+  const group = usePolled((signal) => getListing(path, { waits: 1 }, signal), 2_000, [path]);
   return html`<div class="heading"><h1 class="data">${name}</h1></div>
     <${Loaded} from=${group}>
       ${(found) => html`<${Positions} positions=${positionsOf(found)} />
@@ -42,7 +41,8 @@ function Group({ name }) {
     <//>`;
 }
 
-const positionsOf = (group) => group.streams.map((each) => ({ ...each, group: group.name }));
+export const positionsOf = ({ name, streams, members = [] }) =>
+  streams.map((each) => ({ ...each, group: name, members }));
 const byLag = (one, other) => other.lag - one.lag;
 
 /** A position's stream or its global order (`@orders-*`), at an offset if that is given. */
@@ -68,6 +68,7 @@ const Rows = ({ positions, most, letters }) =>
     columns=${[
       ["Group"],
       ["Stream"],
+      ["Waiting", "number"],
       ["Lag", "number"],
       ["", "wide"],
       ["Offset", "number"],
@@ -79,7 +80,11 @@ const Rows = ({ positions, most, letters }) =>
     ${positions.map(
       (each) => html`<tr key=${`${each.group}/${each.stream}`}>
         <th scope="row"><a href=${link(["groups", each.group])}>${each.group}</a></th>
-        <td><a href=${addressOf(each)}>${each.stream}</a></td>
+        <td>
+          <a href=${addressOf(each)}>${each.stream}</a>
+          ${each.has_lost_records && html`${" "}<${LossMark} />`}
+        </td>
+        <td class="number"><${Waiting} ms=${each.wait_ms} /></td>
         <td class="number">${each.lag ? count(each.lag) : html`<i>none</i>`}</td>
         <td class="wide"><${Bar} share=${each.lag / most} /></td>
         <td class="number">
@@ -99,7 +104,17 @@ const Rows = ({ positions, most, letters }) =>
 const Bar = ({ share }) =>
   html`<svg class="bar" width="80" height="4" aria-hidden="true"><rect width=${80 * share} height="4" /></svg>`;
 
-function Member({ of: { lease, jobs } }) {
+const LossMark = () =>
+  html`<span class="tag level warning" title="Records were removed before this group had processed them.">lost records</span>`;
+
+/** The time since the first unprocessed record became due. */
+function Waiting({ ms }) {
+  if (ms == null) return NOTHING;
+  return ms ? about(ms) : html`<i>none</i>`;
+}
+
+function Member({ of: { lease, jobs, members } }) {
+  if (members.length) return plural(members.length, "Kafka consumer");
   if (!lease && jobs) return html`workers <small>${countsOf(jobs)}</small>`;
   if (!lease) return html`<i>none</i>`;
   const left = Math.ceil(lease.expires_in_ms / 1000) * 1000;

@@ -1,16 +1,19 @@
 // The cluster at a glance: a verdict, the nodes, what they do, and what happened last.
 
+import { get } from "../api.js";
 import { Chart } from "../chart.js";
 import { capital, ms, rate } from "../format.js";
 import { ForAdmins, live, useMembers } from "../live.js";
 import { Dot, Runbook } from "../parts.js";
-import { useStore } from "../store.js";
+import { usePolled, useStore } from "../store.js";
 import { html, useState } from "../vendor/preact.js";
 import { verdict } from "../verdict.js";
 import { Lines, merged, summarized } from "./events.js";
 import { AddNode } from "./nodes.js";
 import { Picture } from "./picture.js";
 import { Busiest } from "./streams.js";
+
+const GROUP_NOTES_MS = 15_000;
 
 export function Overview() {
   const state = useStore(live);
@@ -33,7 +36,8 @@ export function Overview() {
 }
 
 function Verdict({ state, members }) {
-  const { level, title, detail, runbook, findings = [], notes = [] } = verdict(state, members);
+  const { level, title, detail, runbook, findings = [], notes: clusterNotes = [] } = verdict(state, members);
+  const notes = [...useGroupNotes(), ...clusterNotes];
   const [isAdding, setIsAdding] = useState(false);
   return html`<section class="verdict">
     <div class="heading">
@@ -52,6 +56,13 @@ function Verdict({ state, members }) {
     </ul>`}
     ${isAdding && html`<${AddNode} onClose=${() => setIsAdding(false)} />`}
   </section>`;
+}
+
+/** The notes on groups that wait or lose records; a node before 0.12.0 has none. */
+function useGroupNotes() {
+  const poll = (signal) => get("v1/group-notes", { signal, timeoutMs: GROUP_NOTES_MS });
+  const { data, problem } = usePolled(poll, GROUP_NOTES_MS, []);
+  return data && !problem ? data.notes : [];
 }
 
 /** A reason as a sentence; a node's id keeps its case. */

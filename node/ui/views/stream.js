@@ -12,7 +12,7 @@ import { inWords, kept } from "../settings.js";
 import { usePolled } from "../store.js";
 import { html, useEffect, useState } from "../vendor/preact.js";
 import { OpenLetters } from "./dead_letters.js";
-import { Positions } from "./groups.js";
+import { Positions, positionsOf } from "./groups.js";
 import { CreateIndex, DropIndex } from "./index_dialogs.js";
 import { IndexTable } from "./indexes.js";
 import { Lines, sampleOf } from "./lines.js";
@@ -115,14 +115,10 @@ const Fact = ({ name, children }) =>
 
 function Groups({ stream }) {
   const streams = stream.name.includes("@") ? stream.name : `${stream.name}@0`;
-  const groups = useRows((filters, signal) => getListing("v1/groups", { ...filters, streams }, signal), "");
+  const groups = useRows((filters, signal) => getListing("v1/groups", { ...filters, streams, waits: 1 }, signal), "");
   return html`<${Loaded} from=${groups}>
     ${({ groups: all }) => {
-      const found = all.flatMap((group) =>
-        group.streams
-          .filter((each) => each.stream === stream.name)
-          .map((each) => ({ ...each, group: group.name })),
-      );
+      const found = all.flatMap(positionsOf).filter((each) => each.stream === stream.name);
       if (found.length) return html`<${Positions} positions=${found} paging=${groups.paging} />`;
       return html`<${Empty} title="No group reads this stream">
         A group tracks its consumers' offset. It is created by its first commit or lease.

@@ -378,6 +378,27 @@ class JobQueue:
             return None
         return (opened or unread)[0], (unread or opened)[-1] + 1, len(opened) + len(unread)
 
+    def first_waiting(self, now: int, log_start_offset: int) -> int:
+        """Return the offset of the first job that is due or was tried, or else `read_to`.
+
+        A job does not count while an earlier one with its key is scheduled for the future.
+        """
+        scheduled_keys = set()
+        for offset, job in self.open.items():
+            if offset < log_start_offset or job.key in scheduled_keys:
+                continue
+            if job.attempts or job.free_at <= now:
+                return offset
+            if job.key in self._long_lines:
+                scheduled_keys.add(job.key)
+        return self.read_to
+
+    def busy_workers(self, now: int) -> Iterator[str]:
+        """Yield the names of the workers that hold a job, possibly more than once."""
+        for holder, offsets in self._leased.items():
+            if any(self.open[offset].free_at > now for offset in offsets):
+                yield member_of(holder)
+
     def _blocked_offsets(self) -> set[int]:
         return {offset for key in self._long_lines for offset in islice(self._lines[key], 1, None)}
 

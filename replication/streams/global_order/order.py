@@ -309,6 +309,15 @@ class GlobalOrder:
                 brackets[stream] = done or await self._run_with_repair(stream, bracket.low, job)
         return [(stream, bracket.stream_offset) for stream, bracket in brackets.items()]
 
+    async def offset_within(
+        self, stream: Stream, bounds: OffsetBounds, position: GlobalPosition
+    ) -> int:
+        """Return the offset of `position`, also among trimmed records that a file still has.
+
+        Raises RecordsRemoved, OffsetOutOfRange, DamagedBatch.
+        """
+        return (await self._reader.run(partial(self._narrow, stream, bounds, position))).low
+
     def _narrow_all(
         self, some: list[tuple[Stream, OffsetBounds]], position: GlobalPosition
     ) -> list[OffsetBounds | None]:

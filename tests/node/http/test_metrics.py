@@ -171,13 +171,15 @@ async def test_disconnected_client_is_counted_as_gone(node) -> None:
     assert seen.value("cute_http_held_bytes", purpose="answers") == 0
 
 
-async def test_label_cardinality_stays_bounded_for_any_request(node) -> None:
+async def test_label_cardinality_stays_bounded_for_any_request(start_node) -> None:
+    node = await start_node(metrics_names_max=3)
     for number in range(20):
         await node.create(f"stream-{number}")
         await node.read(f"stream-{number}")
         await node.refused("GET", f"/path-{number}", "not_found")
     values = {value for labels in (await scrape(node)).labels for value in labels.values()}
-    assert not [value for value in values if re.search(r"stream-|path-", value)]
+    assert len([value for value in values if "stream-" in value]) == 3
+    assert not [value for value in values if "path-" in value]
     assert {value for value in values if value.startswith("/")} <= {each.path for each in ROUTES}
 
 
@@ -338,6 +340,7 @@ async def test_the_reference_has_every_metric(start_node) -> None:
     await node.create("orders")
     body = {"kind": "btree", "on": "key"}
     await node.call("PUT", "/v1/streams/orders/indexes/k", status=201, json=body)
+    await node.call("PUT", "/v1/groups/g/streams/orders/offset", status=200, json={"offset": 0})
     made = {"name": "first", "url": "/mnt", "index": 1, "bytes": 2}
     await node.call("POST", "/v1/backup", status=200, json=made)
     for report in ({"index": 2}, {"index": 2, "gap_from": 1}):

@@ -74,6 +74,7 @@ WAYS = {
     "GET /v1/indexes": Way("read", "/v1/indexes", is_bounded=False),
     "GET /v1/dead-letters": Way("read", "/v1/dead-letters", is_bounded=False),
     "GET /v1/groups": Way("read", "/v1/groups", is_bounded=False),
+    "GET /v1/group-notes": Way("read", "/v1/group-notes", is_bounded=False),
     "GET /v1/groups/{group}": Way("read", G),
     "GET /v1/groups/{group}/streams/{stream}/offset": Way("read", f"{P}/offset"),
     "PUT /v1/groups/{group}/streams/{stream}/offset": Way("write", f"{P}/offset", {"offset": 0}),
