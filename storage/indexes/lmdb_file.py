@@ -19,9 +19,12 @@ def why_torn(path: str) -> str | None:
 
     LMDB trusts its files, so mapping a truncated or foreign one would crash the process.
     """
-    size = os.path.getsize(path)
-    with open(path, "rb") as file:
-        head = file.read(2 * _PAGE_BYTES)
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        head = os.read(descriptor, 2 * _PAGE_BYTES)
+        size = os.lseek(descriptor, 0, os.SEEK_END)
+    finally:
+        os.close(descriptor)
     if not size:
         return None
     metas = (_implied_length(head, 0), _implied_length(head, _PAGE_BYTES))

@@ -19,7 +19,9 @@ writer moves it to each new commit. So a reader only reads mapped pages: to begi
 would write to LMDB's lock file, which blocks on a frozen file system.
 
 Trees that share an `OpenTrees` are *suspended* when others need their descriptors: the files are
-closed, and the next use opens them again. A back-fill's commits are synced before that.
+closed, and the next use opens them again. Only a few trees at a time are open for writing;
+the others are reopened read-only. A back-fill's commits are synced before either. A read-only tree
+needs no lock file, because a file is never open twice.
 """
 
 from __future__ import annotations
@@ -54,6 +56,8 @@ SLICE_ENTRIES: Final = 1000
 _VERSION: Final = 3
 """The version of the tree format and of value extraction; a tree of another version is rebuilt."""
 _MAP_BYTES_MIN: Final = 1 << 26
+_FULL_DISK_BYTES: Final = 1 << 20
+"""Free space below which a disk counts as full."""
 _MARK: Final = "backfilling"
 
 Witness: TypeAlias = tuple[int, int]
@@ -112,6 +116,8 @@ class ValueIndex:
         self.witness: Witness | None = None
         self._sum = TreeSum()
         self.is_backfilling = False
+        self.was_interrupted = False
+        """True if the tree had entries when it was opened, but covered no offset yet."""
         self._folder = folder
         self._identity = identity
         self._durable = durable
@@ -125,6 +131,7 @@ class ValueIndex:
         self._trees = trees
         self._is_suspended = False
         self._is_unsynced = False
+        self._is_writable = False
 
     @classmethod
     def open(
@@ -144,6 +151,7 @@ class ValueIndex:
         """
         trees = trees or OpenTrees(1)
         trees.make_room(may_sync=True)
+        trees.make_room_for_writer()
         index = cls(folder, identity, origin, trees, durable=durable)
         reason = index._why_unusable()
         if reason is None:
@@ -197,6 +205,8 @@ class ValueIndex:
             write_durably(f"{self._folder}/{_MARK}", boot_id())
         self.is_backfilling = backfill or os.path.exists(f"{self._folder}/{_MARK}")
         self._open_environment()
+        for name in ("data.mdb", "lock.mdb"):
+            inherit_owner(f"{self._folder}/{name}")
         with _translating_errors(), self._env.begin() as transaction:
             packed = transaction.get(META_KEY)
             is_empty = not transaction.stat()["entries"]
@@ -208,6 +218,7 @@ class ValueIndex:
                 raise BadIndex("the file belongs to another index")
             self.through, self.witness, self.origin = meta.through, meta.witness, meta.origin
             self._sum = TreeSum(meta.entries, meta.digest)
+            self.was_interrupted = meta.through == 0
         self._publish_commit()
         # An earlier process, or an earlier `open`, may have left a back-fill's commits unsynced.
         self._is_unsynced = self.is_backfilling and self._durable and not is_empty
@@ -215,35 +226,61 @@ class ValueIndex:
 
     def suspend(self, *, may_sync: bool) -> bool:
         """Close the files until their next use; return False if the tree is in use, or unsynced."""
-        import lmdb
-
-        with ExitStack() as held:
-            for lock in (self._writing, self._reading):
-                if not lock.acquire(blocking=False):
-                    return False
-                held.callback(lock.release)
-            if self._is_unsynced and not may_sync:
+        with self._lock_if_idle() as is_idle:
+            if not is_idle or (self._is_unsynced and not may_sync):
                 return False
-            if self._snapshot is not None:
-                with suppress(lmdb.Error):  # the tree stays closed, and its owner rebuilds it
-                    if self._is_unsynced:  # a later descriptor may not report a failed write
-                        self._env.sync(True)
-                    self._is_suspended = True
-                self._snapshot, self._is_unsynced = None, False
-            self._env.close()
+            self._close_files()
             self._trees.forget(self)
             return True
 
-    def _resume(self, *, may_sync: bool) -> None:
+    def stop_writing(self) -> bool:
+        """Reopen the files read-only; return False if the tree is in use.
+
+        A failure is not raised, since the caller works on another tree. This one stays closed, and
+        its owner rebuilds it.
+        """
+        with self._lock_if_idle() as is_idle:
+            if is_idle and self._is_writable:
+                self._close_files()
+                if self._is_suspended:
+                    with suppress(BadIndex):
+                        self._resume(writable=False)
+            return is_idle
+
+    @contextmanager
+    def _lock_if_idle(self) -> Iterator[bool]:
+        """Take both locks without waiting, and yield whether that succeeded."""
+        with ExitStack() as held:
+            for lock in (self._writing, self._reading):
+                if not lock.acquire(blocking=False):
+                    yield False
+                    return
+                held.callback(lock.release)
+            yield True
+
+    def _close_files(self) -> None:
+        """Sync and close the files, which suspends an open tree. The caller holds both locks."""
+        import lmdb
+
+        if self._snapshot is not None:
+            with suppress(lmdb.Error):  # the tree stays closed, and its owner rebuilds it
+                if self._is_unsynced:  # a later descriptor may not report a failed write
+                    self._env.sync(True)
+                self._is_suspended = True
+            self._snapshot, self._is_unsynced = None, False
+        self._env.close()
+        self._is_writable = False
+        self._trees.forget_writer(self)
+
+    def _resume(self, *, writable: bool) -> None:
         """Open the files of a suspended tree; the caller holds `_reading`. Raises BadIndex.
 
         The tree is closed permanently if the files have changed.
         """
-        self._trees.make_room(may_sync=may_sync)
         try:
             if (reason := why_torn(f"{self._folder}/data.mdb")) is not None:
                 raise BadIndex(reason)
-            self._open_environment()
+            self._open_environment(writable=writable)
             with _translating_errors():
                 self._renew_snapshot()
             if self._snapshot is None or self._snapshot.through != self.through:
@@ -251,20 +288,30 @@ class ValueIndex:
         except (StorageError, OSError) as error:
             self._snapshot = None
             self._env.close()
+            self._trees.forget(self)
             raise BadIndex(f"cannot reopen the index file: {error}") from error
         finally:
             self._is_suspended = False
 
     @contextmanager
-    def _keep_open(self) -> Iterator[None]:
-        """Keep the tree from being suspended during the block. Raises BadIndex."""
+    def _keep_open(self, *, writable: bool = True) -> Iterator[None]:
+        """Keep the tree open during the block, by default for writing. Raises BadIndex."""
         with self._writing:
             if self._is_suspended:
+                self._trees.make_room(may_sync=True)
+            must_reopen = writable and not self._is_writable
+            if must_reopen:
+                self._trees.make_room_for_writer()
+            if must_reopen or self._is_suspended:
                 with self._reading:
-                    if self._is_suspended:  # else a reader was first
-                        self._resume(may_sync=True)
+                    if must_reopen:
+                        self._close_files()
+                    if self._is_suspended:  # else it is closed, or a reader was first
+                        self._resume(writable=writable)
             if self._snapshot is not None:
                 self._trees.use(self)
+                if writable:
+                    self._trees.use_writer(self)
             yield
 
     @contextmanager
@@ -291,7 +338,7 @@ class ValueIndex:
         through = _decode(packed).through if packed is not None else 0
         self._snapshot = _Snapshot(transaction, transaction.cursor(), through)
 
-    def _open_environment(self) -> None:
+    def _open_environment(self, *, writable: bool = True) -> None:
         import lmdb
 
         try:
@@ -304,12 +351,16 @@ class ValueIndex:
                 map_size=1 << max(_MAP_BYTES_MIN, 2 * size).bit_length(),
                 sync=self._durable and not self.is_backfilling,
                 metasync=False,
+                readonly=not writable,
+                lock=writable,
+                create=False,
                 readahead=False,
                 max_spare_txns=1,
                 mode=0o640,
             )
-        for name in ("data.mdb", "lock.mdb"):
-            inherit_owner(f"{self._folder}/{name}")
+        self._is_writable = writable
+        if writable:
+            self._trees.use_writer(self)
 
     def add(
         self,
@@ -336,6 +387,8 @@ class ValueIndex:
                     with self._block_readers():
                         self._env.set_mapsize(2 * self._env.info()["map_size"])
                 except lmdb.Error as error:
+                    if _is_short_write(error, self._folder):
+                        raise NoRoom(os.strerror(errno.ENOSPC)) from error
                     raise _translate_error(error) from error
             self.through, self.witness, self._sum = through, witness, total
             self._publish_commit()
@@ -351,7 +404,8 @@ class ValueIndex:
                 for start in range(0, len(entries), SLICE_ENTRIES):
                     part = entries[start : start + SLICE_ENTRIES]
                     cursor.putmulti([(key, b"") for key in part])
-                    time.sleep(0)  # yields the GIL to the event loop
+                    if len(part) == SLICE_ENTRIES:
+                        time.sleep(0)  # yields the GIL to the event loop
             transaction.put(META_KEY, meta)
 
     def end_backfill(self) -> None:
@@ -408,7 +462,8 @@ class ValueIndex:
             return
         try:
             if self._is_suspended and waits:
-                self._resume(may_sync=False)
+                self._trees.make_room(may_sync=False)
+                self._resume(writable=False)
             if self._snapshot is not None:
                 self._trees.use(self)
             yield (None, 0) if self._snapshot is None else self._snapshot[1:]
@@ -442,7 +497,11 @@ class ValueIndex:
 
     def begin_check(self) -> TreeCheck:
         """Begin a check of all entries, which must end before `replace_with`. Raises BadIndex."""
-        with self._keep_open(), _translating_errors(), self._env.begin() as transaction:
+        with (
+            self._keep_open(writable=False),
+            _translating_errors(),
+            self._env.begin() as transaction,
+        ):
             packed = transaction.get(META_KEY)
         if self.through and packed != self._encode_meta(self.through, self.witness, self._sum):
             raise BadIndex("index metadata is missing or does not match the last commit")
@@ -450,7 +509,11 @@ class ValueIndex:
 
     def check(self, walk: TreeCheck, visits_max: int) -> bool:
         """Check the next `visits_max` entries; return True at the end. Raises BadIndex."""
-        with self._keep_open(), _translating_errors(), self._env.begin() as transaction:
+        with (
+            self._keep_open(writable=False),
+            _translating_errors(),
+            self._env.begin() as transaction,
+        ):
             is_done = walk.step(transaction, visits_max)
         if walk.fault is not None:
             raise BadIndex(walk.fault)
@@ -482,6 +545,12 @@ def _translating_errors() -> Iterator[None]:
         yield
     except lmdb.Error as error:
         raise _translate_error(error) from error
+
+
+def _is_short_write(error: Exception, folder: str) -> bool:
+    """Return whether a write has filled the disk, which LMDB reports as an I/O error."""
+    is_io_error = os.strerror(errno.EIO) in str(error)
+    return is_io_error and shutil.disk_usage(folder).free < _FULL_DISK_BYTES
 
 
 def _translate_error(error: Exception) -> StorageError:

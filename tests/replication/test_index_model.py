@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import shutil
 import tempfile
+from functools import partial
 from typing import Any
 
 import pytest
@@ -13,10 +14,11 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from cute_logger.replication.errors import UnknownKey
-from cute_logger.replication.streams.indexes import rebuild, steps
+from cute_logger.replication.streams.indexes import files, rebuild, steps
 from cute_logger.replication.streams.indexes import tree_content as index_contents
 from cute_logger.replication.streams.search.terms import SearchRequest, Terms
 from cute_logger.storage.batches.record import Record, StoredRecord
+from cute_logger.storage.indexes.open_trees import OpenTrees
 from cute_logger.storage.indexes.values import encode, parse_source
 from support.indexed import Indexed
 
@@ -62,6 +64,7 @@ def expected(records: list[StoredRecord], on: str, asked: SearchRequest) -> list
 def small_parts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(index_contents, "PART_ENTRIES", 7)
     monkeypatch.setattr(index_contents, "BUILDING_ENTRIES_MAX", 20)
+    monkeypatch.setattr(files, "OpenTrees", partial(OpenTrees, writers_max=1))
     monkeypatch.setattr(rebuild, "REMOVED_RECORDS_MIN", 2)
     monkeypatch.setattr(steps, "STEP_VALUES", 3)
     monkeypatch.setattr(steps, "_SLICE_BYTES", 20)

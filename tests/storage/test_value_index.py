@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+import errno
 import logging
 import os
+import shutil
 import threading
 from collections.abc import Iterator
 from pathlib import Path
 
+import lmdb
 import pytest
 
 from cute_logger.storage.indexes.tree_check import TreeSum
 from cute_logger.storage.indexes.tree_entries import TreeResult, entry
-from cute_logger.storage.indexes.value_tree import BadIndex, Origin, ValueIndex
+from cute_logger.storage.indexes.value_tree import BadIndex, NoRoom, Origin, ValueIndex
 from support.growing_index import check
 
 pytestmark = pytest.mark.quick_core
@@ -234,3 +237,19 @@ def test_lookup_waits_for_no_writer_and_sees_whole_transactions(open_index) -> N
     assert all(through == count for through, count in seen)
     index.close()
     assert look(index, b"\1", b"\xff").through == 0
+
+
+@pytest.mark.parametrize(("free_bytes", "error"), [(0, NoRoom), (1 << 30, BadIndex)])
+def test_short_write_to_a_full_disk_is_not_damage(
+    open_index, path: Path, free_bytes: int, error: type[Exception]
+) -> None:
+    def write_short(*_: object) -> None:
+        raise lmdb.Error(f"mdb_txn_commit: {os.strerror(errno.EIO)}")
+
+    index = open_index()
+    usage = shutil.disk_usage(path)._replace(free=free_bytes)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(index, "_write", write_short)
+        patch.setattr(shutil, "disk_usage", lambda _: usage)
+        with pytest.raises(error):
+            fill(index, 10)
