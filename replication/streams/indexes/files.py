@@ -4,6 +4,7 @@
                                   data.mdb …     a btree index, see storage/indexes/value_tree.py
                                   <segment>.bloom   a bloom index: a filter per sealed segment
     indexes/0000000042/0000000007.new/           the tree that will replace it, see rebuild.py
+    indexes/0000000042/0000000007.runs/          a build's sorted runs; `.new.runs` for a rebuild
     indexes/0000000042/key/<segment>.bloom       the filters that reads with `key=` use
     indexes/0000000042/times/<segment>.blocks    the time blocks that reads of a range of time use
 
@@ -26,6 +27,7 @@ from typing import Final, NamedTuple, TypeAlias
 from cute_logger.storage.filesystem import make_folders
 from cute_logger.storage.indexes.open_trees import OpenTrees
 from cute_logger.storage.indexes.segment_filter import SegmentFilter, load_filter
+from cute_logger.storage.indexes.sorted_runs import SortedRuns
 from cute_logger.storage.indexes.time_blocks import Block, load_blocks, save_blocks
 from cute_logger.storage.indexes.value_tree import Origin, ValueIndex
 
@@ -87,6 +89,13 @@ class IndexFiles:
         name = os.path.basename(self._folder(ref)).removesuffix(_REPLACEMENT)
         return f"{self._disk_id} {ref[0]} {name}".encode()
 
+    def sorted_runs(self, ref: IndexRef) -> SortedRuns:
+        """Return an empty set of runs for a tree's build, without touching the disk.
+
+        Their folder is beside the tree's, where `clean` removes it, even in earlier releases.
+        """
+        return SortedRuns(f"{self._folder(ref)}.runs")
+
     # ---- on the index thread
 
     def clean(self, kept: Iterable[IndexRef]) -> list[IndexRef]:
@@ -122,6 +131,10 @@ class IndexFiles:
             trees=self._open_trees,
         )
         tree = open_it(backfill=False)
+        if tree.was_interrupted:  # its entries would only take the space that the runs need
+            tree.close()
+            self.remove(ref)
+            tree = open_it(backfill=False)
         if is_far(tree.through) and not tree.is_backfilling:
             tree.close()
             tree = open_it(backfill=True)
@@ -132,6 +145,7 @@ class IndexFiles:
         tree = self._trees.pop(ref, None)
         if tree is not None:
             tree.close()
+        self.sorted_runs(ref).remove()
         folder = self._folder(ref)
         shutil.rmtree(folder, ignore_errors=True)
         with contextlib.suppress(OSError):  # the stream has other indexes

@@ -63,7 +63,7 @@ It applies only while the node is writing.
 REST_LIVE: Final = 1.0
 """Like `REST_BUILDING`, for an index that has caught up; shorter, so that it keeps up."""
 PENDING_BYTES_MAX: Final = 64 << 20
-"""Memory limit for uncommitted index entries; above it, the largest buffer is committed."""
+"""Memory limit for uncommitted index entries; above it, the largest buffer is written."""
 RETRY_S: Final = 1.0
 """Delay before the first retry after building a secondary index fails."""
 RETRY_S_MAX: Final = 600.0
@@ -174,12 +174,14 @@ class Indexer:
         start, end = stream.log_start_offset, stream.next_offset
         content = self._contents.get((stream.id, definition.id))
         is_ready, records, lag = False, 0, end - start
+        progress = 0.0
         if isinstance(content, TreeContent):
             through = content.through if content.tree is not None else start
             is_ready, records, lag = content.is_ready, content.records, end - max(start, through)
+            progress = content.spilled_progress()
         elif isinstance(content, FilterContent):
             is_ready, records, lag = content.is_ready, content.records, content.missing_records()
-        coverage = 1.0 if end == start else max(0.0, 1 - lag / (end - start))
+        coverage = 1.0 if end == start else max(0.0, 1 - (lag - progress) / (end - start))
         state = (
             "ready" if is_ready and (stream.id, definition.id) not in self._failures else "building"
         )
@@ -366,6 +368,7 @@ class Indexer:
         if isinstance(found, DamagedBatch):
             self._damages.report(content.stream.id, found)
             self._failures[content.ref] = _Failure(AGAIN_S, self._now + AGAIN_S)
+            _save_progress(content)
             self._pause(0.0)
         elif found:
             self._process_batches(content, read, found)
@@ -443,6 +446,7 @@ class Indexer:
         self._report(content, error, again_in_s=pause_s)
         if is_usable:
             content.flush()
+            _save_progress(content)
         else:
             self._discard(content)
 
@@ -470,3 +474,9 @@ class Indexer:
         if pause_s:
             self._check_at = clock.now() + pause_s
             self._jobs.call_at(self._check_at, lambda: None)
+
+
+def _save_progress(content: Content) -> None:
+    """Let searches use what a tree has read so far, since it may be stuck for long."""
+    if isinstance(content, TreeContent):
+        content.commit_soon()

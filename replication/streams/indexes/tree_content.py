@@ -1,5 +1,8 @@
 """The content of one btree index on this node, and its next step.
 
+Entries are buffered in memory, and then committed to the tree. A build *spills* each full buffer to
+disk as a sorted run instead, and merges the runs in one commit.
+
 `plan` is called on the loop; other methods state where they run. Nothing here is replicated.
 """
 
@@ -7,7 +10,8 @@ from __future__ import annotations
 
 import logging
 from bisect import bisect_left
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
 from functools import lru_cache, partial
 from heapq import merge
 from typing import Final
@@ -15,8 +19,9 @@ from typing import Final
 from cute_logger.storage.batches.batch import Batch
 from cute_logger.storage.batches.record import StoredRecord
 from cute_logger.storage.indexes.leapfrog import TreeView
+from cute_logger.storage.indexes.sorted_runs import ENTRY_OVERHEAD_BYTES, Part, SortedRuns
 from cute_logger.storage.indexes.tree_check import TreeCheck, TreeSum
-from cute_logger.storage.indexes.value_tree import Origin, ValueIndex, Witness
+from cute_logger.storage.indexes.value_tree import BadIndex, Origin, ValueIndex, Witness
 from cute_logger.storage.indexes.values import Source, parse_source
 
 from ...runtime import memory
@@ -31,10 +36,7 @@ logger = logging.getLogger("cute_logger.replication.indexes.tree_content")  # th
 PART_ENTRIES: Final = 16_000
 """Index entries written per LMDB transaction; each entry may dirty a page."""
 BUILDING_ENTRIES_MAX: Final = 300_000
-"""Index entries (20 MB) that are buffered and sorted before a write, while catching up.
-
-Keys arrive in random order, and writing a page for ten of them costs the same as for one.
-"""
+"""Index entries (20 MB) that are buffered for one sorted run, while catching up."""
 COMMIT_S: Final = 1.0
 """Period at which a tree that has caught up is committed; each commit is an fsync."""
 GATHER_S: Final = 0.1
@@ -52,15 +54,50 @@ CHECK_STEP_S: Final = 0.1
 CHECK_PAUSE_S: Final = 86_400.0
 """Time between integrity checks of a tree; the first begins once it has caught up."""
 _SORT_ENTRIES_MAX: Final = 64_000
-_ENTRY_OVERHEAD_BYTES: Final = 48
+
+
+@dataclass(slots=True)
+class _Spill:
+    """The entries that a build has on disk, but not in its tree."""
+
+    runs: SortedRuns
+    merge_at: int
+    """The stream's end at the first run. A build may never reach a busy stream's current end."""
+    reached: int = 0
+    """Offset below which every record is in the tree or in `runs`."""
+    count: int = 0
+    """Entries in `runs`."""
+
+
+class _PartWriter:
+    """Writes sorted entries one part at a time, and repeats a part whose write has failed."""
+
+    def __init__(self, parts: Iterator[Part], write: Callable[[list[bytes], bool], None]) -> None:
+        self.written_count = 0
+        """Entries written, without those of the last part."""
+        self._parts = parts
+        self._write = write
+        self._part: Part | None = None
+
+    def write_next(self) -> bool:
+        """Write one part, on the index thread; return True if it was the last."""
+        self._part = self._part or next(self._parts, None)
+        if self._part is None:
+            raise BadIndex("an earlier error has interrupted the merge of index entries")
+        entries, is_last = self._part
+        self._write(entries, is_last)
+        self._part = None
+        if not is_last:
+            self.written_count += len(entries)
+        return is_last
 
 
 class TreeContent:
     """One btree index on this node: its tree, and the entries that are not committed to it yet.
 
-    Every record below `through` is in the tree, and every record below `reached` is in the tree or
-    in memory. A tree from an earlier process is used only after its newest batch has been checked
-    against the stream.
+    Every record below `through` is in the tree, and every record below `reached` is in the tree,
+    in a sorted run or in memory. A tree from an earlier process is used only after its newest batch
+    has been checked against the stream.
     """
 
     def __init__(
@@ -81,7 +118,7 @@ class TreeContent:
         self.through = 0
         """Offset below which every record is in the tree."""
         self.reached = 0
-        """Offset below which every record is in the tree or in `_runs`."""
+        """Offset below which every record is in the tree, in `_spill` or in `_runs`."""
         self.newest: UncommittedEntries | None = None
         """The entries above `through`, for searches; None until the tree has caught up once."""
         self.records = 0
@@ -92,12 +129,17 @@ class TreeContent:
         """Memory of the entries that are not committed yet."""
         self._files = files
         self._machine = machine
+        self._must_flush = False
         self._must_commit = False
         self._opened: ValueIndex | None = None
         self._runs: list[list[bytes]] = []
         """Sorted lists of entries not committed yet. Changed on the index thread only."""
-        self._parts: Iterator[tuple[list[bytes], bool]] | None = None
+        self._spill: _Spill | None = None
+        self._obsolete_runs: SortedRuns | None = None
+        self._spilling: _PartWriter | None = None
+        self._committing: _PartWriter | None = None
         self._count = 0
+        """Entries in `_spill` and `_runs`."""
         self._sum = TreeSum()
         """Checksum of the entries that are not in the tree yet, or above its `through`."""
         self._witness: Witness | None = None
@@ -123,6 +165,18 @@ class TreeContent:
         if self.newest is None:
             return TreeView(self.tree, self.through, (), self.through)
         return TreeView(self.tree, self.through, self.newest.runs, self.newest.end)
+
+    def spilled_progress(self) -> float:
+        """Return the progress of a build beyond `through`, in records.
+
+        A record counts half once it is in a run, and fully once it is merged.
+        """
+        if self._spill is None:
+            return 0.0
+        records = self._spill.reached - max(self.through, self.stream.log_start_offset)
+        merged_count = 0 if self._committing is None else self._committing.written_count
+        merged_share = merged_count / self._count
+        return max(0, records) * (1 + merged_share) / 2
 
     def plan(self, now: float) -> Plan:
         return self.plan_up_to(self.stream.next_offset, now)
@@ -150,8 +204,8 @@ class TreeContent:
         if self.reached < start:
             self.reached = start
         self._update_pending_since(now)
-        if self._is_commit_due(now, end):
-            return self._commit_step(end)
+        if (write := self._plan_write(end, now)) is not None:
+            return write
         if self.tree.is_backfilling and end - self.through < NEAR_RECORDS:
             return JobStep(partial(_end_backfill, self.tree))
         if self.reached < end:
@@ -170,13 +224,18 @@ class TreeContent:
         if self.reached > self.through and self._pending_since is None:
             self._pending_since = now
 
+    def _is_buffer_full(self) -> bool:
+        count = self._count - (0 if self._spill is None else self._spill.count)
+        count_max = PART_ENTRIES if self.is_ready else BUILDING_ENTRIES_MAX
+        return count >= (1 if self._must_flush else count_max)
+
     def _is_commit_due(self, now: float, end: int) -> bool:
         if self._pending_since is None:
             return False
-        if self._parts is not None or self._must_commit:
+        if self._committing is not None or self._must_commit:
             return True
-        if self._count >= (PART_ENTRIES if self.is_ready else BUILDING_ENTRIES_MAX):
-            return True
+        if self._spill is not None:
+            return self._spill.runs.is_full or self.reached >= min(end, self._spill.merge_at)
         is_late = now - self._pending_since >= COMMIT_S
         is_wanted = is_late or self.is_hurried or not self.is_ready
         return (self.reached >= end and is_wanted) or (is_late and self.is_ready)
@@ -207,6 +266,8 @@ class TreeContent:
         Uncommitted entries are dropped: they may be of records that were removed since.
         """
         assert self.tree is not None
+        if self._spill is not None:
+            self._obsolete_runs = self._spill.runs
         self._restart_at(self.tree.through, self.tree.witness)
         if self.newest is not None:
             self.newest = UncommittedEntries(self.source, self.through)
@@ -214,13 +275,18 @@ class TreeContent:
     def _restart_at(self, through: int, witness: Witness | None) -> None:
         self.through = self.reached = through
         self._witness = witness
-        self._runs, self._parts, self._sum = [], None, TreeSum()
+        self._runs, self._sum = [], TreeSum()
+        self._spill = self._spilling = self._committing = None
         self._count = self.pending_bytes = 0
         self._pending_since = self._check = None
 
     def flush(self) -> None:
-        """Make the next steps commit the entries that are buffered in memory."""
-        self._must_commit = True
+        """Make the next steps write the entries that are buffered in memory."""
+        self._must_flush = True
+
+    def commit_soon(self) -> None:
+        """Make the next steps commit all entries to the tree, even in the middle of a build."""
+        self._must_commit = self.reached > self.through
 
     # ---- extracting entries
 
@@ -250,7 +316,7 @@ class TreeContent:
         entries = _sort_in_chunks(digested.entries)
         self._sum = self._sum.plus(TreeSum.of(entries))
         self._runs.append(entries)
-        self.pending_bytes += sum(map(len, entries)) + _ENTRY_OVERHEAD_BYTES * len(entries)
+        self.pending_bytes += sum(map(len, entries)) + ENTRY_OVERHEAD_BYTES * len(entries)
         return digested._replace(entries=entries)
 
     def on_processed(self, result: object, read: ReadStep, now: float) -> None:
@@ -275,43 +341,78 @@ class TreeContent:
         else:
             self.tree = self._opened
 
-    def _commit_step(self, end: int) -> JobStep:
-        """Return a step that writes the next part of the buffered entries to the tree.
+    # ---- writing entries
 
-        Only the last part advances `through`.
-        """
-        tree, count = self.tree, self._count
-        assert tree is not None
-        reached, witness = self.reached, self._witness
+    def _plan_write(self, end: int, now: float) -> JobStep | None:
+        if self._obsolete_runs is not None:
+            obsolete, self._obsolete_runs = self._obsolete_runs, None
+            return JobStep(obsolete.remove)
+        if self._spilling is not None:
+            return self._spill_step(end)
+        if self._is_commit_due(now, end):
+            return self._commit_step(end)
+        if self._is_buffer_full():
+            return self._commit_step(end) if self.is_ready else self._spill_step(end)
+        return None
 
-        def job() -> bool:
-            if self._parts is None:
-                self._parts = split_entries(self._runs)
-            part, is_last = next(self._parts)
-            through, proof = (reached, witness) if is_last else (tree.through, tree.witness)
-            try:
-                tree.add(part, through, proof, self._sum if is_last else TreeSum())
-            except BaseException:
-                self._parts = None  # restart with the first part: adding is idempotent
-                raise
-            if is_last:
-                self._runs, self._parts, self._sum = [], None, TreeSum()
-                self.pending_bytes = 0
-                if tree.is_backfilling:
-                    memory.release_free_memory()
-            return is_last
+    def _spill_step(self, end: int) -> JobStep:
+        """Return a step that writes the next part of the buffered entries to a sorted run."""
+        if self._spill is None:
+            self._spill = _Spill(self._files.sorted_runs(self.ref), merge_at=end)
+        spill = self._spill
+        if self._spilling is None:
+            self._spilling = _PartWriter(split_entries(self._runs), spill.runs.add)
 
         def on_done(is_last: object) -> None:
             if is_last:
-                self.through = reached
-                self.records += count
+                spill.reached = self.reached
+                spill.count = self._count
+                self._spilling = None
+
+        return JobStep(partial(self._write_part, self._spilling), on_done)
+
+    def _commit_step(self, end: int) -> JobStep:
+        """Return a step that writes the next part of the uncommitted entries to the tree."""
+        if self._committing is None:
+            parts = split_entries(self._runs)
+            if self._spill is not None:
+                parts = self._spill.runs.merge(parts, PART_ENTRIES)
+                self.pending_bytes += self._spill.runs.merge_bytes
+            self._committing = _PartWriter(parts, self._add_to_tree)
+
+        def on_done(is_last: object) -> None:
+            if is_last:
+                self.through = self.reached
+                self.records += self._count
                 self._count = 0
+                self._sum = TreeSum()
+                self._spill = self._committing = None
                 if self.newest is not None:
-                    self.newest.drop_committed(reached)
+                    self.newest.drop_committed(self.through)
                 self._pending_since, self._must_commit = None, False
                 self._has_caught_up(end)
 
-        return JobStep(job, on_done)
+        return JobStep(partial(self._write_part, self._committing), on_done)
+
+    def _write_part(self, writer: _PartWriter) -> bool:
+        """Write one part, on the index thread. After the last, free the buffer and return True."""
+        is_last = writer.write_next()
+        if is_last:
+            self._runs.clear()
+            self.pending_bytes = 0
+            self._must_flush = False
+            if self.tree is not None and self.tree.is_backfilling:
+                memory.release_free_memory()
+        return is_last
+
+    def _add_to_tree(self, entries: list[bytes], is_last: bool) -> None:
+        """Insert one part, on the index thread. Only the last part advances `through`."""
+        tree = self.tree
+        assert tree is not None
+        if is_last:
+            tree.add(entries, self.reached, self._witness, self._sum)
+        else:
+            tree.add(entries, tree.through, tree.witness, TreeSum())
 
     # ---- integrity check
 
@@ -339,7 +440,7 @@ class TreeContent:
         return JobStep(job, on_done)
 
 
-def split_entries(runs: Sequence[list[bytes]]) -> Iterator[tuple[list[bytes], bool]]:
+def split_entries(runs: Sequence[list[bytes]]) -> Iterator[Part]:
     """Yield the runs' entries in order, in parts of about PART_ENTRIES, with an is-last flag.
 
     The entries are never sorted as a whole: that would hold the GIL for too long.
