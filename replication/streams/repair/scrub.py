@@ -7,7 +7,8 @@ unlikely to supply the next.
 
 A round covers the records that the streams had shortly before it began. Newer ones would be read
 from the page cache, which says nothing about the disk, and a busy stream would never end. The
-smallest streams come first, so a node that restarts during a large one has verified the others.
+smallest streams come first. The rest begins at a segment that each process picks at random, and
+wraps around, so that frequent restarts leave no segment unverified for good.
 
 The scrub also builds missing time indexes, which backups and snapshots do not carry.
 """
@@ -15,9 +16,12 @@ The scrub also builds missing time indexes, which backups and snapshots do not c
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+import random
+from bisect import bisect_right
+from collections.abc import Callable, Iterable
 from concurrent.futures import Future
-from functools import partial
+from functools import cached_property, partial
+from itertools import accumulate
 from operator import attrgetter
 from typing import NamedTuple, Protocol, TypeAlias
 
@@ -28,6 +32,7 @@ from cute_logger.storage.log.verify import VerifyCursor
 
 from ...model.metrics import Counters
 from ...runtime.runtime import WorkerThread
+from ...state.stream import Stream
 from ..disk.work_context import WorkContext
 
 logger = logging.getLogger("cute_logger.replication.repair.scrub")  # the released name
@@ -42,6 +47,8 @@ FIRST_S = 10.0
 LATE_S_MAX = 1.0
 """Maximum time by which the scrub may fall behind its rate limit and still make up for it."""
 REPAIR_S = 10.0
+SMALL_STREAMS_S = 600.0
+"""Time at the start of a round for the smallest streams, which are verified after every restart."""
 
 _size_of = attrgetter("segments.size_bytes")
 
@@ -50,10 +57,46 @@ _Found: TypeAlias = tuple[VerifyCursor, int] | DamagedBatch | None
 
 
 class _Extent(NamedTuple):
-    """A stream, and the offset below which a round verifies it."""
+    """A stream, and the offsets between which a round verifies it."""
 
     stream_id: int
+    start_offset: int
     end_offset: int
+
+
+class RoundPlanner:
+    """Decides the order of a round. All rounds of one process wrap around at about one place."""
+
+    @cached_property
+    def _start_share(self) -> float:
+        return random.random()
+
+    def plan(self, streams: Iterable[Stream], bytes_per_s: int) -> list[_Extent]:
+        """Return extents that cover all streams, in the order in which to verify them."""
+        by_size = sorted(streams, key=_size_of, reverse=True)[::-1]  # the newest of equals first
+        extents = [_Extent(stream.id, 0, stream.next_offset) for stream in by_size]
+        bytes_before = list(accumulate(map(_size_of, by_size), initial=0))
+        small_count = bisect_right(bytes_before, SMALL_STREAMS_S * bytes_per_s) - 1
+        if small_count == len(by_size):
+            return extents
+        small_bytes = bytes_before[small_count]
+        position = small_bytes + int(self._start_share * (bytes_before[-1] - small_bytes))
+        first = bisect_right(bytes_before, position) - 1
+        offset = _segment_base_at(by_size[first], position - bytes_before[first])
+        return [
+            *extents[:small_count],
+            extents[first]._replace(start_offset=offset),
+            *extents[first + 1 :],
+            *extents[small_count:first],
+            extents[first]._replace(end_offset=offset + 1),  # the overlap checks the hash chain
+        ]
+
+
+def _segment_base_at(stream: Stream, position: int) -> int:
+    """Return the base offset of the segment that has the stream's byte `position`."""
+    rows = stream.segments.rows()
+    ends = list(accumulate(row.size_bytes for row in rows))
+    return rows[bisect_right(ends, position)].base_offset
 
 
 class DamageReceiver(Protocol):
@@ -87,6 +130,7 @@ class Scrub:
         self._next_at: float | None = None
         self._streams: list[_Extent] = []
         """The streams left in this round, the current one last."""
+        self._planner = RoundPlanner()
         self._planned: list[_Extent] | None = None
         self._cursor = VerifyCursor()
         self._waits_for: DamagedBatch | None = None
@@ -101,8 +145,8 @@ class Scrub:
         if not (self._streams or self._is_at_checkpoint):  # the pause may have become shorter
             self._next_at = min(self._next_at, now + self._limits.scrub_pause_s)
             if self._planned is None and now + FIRST_S >= self._next_at:
-                streams = sorted(self._machine.with_staging_streams(), key=_size_of, reverse=True)
-                self._planned = [_Extent(each.id, each.next_offset) for each in streams]
+                streams = self._machine.with_staging_streams()
+                self._planned = self._planner.plan(streams, self._limits.scrub_bytes_per_s)[::-1]
         if now < self._next_at or self._is_waiting(now):
             return
         self._next_at = max(self._next_at, now - LATE_S_MAX)
@@ -169,6 +213,8 @@ class Scrub:
     ) -> _Found:
         if skips is not None:
             return self._stream_files.skip_segment(stream.stream_id, skips.offset), 0
+        if at == VerifyCursor():
+            at = VerifyCursor(stream.start_offset)
         if at.offset >= stream.end_offset:
             return None
         try:
