@@ -51,6 +51,8 @@ LOADS = {
     "order": Load("benchmarks.loads.order", "--records 20000 --rounds 1 --places 10 --readers 20"),
     "library": Load("benchmarks.loads.library", "--records 2000 --calls 20 --rounds 1 --write 0"),
     "millions": Load("benchmarks.loads.millions", "--records 20000 --restarts 1 --reads 100"),
+    "many-indexes": Load("benchmarks.loads.trees", "--streams 40 --rounds 1"),
+    "index-build": Load("benchmarks.loads.trees", "--records 20000"),
     "keys": Load("benchmarks.loads.keys", "--streams 6"),
     "streams": Load("benchmarks.loads.streams", "--count 3000 --idle-s 5"),
     "listings": Load("benchmarks.loads.listings", "--streams 500 --positions 2000 --callers 4"),
