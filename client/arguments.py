@@ -10,6 +10,7 @@ from collections.abc import Iterable, Mapping
 from math import inf
 from typing import TypeVar
 
+from ..common.client_names import NAME_CHARS_MAX
 from .protocol.batches import CODECS
 from .protocol.wire import GROUP_NAME, IDEMPOTENCY_KEY, INDEX_NAME, PATTERN, STREAM_NAME
 
@@ -101,6 +102,18 @@ def checked_timeout(seconds: object) -> float:
     if not 0 < seconds < inf:
         raise ValueError(f"timeout: expected a positive number of seconds, got {seconds}")
     return float(seconds)
+
+
+def checked_application_name(name: object) -> str | None:
+    if name is None:
+        return None
+    if not isinstance(name, str):
+        raise TypeError(f"application_name: expected a str, got {type(name).__name__}")
+    name = name.strip()
+    if not (0 < len(name) <= NAME_CHARS_MAX and name.isascii() and name.isprintable()):
+        expected = f"1 to {NAME_CHARS_MAX} printable ASCII characters"
+        raise ValueError(f"application_name: expected {expected}, got {name[:200]!r}")
+    return name
 
 
 def checked_token(token: object) -> str | None:

@@ -18,7 +18,7 @@ from weakref import WeakSet
 
 from ..common.log_lines import LOG_STREAM_CONFIG, add_fields
 from .api.base import nodes_and_trust
-from .arguments import checked_stream, checked_token
+from .arguments import checked_application_name, checked_stream, checked_token
 from .async_client import CLOSING_S
 from .blocking.client_loop import ClientLoop
 from .blocking.loop_thread import LoopThread
@@ -177,8 +177,9 @@ class LogHandler(logging.Handler):
         create: bool = False,
         wait: bool = False,
         process_hooks: bool = True,
+        application_name: str | None = None,
     ) -> None:
-        """`stream` is required. `urls`, `token` and `ca` are as in `Client`.
+        """`stream` is required. `urls`, `token`, `ca` and `application_name` are as in `Client`.
 
         With `json` or a `service`, values are JSON objects: time, level, logger, service, message,
         any exception, the ids of the current OpenTelemetry span, and the fields of `extra`. The
@@ -195,7 +196,13 @@ class LogHandler(logging.Handler):
         self._stream = checked_stream(stream)
         # Resolved once: when the handler reopens, the directory or the environment may differ.
         urls, trust = nodes_and_trust(urls, ca)
-        self._new_client = partial(Client, urls, token=checked_token(token), ca=cast("Any", trust))
+        self._new_client = partial(
+            Client,
+            urls,
+            token=checked_token(token),
+            ca=cast("Any", trust),
+            application_name=checked_application_name(application_name),
+        )
         self._config = ProducerConfig(LINGER_MS, buffer_bytes=buffer_bytes, timeout_s=KEPT_S)
         self._creates = create
         self._waits = wait

@@ -13,7 +13,13 @@ from typing import Self
 
 from ...common.defaults import DEFAULT_SERVERS
 from ...common.health.status import is_starting_alone
-from ..arguments import checked_count, checked_items, checked_timeout, checked_token
+from ..arguments import (
+    checked_application_name,
+    checked_count,
+    checked_items,
+    checked_timeout,
+    checked_token,
+)
 from ..errors import BatchTooLarge, ClusterUnreachable, CuteError, RecordTooLarge, Unavailable
 from ..models.cluster import ClusterInfo, cluster_from
 from ..models.streams import stream_info_from
@@ -61,6 +67,7 @@ class Calls:
         timeout: float = DEFAULT_TIMEOUT_S,
         strict: bool = False,
         read_from: ReadFrom | None = None,
+        application_name: str | None = None,
     ) -> None:
         """Take the arguments of `AsyncClient`."""
         self._timeout = checked_timeout(timeout)
@@ -68,7 +75,9 @@ class Calls:
         urls, trust = nodes_and_trust(urls, ca)
         scheme = "http" if trust is None else "https"
         endpoints = Endpoints(urls, scheme, read_from)
-        self._caller = ClusterCaller(endpoints, trust, checked_token(token))
+        self._caller = ClusterCaller(
+            endpoints, trust, checked_token(token), checked_application_name(application_name)
+        )
         self._partial = PartialResults(self._caller, self._timeout, is_strict=strict)
 
     async def __aenter__(self) -> Self:

@@ -48,6 +48,10 @@ def credit_frame(request_id: int, credit: int) -> bytes:
     return raw_frame(frames.CREDIT, request_id, frames.CREDIT_BYTES.pack(credit))
 
 
+def name_frame(application_name: str) -> bytes:
+    return raw_frame(frames.UNFOLLOW, 0, application_name.encode())
+
+
 def token_frame(token: str) -> bytes:
     return raw_frame(frames.TOKEN, 0, token.encode())
 

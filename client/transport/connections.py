@@ -65,14 +65,15 @@ class Connections:
         *,
         trust: ssl.SSLContext | None,
         token: str | None,
+        application_name: str | None = None,
     ) -> None:
         self._endpoints = endpoints
         self._session = session
         self._lifetime = lifetime
         self._watch = watch
-        self._http = HttpPool(trust, token)
-        self.framed = FramedPool(trust, token)
-        self._direct = DirectPool(trust, token, DirectConnection)
+        self._http = HttpPool(trust, token, application_name)
+        self.framed = FramedPool(trust, token, application_name)
+        self._direct = DirectPool(trust, token, DirectConnection, application_name)
         self._direct_reads = DirectReads(trust)
         self._hedging = Hedging(self._responds)
         self._diagnosis = Diagnosis(self._fetch_view)

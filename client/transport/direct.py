@@ -109,7 +109,7 @@ class DirectSocket(ABC, Generic[R]):
         except (OSError, MalformedFrame, msgspec.MsgspecError) as error:
             raise NoResponse(str(error)) from error
 
-    async def handshake(self, token: str | None) -> None:
+    async def handshake(self, token: str | None, application_name: str | None) -> None:
         """Complete the handshakes. Raises NoResponse, OSError, MalformedFrame, MsgspecError."""
         if isinstance(self._socket, ssl.SSLSocket):
             await self._retry_until_ready(self._socket.do_handshake)
@@ -183,13 +183,16 @@ class DirectConnection(DirectSocket[ReceiptResponse | ProblemResponse]):
             return self._try_step(self._receive_response)
         return None
 
-    async def handshake(self, token: str | None) -> None:
-        await super().handshake(token)
+    async def handshake(self, token: str | None, application_name: str | None) -> None:
+        await super().handshake(token, application_name)
         hello = await self._exchange_hello(frames.PREAMBLE)
         if hello.needs_token and token is not None:
             hello = await self._exchange_hello(frames.token_frame(token))
         if hello.needs_token:
             raise PermissionError("the node needs a token")
+        if application_name is not None:
+            self._unsent = frames.name_frame(application_name)
+            await self._retry_until_ready(self._send)
         self.cluster, self._frame_bytes_max = hello.cluster or None, hello.frame_bytes_max
         self._is_idle = not self._received
 
@@ -230,8 +233,8 @@ class DirectHttp(DirectSocket[ResponseParser]):
         self._buffer = memoryview(bytearray(http.RECEIVED_BYTES_MAX))
         self._response: ResponseParser | None = None
 
-    async def handshake(self, token: str | None) -> None:
-        await super().handshake(token)
+    async def handshake(self, token: str | None, application_name: str | None) -> None:
+        await super().handshake(token, application_name)
         self._is_idle = True
 
     def is_usable(self, now: float) -> bool:
@@ -282,10 +285,17 @@ class DirectPool(Generic[D]):
     other methods run on the event loop.
     """
 
-    def __init__(self, trust: ssl.SSLContext | None, token: str | None, kind: type[D]) -> None:
+    def __init__(
+        self,
+        trust: ssl.SSLContext | None,
+        token: str | None,
+        kind: type[D],
+        application_name: str | None = None,
+    ) -> None:
         self._kind = kind
         self._trust = trust
         self._token = token
+        self._application_name = application_name
         self._idle: list[D] = []
         """The connection, unless it is in use. Popping it is atomic, so no lock is needed."""
         self._open: WeakSet[D] = WeakSet()
@@ -329,7 +339,7 @@ class DirectPool(Generic[D]):
             self._open.add(connection)
             try:
                 async with asyncio.timeout(CONNECT_TIMEOUT_S):
-                    await connection.handshake(self._token)
+                    await connection.handshake(self._token, self._application_name)
             finally:
                 self.release(connection)
             self._opens_at = monotonic() + REOPEN_S

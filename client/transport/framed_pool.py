@@ -83,10 +83,16 @@ class FramedPool:
     It also remembers the nodes for which only HTTP is used, and until when.
     """
 
-    def __init__(self, trust: ssl.SSLContext | None = None, token: str | None = None) -> None:
+    def __init__(
+        self,
+        trust: ssl.SSLContext | None = None,
+        token: str | None = None,
+        application_name: str | None = None,
+    ) -> None:
         """`trust` is the TLS context for https; None for the system's CAs."""
         self._trust = trust
         self._token = token
+        self._application_name = application_name
         self._connections: dict[str, FramedConnection] = {}
         self._opening: dict[str, asyncio.Task[FramedConnection | None]] = {}
         self._http_only_until: dict[str, float] = {}
@@ -178,7 +184,7 @@ class FramedPool:
         port = url.port or (80 if tls is None else 443)
         connection: FramedConnection | None = None
         try:
-            made = partial(FramedConnection, self._token)
+            made = partial(FramedConnection, self._token, self._application_name)
             connection = await connect_protocol(made, url.hostname, port, tls)
             async with asyncio.timeout(CONNECT_TIMEOUT_S):
                 await connection.hello

@@ -38,6 +38,7 @@ COMMANDS = {
     "backup": Command(".backup.backup_command:backup", "Create, verify and restore backups."),
     "bench": Command(".bench_command:bench", "Benchmark a cluster."),
     "certs": Command(".certs.command:certs", "Create TLS certificates for nodes."),
+    "clients": Command(".clients_command:clients", "Show who reads, writes, or uses a token."),
     "cluster": Command(".cluster_command:cluster", "Show status; manage members and leadership."),
     "count": Command(".count_command:count", "Count records, over time and by a field."),
     "doctor": Command(
@@ -83,12 +84,13 @@ TASKS = {
     "Manage streams and access": ("stream", "index", "group", "token", "certs"),
     "Run a cluster": ("up", "node", "cluster"),
     "Back up and export": ("backup", "export", "import", "history"),
-    "Diagnose and recover": ("doctor", "support-bundle", "log", "recover"),
+    "Diagnose and recover": ("doctor", "clients", "support-bundle", "log", "recover"),
     "Test and measure": ("bench", "drill", "sim"),
 }
 """The sections of `cute --help`. A command that none names is listed last."""
 
 OTHER_NAMES = {
+    "connections": "clients",
     "consume": "tail",
     "create": "stream create",
     "delete": "stream rm",

@@ -7,6 +7,7 @@ import { link, place } from "./router.js";
 import { useStore } from "./store.js";
 import { html, render, useEffect, useRef, useState } from "./vendor/preact.js";
 import { verdict } from "./verdict.js";
+import { Clients } from "./views/clients.js";
 import { Events } from "./views/events.js";
 import { Groups } from "./views/groups.js";
 import { Indexes } from "./views/indexes.js";
@@ -23,6 +24,7 @@ const VIEWS = {
   groups: ["Groups", Groups],
   indexes: ["Indexes", Indexes],
   events: ["Events", Events],
+  clients: ["Clients", Clients],
   tokens: ["Tokens", Tokens],
 };
 

@@ -204,6 +204,7 @@ def test_commands_that_only_talk_to_a_cluster_work(system) -> None:
         "stream digest orders": "",
         "group commit audit orders 1": "",
         "group info audit": "orders",
+        "clients orders": "write",
         "token ls": "",
         "cluster status": "n3",
         "backup unfollow": "",

@@ -91,6 +91,7 @@ WAYS = {
     "DELETE /v1/cluster/members/{member}": Way("admin", "/v1/cluster/members/n9"),
     "PUT /v1/cluster/members/{member}/drain": Way("admin", "/v1/cluster/members/n9/drain"),
     "DELETE /v1/cluster/members/{member}/drain": Way("admin", "/v1/cluster/members/n9/drain"),
+    "GET /v1/clients": Way("admin", "/v1/clients"),
     "GET /v1/tokens": Way("admin", "/v1/tokens"),
     "POST /v1/tokens": Way("admin", "/v1/tokens", {"name": "new", "role": "read"}),
     "DELETE /v1/tokens/{token}": Way("admin", "/v1/tokens/nobody"),

@@ -1,0 +1,27 @@
+"""The request of `cute clients`; it needs the role `admin`."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from ...common.client_report import CLIENTS_PATH, ClientReport
+from ..models.decoding import convert_response
+from ..protocol import wire
+from ..transport.call import Call
+from .tokens import TokenCalls
+
+_WAIT_S = 4.0
+"""Time for which the node may wait for the reports of the others."""
+
+
+class ClientReportCalls(TokenCalls):
+    """Not a part of `AsyncClient`."""
+
+    async def clients(
+        self, stream: str | None, token: str | None, *, timeout: float | None = None
+    ) -> ClientReport:
+        """Return the clients of all nodes, or only those of a stream or of a token's name."""
+        query: dict[str, wire.Parameter] = {"all_nodes": 1, "stream": stream, "token": token}
+        call = Call("GET", CLIENTS_PATH, query, wait_s=_WAIT_S, is_costly=True)
+        decode = partial(convert_response, ClientReport)
+        return await self._caller.call(call, self._new_attempts(timeout), decode)

@@ -1,0 +1,106 @@
+"""`cute clients`: who reads and writes which stream."""
+
+from __future__ import annotations
+
+import sys
+from contextlib import suppress
+
+import click
+import msgspec
+
+from ...client.api.clients import ClientReportCalls
+from ...client.errors import CuteError, Refused
+from ...common.client_report import ClientReport, ClientUse
+from ...common.moments import moment_text
+from .connect import (
+    FIRST_CONTACT_S,
+    async_command,
+    complete_stream_names,
+    create_client,
+    json_option,
+    responding_client,
+    server_option,
+)
+from .output import Timestamp, print_json, print_table
+
+_COLUMNS = ("STREAM", "ACCESS", "TOKEN", "CLIENT", "ADDRESS", "VIA", "REQUESTS", "LAST", "ERRORS")
+
+
+@click.command(epilog="Example: cute clients orders")
+@click.argument("stream", required=False, shell_complete=complete_stream_names)
+@click.option("--token", metavar="NAME", help="Only the clients that use the token of this name.")
+@server_option
+@json_option
+@async_command
+async def clients(stream: str | None, token: str | None, server: str | None, as_json: bool) -> None:
+    """Show who has read or written STREAM, with which token, from where and when.
+
+    STREAM may be a pattern; without it, all clients are shown. Needs the role admin.
+
+    Nodes count in memory, so an empty list proves disuse only since the times that are printed.
+    Exits with 1 if --token finds no client while a node is missed.
+    """
+    async with responding_client(ClientReportCalls, server) as client:
+        report = await _fetch_report(client, stream, token)
+        if token is not None and not report.clients:
+            await _warn_of_unknown_token(client, token)
+    if as_json:
+        print_json(msgspec.to_builtins(report))
+    elif report.clients:
+        print_table(_COLUMNS, map(_row_of, report.clients))
+    else:
+        print("no clients found", file=sys.stderr)
+    _print_coverage(report)
+    if token is not None and report.missed and not report.clients:
+        raise click.ClickException("the token may be in use at a node that was missed")
+
+
+async def _fetch_report(
+    client: ClientReportCalls, stream: str | None, token: str | None
+) -> ClientReport:
+    """Return the report; during an upgrade, from any member that has the route."""
+    try:
+        return await client.clients(stream, token)
+    except Refused as error:
+        if error.code != "not_found":
+            raise
+    for member in (await client.cluster()).nodes:
+        if member.http is not None:
+            with suppress(CuteError):
+                async with create_client(ClientReportCalls, member.http) as other:
+                    return await other.clients(stream, token, timeout=FIRST_CONTACT_S)
+    raise click.ClickException("no reachable node counts its clients: that needs version 0.12")
+
+
+async def _warn_of_unknown_token(client: ClientReportCalls, name: str) -> None:
+    with suppress(CuteError):
+        known = [token.name for token in await client.tokens(timeout=FIRST_CONTACT_S)]
+        if name not in (*known, "root", "anonymous"):
+            # The argument is not repeated: it may be a secret, given by mistake.
+            print("warning: no token has this name; see `cute token ls`", file=sys.stderr)
+
+
+def _row_of(use: ClientUse) -> tuple[object, ...]:
+    return (
+        use.stream or None,
+        use.access,
+        use.token,
+        use.client or None,
+        use.address,
+        use.protocol,
+        use.requests,
+        Timestamp(use.last_at),
+        f"{use.errors} (last: {use.last_error})" if use.errors else None,
+    )
+
+
+def _print_coverage(report: ClientReport) -> None:
+    sys.stdout.flush()
+    for node in report.nodes:
+        dropped = f"; it has dropped {node.dropped:,} older rows" if node.dropped else ""
+        print(f"{node.node} has counted since {moment_text(node.since)}{dropped}", file=sys.stderr)
+    for missed in report.missed:
+        print(f"warning: missed the clients of {missed.node}: {missed.reason}", file=sys.stderr)
+    if report.omitted:
+        advice = "name a stream or a token"
+        print(f"warning: {report.omitted:,} older rows are omitted; {advice}", file=sys.stderr)

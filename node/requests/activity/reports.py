@@ -1,0 +1,99 @@
+"""Reports of clients: the rows of one node's table, and the sum of several nodes' reports."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from fnmatch import fnmatchcase
+from itertools import chain
+from operator import attrgetter
+from typing import Final
+
+from cute_logger.common.client_report import ClientReport, ClientUse, CountingNode
+from cute_logger.replication.model.partitions import base_stream_name
+from cute_logger.replication.runtime.steps import in_steps
+
+from .clients import ClientTable, RowKey, Usage
+from .recorder import Activity
+from .summary import printable
+
+_ROWS_PER_STEP: Final = 200
+_identity_of: Final = attrgetter("stream", "access", "token", "client", "address", "protocol")
+
+
+async def node_report(
+    activity: Activity, node: str, *, stream: str | None, token: str | None
+) -> ClientReport:
+    """Return the rows of a stream or pattern and of a token; `merge_reports` sums them."""
+
+    def is_selected(key: RowKey) -> bool:
+        used_token, _, used_stream, _ = key
+        return token in (None, used_token) and (stream is None or _overlap(stream, used_stream))
+
+    table = activity.clients
+    counting = CountingNode(node, int(1000 * table.complete_since), table.dropped)
+    # Both are copied in one step, so that a read which ends meanwhile is in one of them.
+    rows = list(table.rows.items())
+    open_reads = [summary for source in activity.open_reads for summary in source()]
+    open_table = ClientTable()
+    async for summaries in in_steps(open_reads, _ROWS_PER_STEP):
+        for summary in summaries:
+            open_table.record(summary)
+    uses: list[ClientUse] = []
+    async for step in in_steps(chain(rows, open_table.rows.items()), _ROWS_PER_STEP):
+        uses += [_describe(node, key, usage) for key, usage in step if is_selected(key)]
+    return ClientReport(uses, open_table.dropped, [counting], [])
+
+
+def _overlap(wanted: str, used: str) -> bool:
+    """Return whether two names are equal, or one is a pattern that selects the other."""
+    wanted = base_stream_name(wanted)
+    return wanted == used or _selects(wanted, used) or _selects(used, wanted)
+
+
+def _selects(pattern: str, name: str) -> bool:
+    if "*" not in pattern or not name:
+        return False
+    return pattern.startswith("_") == name.startswith("_") and fnmatchcase(name, pattern)
+
+
+def _describe(node: str, key: RowKey, usage: Usage) -> ClientUse:
+    token, sender, stream, access = key
+    return ClientUse(
+        stream=printable(stream),
+        access=access,
+        token=token,
+        client=printable(sender.name),
+        address=sender.address or "",
+        protocol=sender.protocol,
+        requests=usage.requests,
+        errors=usage.errors,
+        last_error=usage.last_error,
+        last_at=int(1000 * usage.last_at),
+        nodes=[node],
+    )
+
+
+async def merge_reports(reports: Sequence[ClientReport], limit: int) -> ClientReport:
+    """Return one report with the `limit` most recently used rows; it reuses those of `reports`."""
+    uses = await _sum_uses(chain.from_iterable(report.clients for report in reports))
+    by_node = attrgetter("node")
+    return ClientReport(
+        clients=uses[:limit],
+        omitted=len(uses[limit:]) + sum(report.omitted for report in reports),
+        nodes=sorted((node for report in reports for node in report.nodes), key=by_node),
+        missed=sorted((node for report in reports for node in report.missed), key=by_node),
+    )
+
+
+async def _sum_uses(uses: Iterable[ClientUse]) -> list[ClientUse]:
+    sums: dict[object, ClientUse] = {}
+    newest_first = sorted(uses, key=attrgetter("last_at"), reverse=True)
+    async for step in in_steps(newest_first, _ROWS_PER_STEP):
+        for use in step:
+            total = sums.setdefault(_identity_of(use), use)
+            if total is not use:
+                total.requests += use.requests
+                total.errors += use.errors
+                total.last_error = total.last_error or use.last_error
+                total.nodes = sorted({*total.nodes, *use.nodes})
+    return list(sums.values())
