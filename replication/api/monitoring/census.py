@@ -18,7 +18,7 @@ from ...state.positions import Position
 from ...state.stream import Stream
 from ..pattern_groups import PatternGroups
 from .extents import estimated_age_ms
-from .pairs import Pair, whole_name
+from .pairs import Pair, position_names, whole_name
 
 K = TypeVar("K")
 
@@ -103,7 +103,7 @@ class Census:
         whole = whole_name(position_name)
         if whole in self._visited:
             return
-        names = [whole] if is_global_order(whole) else partitions_of(self._machine.streams, whole)
+        names = position_names(self._machine, whole)
         if len(names) > 1:
             self._visited.add(whole)
         groups: set[str] = set()

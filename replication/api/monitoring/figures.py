@@ -84,7 +84,7 @@ class GroupMeter:
     async def _measure(self, pair: Pair, budget: ReadBudget) -> GroupFigures:
         figures = GroupFigures()
         members: set[str] = set()
-        for name in position_names(self._machine, pair):
+        for name in position_names(self._machine, pair.stream):
             await self._charge(self._cost_of(pair.group, name))
             self._add_state(figures, members, pair.group, name)
             try:

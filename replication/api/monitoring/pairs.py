@@ -20,13 +20,13 @@ def whole_name(position_name: str) -> str:
     return position_name if is_global_order(position_name) else base_stream_name(position_name)
 
 
-def position_names(machine: StateMachine, pair: Pair) -> list[str]:
-    """Return the names of the pair's positions; none if the group or the stream is gone."""
-    is_pattern = is_global_order(pair.stream)
-    names = [pair.stream] if is_pattern else partitions_of(machine.streams, pair.stream)
-    return [name for name in names if machine.groups.find(pair.group, name) is not None]
+def position_names(machine: StateMachine, whole: str) -> list[str]:
+    """Return the names under which groups can have positions in a stream, or on a pattern."""
+    return [whole] if is_global_order(whole) else partitions_of(machine.streams, whole)
 
 
 def has_position(machine: StateMachine, pair: Pair) -> bool:
-    is_in_first_partition = machine.groups.find(*pair) is not None
-    return is_in_first_partition or bool(position_names(machine, pair))
+    if machine.groups.find(*pair) is not None:  # usually, so the partitions need not be listed
+        return True
+    names = position_names(machine, pair.stream)
+    return any(machine.groups.find(pair.group, name) is not None for name in names)

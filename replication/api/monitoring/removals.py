@@ -64,7 +64,7 @@ class _Removal:
 
     @property
     def rows(self) -> int:
-        return _STREAM_ROWS + len(self.positions) + len(self.newest)
+        return _STREAM_ROWS + len(self.positions) + len(self.newest) + len(self.stream.segments)
 
 
 class RemovalWatcher:

@@ -132,8 +132,7 @@ class WaitingTimes:
         if position is None:
             return None
         if is_global_order(name):
-            async with budget.reading():
-                return await self._first_on_pattern(name, cursor_of(position))
+            return await self._first_on_pattern(name, cursor_of(position), budget)
         stream = self._machine.streams[name]
         if queue is None:
             return await self._first_from(stream, position.offset or 0, budget, is_job=False)
@@ -166,7 +165,6 @@ class WaitingTimes:
         batch = batches[0]
         due_at: int | None = batch.timestamp
         if is_job or not batch.is_dense:
-            await next_step()  # even the weight of a batch can take a millisecond
             decode = partial(_due_time, batch, offset, is_job=is_job)
             due_at = await self._reads.decoder.run(batch_weight(batch), decode)
         if due_at is None:
@@ -176,11 +174,21 @@ class WaitingTimes:
 
     # ---- patterns
 
-    async def _first_on_pattern(self, name: str, cursor: GlobalPosition) -> Unprocessed | None:
-        key = name, cursor
-        known = self._found.get(key)
+    async def _first_on_pattern(
+        self, name: str, cursor: GlobalPosition, budget: ReadBudget
+    ) -> Unprocessed | None:
+        known = self._found.get((name, cursor))
         if known is not None and self._is_retained(known):
+            _remember(self._found, (name, cursor), known)
             return known
+        async with budget.reading():
+            selection = await self._reads.order.prepare(compile_patterns(name[1:]))
+            if selection.appended_index < cursor.entry:
+                return None
+            return await self._join_search(name, cursor)
+
+    async def _join_search(self, name: str, cursor: GlobalPosition) -> Unprocessed | None:
+        key = name, cursor
         if key not in self._searches:
             if len(self._searches) >= _SEARCHES_MAX:
                 raise WaitUnknown
