@@ -11,10 +11,10 @@ import click
 from ...client import partitions
 from ...client.api.jobs import JobCalls
 from ...client.errors import InvalidRequest, LeaseLost, UnknownGroup
-from ...common.units import count_text
+from ...common.health.groups import gap_note
+from ...common.units import approx_duration, count_text
 from ..admin.group_moves import has_consumers
 from ..admin.selection import matching_groups
-from ..health.diagnosis import group_gap_findings
 from .changes import confirm, dry_run_option, print_note, yes_option
 from .connect import (
     async_command,
@@ -51,10 +51,14 @@ def group() -> None:
 @json_option
 @async_command
 async def ls(pattern: str | None, server: str | None, as_json: bool) -> None:
-    """List all groups, or those that match PATTERN, with their position in each stream."""
+    """List all groups, or those that match PATTERN, with their position in each stream.
+
+    A terminal and --json also show how long the first unprocessed record has been waiting.
+    """
+    waits = as_json or sys.stdout.isatty()
     async with responding_client(JobCalls, server) as client:
         try:
-            groups = await client.groups(pattern, uncommitted=True)
+            groups = await client.groups(pattern, uncommitted=True, waits=waits)
         except InvalidRequest:  # a node before 0.5.0
             groups = await client.groups(pattern)
     if as_json:
@@ -69,9 +73,9 @@ async def ls(pattern: str | None, server: str | None, as_json: bool) -> None:
 @json_option
 @async_command
 async def info(name: str, server: str | None, as_json: bool) -> None:
-    """Show the group NAME: offset, lag and lease in each of its streams."""
+    """Show the group NAME: offset, lag, waiting time and lease in each of its streams."""
     async with responding_client(JobCalls, server) as client:
-        found = await client.group(name)
+        found = await client.group(name, waits=as_json or sys.stdout.isatty())
     if as_json:
         print_json(asdict(found))
     else:
@@ -88,7 +92,7 @@ async def info(name: str, server: str | None, as_json: bool) -> None:
 async def show(name: str, count: int | None, server: str | None, as_json: bool) -> None:
     """Show the group NAME: its unfinished jobs, and on stderr its positions and members."""
     async with responding_client(JobCalls, server) as client:
-        described = await client.group(name)
+        described = await client.group(name, waits=not as_json)
         shared = [each.stream for each in described.streams if each.jobs is not None]
         partitions.told.update(shared)  # the group has a position for each partition that it uses
         found: dict[str, list[JobInfo]] = {each.stream: [] for each in described.streams}
@@ -105,6 +109,10 @@ async def show(name: str, count: int | None, server: str | None, as_json: bool) 
         print_table(("STREAM", "OFFSET", "STATE", "ATTEMPTS", "MEMBER", "FREE IN MS"), rows)
     for each in described.streams:
         print(human_readable(f"{each.stream}: {_progress_text(each)}"), file=sys.stderr)
+        if each.wait_ms:
+            noun = "record" if each.jobs is None else "job"
+            waiting = f"has been waiting for {approx_duration(each.wait_ms)}"
+            print(f"  the first unprocessed {noun} {waiting}", file=sys.stderr)
     _print_members(described)
     _print_gaps([described])
 
@@ -193,7 +201,7 @@ def _progress_text(position: GroupPosition) -> str:
         parts = [at, f"{position.lag:,} behind"]
     if position.lease is not None and position.lease.expires_in_ms:
         parts.append(f"leased by {position.lease.member}")
-    if is_trimmed:
+    if is_trimmed and position.has_lost_records is not False:  # False after a compaction
         lost = "unread records" if position.jobs is None else "unfinished jobs"
         parts.append(f"{lost} below offset {position.log_start_offset} were removed")
     return "; ".join(parts)
@@ -208,8 +216,10 @@ def _print_members(group: GroupInfo) -> None:
 
 
 def _print_gaps(groups: list[GroupInfo]) -> None:
-    for finding in group_gap_findings(groups):
-        print(finding.reason, file=sys.stderr)
+    for each in groups:
+        with_losses = [position.stream for position in each.streams if position.has_lost_records]
+        for stream in dict.fromkeys(each.gaps + with_losses):
+            print(gap_note(each.name, stream).reason, file=sys.stderr)
 
 
 def _holder_text(position: GroupPosition) -> str | None:
@@ -242,10 +252,24 @@ def _position_rows(group: GroupInfo) -> list[tuple[str | int | None, ...]]:
     ]
 
 
+def _rows_with_waits(group: GroupInfo) -> list[tuple[str | int | None, ...]]:
+    waits = [_wait_text(position.wait_ms) for position in group.streams] or ["unknown"]
+    return [(*row, wait) for row, wait in zip(_position_rows(group), waits, strict=True)]
+
+
+def _wait_text(wait_ms: int | None) -> str:
+    if wait_ms is None:
+        return "unknown"
+    return approx_duration(wait_ms) if wait_ms else "0"
+
+
 def _print_positions(groups: list[GroupInfo]) -> None:
-    rows = (row for each in groups for row in _position_rows(each))
-    columns = ("GROUP", "STREAM", "OFFSET", "HIGH WATERMARK", "LAG", "MEMBER", "EXPIRES IN MS")
-    print_table(columns, rows)
+    columns = ["GROUP", "STREAM", "OFFSET", "HIGH WATERMARK", "LAG", "MEMBER", "EXPIRES IN MS"]
+    rows_of = _position_rows
+    if sys.stdout.isatty():  # scripts rely on the columns of piped output
+        columns.append("WAITING")
+        rows_of = _rows_with_waits
+    print_table(columns, (row for each in groups for row in rows_of(each)))
     if any(position.stream.startswith("@") for each in groups for position in each.streams):
         print("a position on a pattern (@) counts Raft entries, not records", file=sys.stderr)
     _print_gaps(groups)

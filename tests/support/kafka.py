@@ -97,3 +97,28 @@ async def raise_level(node: Any) -> None:
     engine.NEWEST_LEVEL = node.replica.writes._engine.level = NEWEST_LEVEL
     await node.create("raised")  # any command makes the leader look
     await node.until(lambda: node.replica.status.cluster().feature_level == NEWEST_LEVEL)
+
+
+async def join_alone(address: tuple[str, int], group: str, topic: str) -> None:
+    """Give a group one member that subscribes to `topic`, and stays without heartbeats."""
+    subscription = bytes(2) + (1).to_bytes(4) + len(topic).to_bytes(2) + topic.encode() + bytes(4)
+    member = {"group": group, "instance": "only", "protocol_type": "consumer"}
+    async with kafka(address) as connection:
+        joined = await connection.ask(
+            "JoinGroup",
+            **member,
+            member="",
+            session_ms=600_000,
+            rebalance_ms=60_000,
+            protocols=[{"name": "range", "metadata": [subscription]}],
+            reason=None,
+        )
+        synced = await connection.ask(
+            "SyncGroup",
+            **member,
+            member=joined["member"],
+            generation=joined["generation"],
+            protocol="range",
+            assignments=[],
+        )
+    assert (joined["error"], synced["error"]) == (0, 0)

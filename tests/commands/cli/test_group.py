@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
+import io
 import json
+import re
 import resource
 
 import pytest
@@ -93,6 +96,29 @@ async def test_in_flight_jobs_are_shown(url: str) -> None:
             shown = json.loads((await cute_here("group", "show", "g", "--json", *server)).stdout)
             assert [job["offset"] for job in shown["s"]] == [0, 1]
         assert (await cute_here("group", "show", "h", *server)).code == 1
+
+
+class Terminal(io.TextIOWrapper):
+    def isatty(self) -> bool:
+        return True
+
+
+async def test_waiting_time_and_losses_are_shown_but_not_piped(url: str, monkeypatch) -> None:
+    server = ("--server", url)
+    async with AsyncClient([url]) as log:
+        await log.produce("s", ["lost", "waits"], create=True)
+        await log.commit_offset("g", "s", 0)
+        await log.trim("s", 1)
+    await asyncio.sleep(0.002)
+    for words in (["ls"], ["info", "g"]):
+        assert (await cute_here("group", *words, *server)).stdout == b"g\ts\t0\t2\t2\t-\t-\n"
+        as_json = await cute_here("group", *words, "--json", *server)
+        assert re.search(rb'"wait_ms": [1-9][0-9]*, "has_lost_records": true', as_json.stdout)
+    assert "record has been waiting for" in (await cute_here("group", "show", "g", *server)).stderr
+    monkeypatch.setattr(io, "TextIOWrapper", Terminal)
+    shown = await cute_here("group", "ls", *server, COLUMNS="120")
+    assert re.search(rb"WAITING.*\n.*[0-9] m?s", shown.stdout)
+    assert "group g has lost records of s" in shown.stderr
 
 
 async def test_dead_letters_are_sent_again(url: str) -> None:

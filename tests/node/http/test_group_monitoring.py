@@ -19,6 +19,7 @@ from cute_logger.replication.api.monitoring import figures, losses, names
 from cute_logger.replication.api.monitoring.waits import WaitingTimes
 from cute_logger.replication.engine.clocks import Clocks
 from support.background import until_settled
+from support.kafka import join_alone
 from support.waiting import DEADLINE_S
 
 from ..conftest import leading, node_config
@@ -171,6 +172,13 @@ async def test_an_idle_worker_is_a_member(node, log) -> None:
     assert await series(node, "cute_group_members") == {"workers": 1}
     await log.produce("orders", "job")
     await poll
+
+
+async def test_kafka_members_count_in_the_streams_that_they_subscribe_to(node, log) -> None:
+    for group, topic in ("reading", "orders"), ("moved", "orders-2"):
+        await log.commit_offset(group, "orders", 0)
+        await join_alone(node.config.http, group, topic)
+    assert await series(node, "cute_group_members") == {"reading": 1, "moved": 0}
 
 
 async def test_a_pattern_waits_for_its_oldest_retained_record(node, log, hours) -> None:

@@ -6,6 +6,7 @@ import asyncio
 import re
 from collections.abc import AsyncIterator
 from typing import Any
+from urllib.parse import urlsplit
 
 import pytest
 import pytest_asyncio
@@ -16,6 +17,7 @@ from cute_logger.node.logs import LINES_KEPT
 from cute_logger.replication.state.settings import KEPT
 from cute_logger.testing.cluster import ProcessCluster
 from support.browser import ONE_LOOP
+from support.kafka import join_alone
 from support.processes import http
 from support.waiting import DEADLINE_S
 
@@ -82,6 +84,24 @@ async def fail_jobs(url: str, group: str, count: int) -> None:
     assert len(offsets) == count
     failed = [{"lease": taken["lease"], "offsets": offsets, "error": "no such address"}]
     assert (await http("POST", path, json=options | {"take": 0, "failed": failed}))[0] == 200
+
+
+async def test_group_shows_its_wait_its_loss_and_its_kafka_members(
+    url: str, log: AsyncClient, visit
+) -> None:
+    await log.produce("parcels", ["lost", "waits"], create=True)
+    await log.commit_offset("tracking", "parcels", 0)
+    await log.trim("parcels", 1)
+    await join_alone(("127.0.0.1", urlsplit(url).port), "tracking", "parcels")
+    tab = await visit(url)
+    await tab.get_by_text("Note: group tracking has lost records of parcels").wait_for()
+    row = re.compile(
+        r"tracking parcels lost records (under 1 s|\d+ seconds?) 2 .* 1 Kafka consumer"
+    )
+    for place, heading in ("groups", "Groups"), ("groups/tracking", "tracking"):
+        await go(tab, place)
+        await tab.get_by_role("heading", name=heading, exact=True).wait_for()
+        await tab.get_by_role("row", name=row).wait_for()
 
 
 async def test_group_links_to_its_dead_letters_with_their_count(
