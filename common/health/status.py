@@ -144,6 +144,8 @@ class NodeInfo:
     """The node's resident memory that no file backs; reported on Linux, from 0.12.0 on."""
     memory_high_ms: int | None = None
     """Time for which that memory has exceeded 90 % of `system_memory_bytes`; 0 if it does not."""
+    catch_up_missing_bytes: int | None = None
+    """Disk space that the node lacks for the snapshot that it needs, or 0; None before 0.12.0."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -65,6 +65,8 @@ class Backups(BatchReads):
         With `hold`, its segments are held under that id. A backup command of `command_level` can
         copy it. Raises NotReady if none can be written in time.
         """
+        if self._engine.background.snapshots.lacks_segments:
+            raise NotReady("this node is still catching up")
         await self._wait_for_checkpoint(self._machine.applied_index, timeout_s)
         is_wrapped = self._misreads_cluster(command_level)
         try:

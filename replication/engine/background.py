@@ -156,6 +156,7 @@ class Background:
             on_damaged=self.persistence.start_checkpoint,
             on_damaged_read=self.repairs.report,
             room_bytes=self.capacity.measure_snapshot_room,
+            shortages=self._snapshot_shortages,
         )
 
     def reconfigure(self) -> None:
@@ -202,8 +203,11 @@ class Background:
         if is_fetching and self.lag.fetched_bytes is None:
             self.reports.poll_soon()  # neighbours wait for this node instead of fetching the same
         self.lag.fetched_bytes = snapshots.fetched_bytes if is_fetching else None
+        self.service.catch_up_missing_bytes = snapshots.missing_bytes
         self.repairs.poll()
-        self.compactor.poll(now, is_serving=pinned is not None, is_fetching=is_fetching)
+        self._machine.backlog.runs_wait_for_apply = snapshots.lacks_segments
+        if not snapshots.lacks_segments:
+            self.compactor.poll(now, is_serving=snapshots.is_serving, is_fetching=is_fetching)
         self.indexer.poll(now, is_synced=core.synced)
         if now >= self._stall_check_at:
             self._publish_stalled_work(now)
@@ -233,6 +237,14 @@ class Background:
             self.repairs.on_read(peer, message)
         elif isinstance(message, RepairData) and not self.compactor.on_data(peer, message):
             self.repairs.on_data(peer, message)
+
+    def _snapshot_shortages(self) -> dict[str, int]:
+        """Return the disk space that each responsive peer lacks for a snapshot."""
+        return {
+            peer: service.catch_up_missing_bytes or 0
+            for peer in self._core.connected_members()
+            if (service := self.reports.health_of(peer).service) is not None
+        }
 
     def _publish_stalled_work(self, now: float) -> None:
         self._stall_check_at = now + STALL_CHECK_S

@@ -146,7 +146,7 @@ def _count_unshared_records(
     """Return the number of offsets that only the old cluster has, for each stream with any."""
     counts = {}
     for name, stream in sorted(recovered.machine.streams.items()):
-        shared_end = stream.log_start_offset
+        shared_end = recovered.stream_files.given_up.start_of(stream)
         for segment in reversed(_segment_paths(files, recovered.folder.stream_folder(stream.id))):
             ends = (shared_until(fence, stream, batch) for batch in _read_batches(files, segment))
             if end := max(ends, default=0):

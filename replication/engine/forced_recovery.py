@@ -30,7 +30,7 @@ from ...storage.inspection.stopped_folder import StoppedFolder
 from .. import levels
 from ..config import Address, ReplicaConfig
 from ..raft.members import Config, bootstrap_members, with_succession
-from ..state.commands import AppendBatch, Command, CreateStream, encode_commands
+from ..state.commands import AppendBatch, Command, CreateStream, TrimStream, encode_commands
 from ..state.idempotency_keys import body_digest
 from ..state.machine import StateMachine
 from ..state.sections import Snapshot
@@ -158,7 +158,7 @@ def rebootstrap(
         secrets.token_hex(16),
         machine.applied_index,
         machine.applied_term,
-        extents(machine),
+        extents(machine, recovered.stream_files.given_up),
         time.time_ns() // 1_000_000,
         kept_in,
         fences and machine.feature_level >= levels.FENCING,
@@ -250,7 +250,17 @@ def _bootstrap(recovered: Recovered, cluster: Mapping[str, Address], done: Recov
     # Every worker request takes a lease, but no cluster has issued one per µs since 1970.
     machine.groups.skip_leases(GIVEN_SINCE, 1000 * done.timestamp)
     machine.fork(index, term, done.timestamp)
-    machine.apply(index, term, memoryview(encode_commands(_recovery_commands(machine, done))))
+    commands = _trims_of_given_up(machine, done) + _recovery_commands(machine, done)
+    machine.apply(index, term, memoryview(encode_commands(commands)))
+
+
+def _trims_of_given_up(machine: StateMachine, done: Recovery) -> list[Command]:
+    """Return trims for the segments that the node gave up: their removal is not in its log."""
+    return [
+        TrimStream(name, extent.log_start_offset, done.timestamp)
+        for name, extent in done.streams.items()
+        if extent.log_start_offset > machine.streams[name].log_start_offset
+    ]
 
 
 def _recovery_commands(machine: StateMachine, done: Recovery) -> list[Command]:

@@ -20,6 +20,7 @@ from ..state import sections as snapshot
 from ..state.batch_cache import BatchCache
 from ..state.commands import InitCluster, decode_commands
 from ..state.machine import StateMachine
+from ..streams.disk.given_up import recover_given_up
 from ..streams.disk.stream_files import StreamFiles
 from ..streams.indexes.files import IndexFiles
 from ..streams.snapshots.staging import finish_install, is_fetching
@@ -90,6 +91,7 @@ def _recover(
     finish_install(files, folder)
     sections = checkpoint.load(files, folder.path)
     states = snapshot.restore(_drained(sections), machine) if sections is not None else {}
+    streams.given_up = recover_given_up(files, folder, machine, states)
     streams.open(states, keeps_others=is_fetching(files, folder))
     _check_log_exists(folder, files)
     wal = Wal.open(

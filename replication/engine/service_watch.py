@@ -20,6 +20,7 @@ class ServiceWatch:
         self.handover_reason: str | None = None
         self.links_are_full = False
         self.stalled_work: list[StalledWork] = []
+        self.catch_up_missing_bytes = 0
         self._core = core
         self._repairs = repairs
         self._measures = measures
@@ -44,6 +45,7 @@ class ServiceWatch:
             handover_reason=self.handover_reason,
             links_are_full=self.links_are_full,
             has_stalled_work=bool(self.stalled_work),
+            catch_up_missing_bytes=self.catch_up_missing_bytes,
             system_memory_bytes=self._measures.system_memory_bytes,
             anonymous_memory_bytes=self._measures.anonymous_memory_bytes,
             memory_high_ms=self._measures.memory_high_ms,

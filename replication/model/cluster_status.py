@@ -48,6 +48,7 @@ class Service(msgspec.Struct, frozen=True, array_like=True):
     handover_reason: str | None = None
     links_are_full: bool = False
     has_stalled_work: bool | None = None
+    catch_up_missing_bytes: Number | None = None
     system_memory_bytes: Number | None = None
     anonymous_memory_bytes: Number | None = None
     memory_high_ms: Number | None = None

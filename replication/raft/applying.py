@@ -61,6 +61,8 @@ class Applier:
         """True if committed entries remain to be applied in the next event loop iteration."""
         self.synced = False
         """True once everything that was committed before this node started is applied."""
+        self.synced_index_min = 0
+        """A committed Raft index that must be applied too before this node is `synced`."""
         if self.applied_index < self._journal.base_index:
             raise Fatal(
                 f"log gap: applied up to index {self.applied_index},"

@@ -373,6 +373,12 @@ class RaftCore:
         """Clear `synced`: this node's state is outdated, and must serve no reads."""
         self._applier.synced = False
 
+    def serve_from(self, index: int) -> None:
+        """Serve no reads until the committed entry `index` is applied."""
+        self._applier.synced_index_min = index
+        if self._applier.applied_index < index:
+            self.stop_serving()
+
     # ---- the state of this node
 
     def state_name(self) -> str:

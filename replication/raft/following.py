@@ -79,6 +79,7 @@ class Follower:
         if commit > self._raft.commit_index:
             self._raft.commit_index = commit
         self._agreed = (message.term, max(verified, self._matching_index()))
+        self._context.snapshots.is_log_sufficient = True
         if not self._applier.synced:
             self._update_synced(message, verified)
         self._reply(node, message, verified + 1, success=True)
@@ -170,7 +171,8 @@ class Follower:
         Such a commit index covers everything that earlier leaders committed.
         """
         commit = message.commit_index
-        if self._journal.base_index <= commit <= min(verified, self._applier.applied_index):
+        commit_min = max(self._journal.base_index, self._applier.synced_index_min)
+        if commit_min <= commit <= min(verified, self._applier.applied_index):
             self._applier.synced = self._journal.term_at(commit) == message.term
 
     def _reply(

@@ -22,6 +22,8 @@ class SnapshotOffers:
     def __init__(self) -> None:
         self.available: SnapshotMark | None = None
         """The snapshot for followers that need entries from before the log's start."""
+        self.is_log_sufficient = False
+        """True if this follower's log has matched a leader's message since the last offer."""
         self._is_requested = False
         self._received: tuple[str, SnapshotOffer] | None = None
 
@@ -42,6 +44,7 @@ class SnapshotOffers:
         self.available = None
 
     def receive(self, leader: str, offer: SnapshotOffer) -> None:
+        self.is_log_sufficient = False
         self._received = (leader, offer)
 
     def take_received(self) -> tuple[str, SnapshotOffer] | None:

@@ -69,6 +69,8 @@ class DiskBacklog:
         """True if files of trimmed segments or deleted streams still exist."""
         self.compactions: deque[PendingRun] = deque()
         """Committed compaction runs that are not yet applied to the files, in log order."""
+        self.runs_wait_for_apply = False
+        """True while runs may lack their inputs, and only later entries can make them obsolete."""
         self._unwritten_bytes_max = unwritten_bytes_max
 
     def has_room(self) -> bool:
@@ -80,6 +82,8 @@ class DiskBacklog:
     @property
     def has_too_many_runs(self) -> bool:
         """True if `COMPACTIONS_MAX` or more compaction runs are pending, so apply must pause."""
+        if self.runs_wait_for_apply:
+            return False
         # Materializing a reference may wait for disk space, which only an applied trim or deletion
         # frees.
         runs = self.compactions

@@ -113,8 +113,9 @@ class Persistence:
         `pinned_index`: Raft index of the snapshot that a follower is fetching, if any; 0 while it
         is not known. `is_synced`: this node has applied everything committed before it started.
         """
+        is_newly_pinned = self._pinned_index == 0 and bool(pinned_index)
         self._pinned_index = pinned_index
-        if self._is_drop_due:
+        if self._is_drop_due or is_newly_pinned:  # an earlier snapshot may have retained the log
             self._drop_covered_log()
         if not self._writing:
             self._write_if_due()

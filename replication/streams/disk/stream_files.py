@@ -41,6 +41,7 @@ from cute_logger.storage.segments.time_search import SearchBudget, SearchPaused
 
 from ...runtime.descriptors import descriptor_shares
 from ...state.disk_backlog import UnwrittenChanges
+from .given_up import GivenUp
 from .holds import Holds
 from .local_extent import LocalExtent, fetch_boundaries
 
@@ -112,6 +113,8 @@ class StreamFiles:
         self._empty: set[int] = set()
         """Ids of the logs whose next append may need a new file."""
         self.held = Holds(files, folder, self._logs)
+        self.given_up = GivenUp()
+        """The offsets whose segments may be hollow. The event loop may read it."""
         self._idle = IdleSegments(OPEN_SEGMENTS_MAX)
         self.detected_damage: list[tuple[int, DamagedBatch]] = []
         """Damage found while opening the logs, each with its stream's id."""
@@ -157,7 +160,8 @@ class StreamFiles:
         path = self._folder.stream_folder(stream_id)
 
         def on_damage(damage: DamagedBatch) -> None:
-            self.detected_damage.append((stream_id, damage))
+            if not self.given_up.covers(stream_id, damage.base_offset):
+                self.detected_damage.append((stream_id, damage))
 
         self._logs[stream_id] = Log.open(
             path, _CONFIG, files=self._files, vouched=state, on_damage=on_damage, idle=self._idle
@@ -308,6 +312,8 @@ class StreamFiles:
 
     def holds(self, stream_id: int, offset: int) -> bool:
         """Return whether a segment file covers `offset`, even if it is damaged."""
+        if self.given_up.covers(stream_id, offset):
+            return False
         log = self._logs.get(stream_id)
         return log is not None and log.first_offset <= offset < log.log_end_offset
 
@@ -348,6 +354,8 @@ class StreamFiles:
 
         Return the next cursor and the bytes checked, or None at the end.
         """
+        if self.given_up.covers(stream_id, at.offset):
+            at = VerifyCursor(self.given_up.end_of(stream_id))
         log = self._logs.get(stream_id)
         if log is None or at.offset >= log.log_end_offset:
             return None

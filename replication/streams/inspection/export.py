@@ -22,6 +22,7 @@ from ...state import sections
 from ...state.batch_cache import BatchCache
 from ...state.machine import StateMachine
 from ...state.stream import Stream
+from ..disk.given_up import given_up_in
 from .dump import UnknownName
 from .survey import log_after_checkpoint, replay
 
@@ -37,6 +38,7 @@ class Export:
         path = checkpoint.path_in(folder.path)
         if folder.files.exists(path):
             self._logs = sections.restore(checkpoint.read(folder.files, path), machine)
+        self._given_up = given_up_in(folder, machine.cluster_id)
         self._damages: list[str] = []
         self._newest: dict[int, list[Batch]] = {}
         for entry in log_after_checkpoint(folder, machine.applied_index, self._damages):
@@ -59,7 +61,8 @@ class Export:
             raise UnknownName(f"unknown stream {name}; known streams: {', '.join(sorted(streams))}")
         names = partitions_of(streams, name)
         for stream in [streams[each] for each in names]:
-            label, start = stream.name if len(names) > 1 else None, stream.log_start_offset
+            label = stream.name if len(names) > 1 else None
+            start = self._given_up.start_of(stream)
             if last is not None:
                 start = max(start, stream.next_offset - last.get(stream.name, 0))
             for stored in self._batches(stream.id, start):
@@ -75,6 +78,7 @@ class Export:
         """Yield a stream's batches, beginning with the segment that holds offset `start`."""
         log = self._logs.get(stream_id, LogState())
         first = max((base for base, _ in log.segments if base <= start), default=0)
+        first = max(first, self._given_up.end_of(stream_id))
         yield from _batches_in_files(self._folder, stream_id, log, first)
         yield from self._newest.get(stream_id, ())
 

@@ -21,6 +21,8 @@ from ...raft.upstream import COMMAND, MEMBERS
 from ...state import sections as snapshot
 from ...state.batch_cache import BatchCache
 from ...state.machine import StateMachine
+from ...state.stream import Stream
+from ..disk.given_up import GivenUp, given_up_in
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,7 +78,7 @@ def survey(folder: StoppedFolder) -> Survey:
         machine.cluster_id,
         machine.applied_index,
         machine.applied_term,
-        extents(machine),
+        extents(machine, given_up_in(folder, machine.cluster_id)),
         damages[0] if damages else None,
         max(filter(None, (each.last_timestamp for each in machine.streams.values())), default=None),
         {member.id: member.address for member in members},
@@ -85,16 +87,15 @@ def survey(folder: StoppedFolder) -> Survey:
     )
 
 
-def extents(machine: StateMachine) -> dict[str, StreamExtent]:
-    return {
-        name: StreamExtent(
-            stream.log_start_offset,
-            stream.next_offset,
-            min(stream.segments.count, stream.next_offset - stream.log_start_offset),
-            stream.last_timestamp,
-        )
-        for name, stream in sorted(machine.streams.items())
-    }
+def extents(machine: StateMachine, given_up: GivenUp | None = None) -> dict[str, StreamExtent]:
+    given_up = given_up or GivenUp()
+    streams = sorted(machine.streams.items())
+    return {name: _extent(stream, given_up.start_of(stream)) for name, stream in streams}
+
+
+def _extent(stream: Stream, start: int) -> StreamExtent:
+    records = min(stream.segments.count, stream.next_offset - start)
+    return StreamExtent(start, stream.next_offset, records, stream.last_timestamp)
 
 
 def replay(machine: StateMachine, entry: Entry) -> None:

@@ -31,6 +31,7 @@ from cute_logger.storage.segments.names import (
 )
 
 from ...state.sections import BadCheckpoint, Meta, StreamRow, decode_section
+from ..disk.given_up import given_up_in
 from ..disk.local_extent import segment_sizes
 from ..snapshots.staging import FETCHED, FETCHING, PIECE_SUFFIX, parse_piece_name
 
@@ -72,8 +73,13 @@ class Verification:
         self._folder = folder
         self._advance = advance
         self._checkpointed = self._read_checkpoints()
+        meta = self._checkpointed.meta
+        self._given_up = given_up_in(folder, meta.cluster_id if meta is not None else None)
         segments = [
-            size for row in self._checkpointed.streams for _, size in _log_state(row).segments
+            size
+            for row in self._checkpointed.streams
+            for base_offset, size in _log_state(row).segments
+            if not self._given_up.covers(row.id, base_offset)
         ]
         self.bytes_total = self.tally.bytes + sum(segments) + self._wal_bytes()
 
@@ -172,13 +178,20 @@ class Verification:
         state, scan = _log_state(row), LogScan(self._folder.files)
         damaged = False
         seams = {each.base_offset: each for each in state.compacted}
-        for name, (base_offset, size) in zip(state.names(), state.segments, strict=True):
+        hollow = sum(self._given_up.covers(row.id, base) for base, _ in state.segments)
+        if hollow:
+            reason = f"given up for a snapshot: {hollow} of {len(state.segments)} segments,"
+            reason += " whose records the cluster has removed"
+            yield Finding(self._folder.stream_folder(row.id), 0, reason, is_damage=False)
+        stored = state.segments[hollow:]
+        for name, (base_offset, size) in zip(state.names()[hollow:], stored, strict=True):
             is_sealed = base_offset != state.segments[-1][0]
             seam = seams.get(base_offset)
             for found in self._verify_segment(scan, row, name, size, seam, is_sealed=is_sealed):
                 damaged = damaged or found.is_damage
                 yield found
-        if damaged or not state.segments:
+        is_end_hollow = hollow and not any(size for _, size in stored)
+        if damaged or is_end_hollow or not stored:
             return
         last = state.segments[-1]
         path = store_path(self._folder.stream_folder(row.id), *state.names()[-1])

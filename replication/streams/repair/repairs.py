@@ -133,6 +133,8 @@ class Repairs:
             pending.waiting.append(then)
 
     def _register_damage(self, stream_id: int, damage: DamagedBatch) -> PendingRepair | None:
+        if self._stream_files.given_up.covers(stream_id, damage.base_offset):
+            return None
         pending = self._pending.get((stream_id, damage.offset))
         if pending is None and (len(self._pending) < PENDING_MAX or self._drop_failed_repair()):
             names = (s.name for s in self._machine.with_staging_streams() if s.id == stream_id)

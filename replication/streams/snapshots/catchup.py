@@ -25,6 +25,7 @@ from ...state.sections import (
 from ...transport.fetcher import PIECE_BYTES, DiskJob, Fetcher, GiveUp, Pause, PendingRequest, Steps
 from ..disk.local_extent import LocalExtent
 from ..disk.stream_files import StreamFiles
+from .removed_segments import RemovedSegments, first_stored_offset
 from .source_choice import SourceChooser
 from .staging import STEP_FILES, BadSnapshot, DiskSteps, Piece, Staging, StepSize, plan_pieces
 
@@ -49,6 +50,8 @@ PACE_SLACK_S = 0.02
 """Maximum time by which a fetch may fall behind its rate limit and still make up for it."""
 WAIT_S = 0.1
 """Polling interval while waiting for a nearby node's fetch, or for disk space."""
+CHECKPOINT_ROOM = 1.25
+"""Space for a checkpoint and for the record of given-up segments, relative to the checkpoint."""
 
 T = TypeVar("T")
 
@@ -68,6 +71,16 @@ class FetchProgress(NamedTuple):
 
     staged_bytes: int
     total_bytes: int
+
+
+class _Plan(NamedTuple):
+    """The differences between a snapshot and the local files."""
+
+    pieces: list[Piece]
+    local: dict[int, LocalExtent]
+    """Extents of the local logs that the pieces continue, by stream id."""
+    starts: dict[int, int]
+    """The first stored offset of each of the snapshot's streams, by id."""
 
 
 Write: TypeAlias = Callable[[int, bytes], None]
@@ -118,6 +131,7 @@ class Catchup:
         bytes_per_s: int,
         neighbours: SourceChooser | None = None,
         room_bytes: Callable[[], float] = lambda: float("inf"),
+        removed: RemovedSegments | None = None,
     ) -> None:
         """Create the fetcher.
 
@@ -125,6 +139,7 @@ class Catchup:
         `room_bytes` measures the disk before each write, on the streams thread.
         """
         self._room_bytes = room_bytes
+        self._removed = removed
         self._staging = staging
         self._stream_files = stream_files
         self._jobs = jobs
@@ -140,8 +155,14 @@ class Catchup:
         self._neighbours = neighbours
         self._keep_alive_at = 0.0
         """Time at which the leader must hear from this fetch; infinite while the disk is full."""
-        self._making_room: DiskSteps[None] | None = None
-        """The removal of unwanted pieces. It runs only if needed: a later offer may want them."""
+        self._ways_to_room: Iterator[DiskSteps[None]] = iter(())
+        """The untried ways to free space. Each runs only if needed: the data may be of use."""
+        self._copy_bytes = 0
+        """Space for the installation, which copies each piece that continues a segment."""
+        self.missing_bytes = 0
+        """Disk space that is lacking to complete the fetch; it outlasts an offer."""
+        self._has_waited = False
+        """True if a wait was logged since space began to be lacking."""
 
     @property
     def index(self) -> int | None:
@@ -178,10 +199,11 @@ class Catchup:
     def cancel(self) -> None:
         """Stop fetching: the leader's log can serve this node after all."""
         self._fetcher.give_up()
+        self.missing_bytes = 0
         self._discard()
 
     def _discard(self) -> None:
-        self._making_room = None
+        self._ways_to_room = iter(())
         self._jobs.run_steps(WorkerThread.STREAMS, self._staging.discard_steps())
 
     def on_data(self, peer: str, message: SnapshotData) -> None:
@@ -198,17 +220,20 @@ class Catchup:
 
     def _fetch(self, offer: SnapshotOffer) -> Steps:
         staging = self._staging
-        self._making_room = None
+        self._ways_to_room = iter(())
         self._progress = None
         yield staging.begin
         if staging.is_discarding:
             yield from self._run_steps(staging.discard_steps())
         for path in (yield from self._run_steps(staging.unsynced_paths_steps())):
             yield partial(staging.make_durable, path, UNSYNCED_BYTES_MAX)
+        yield from self._make_room_for_checkpoint(offer.size)
         checkpoint = _byte_ranges(None, 0, 0, offer.size)
         yield from self._receive((staging.write_checkpoint, ask) for ask in checkpoint)
-        pieces, local = yield from self._run_steps(self._compare_with_local())
-        self._making_room = staging.make_room_steps(pieces)
+        plan = yield from self._run_steps(self._compare_with_local())
+        pieces = plan.pieces
+        self._ways_to_room = self._find_ways_to_room(offer.index, plan)
+        self._copy_bytes = max((piece.size for piece in pieces if piece.start), default=0)
         planned = yield from self._run_steps(self._in_fetch_order(pieces))
         size = sum(piece.size for piece in pieces)
         self._progress = FetchProgress(sum(start - piece.start for piece, start in planned), size)
@@ -219,11 +244,8 @@ class Catchup:
                 piece.stream_id, piece.base_offset, start, piece.end, piece.generation
             )
         )
-        # A piece that continues a segment is copied when it is installed.
-        yield from self._wait_for_space(
-            max((p.end - p.start for p in pieces if p.start), default=0)
-        )
-        yield from self._run_steps(staging.commit_steps(pieces, local))
+        yield from self._wait_for_space(self._copy_bytes)
+        yield from self._run_steps(staging.commit_steps(pieces, plan.local))
         logger.info("fetched a snapshot", extra={"index": offer.index, "segment_bytes": size})
         self._on_fetched()
 
@@ -251,19 +273,56 @@ class Catchup:
         while in_flight:
             yield from self._write_oldest(in_flight)
 
+    def _make_room_for_checkpoint(self, size: int) -> Steps:
+        """Take the checkpoint's space from the pieces: only it shows what else can be freed."""
+        needed_bytes = CHECKPOINT_ROOM * size + FILE_OVERHEAD_BYTES
+        missing_bytes = needed_bytes - (yield self._room_bytes)
+        if missing_bytes > 0:
+            size = int(missing_bytes) + FILE_OVERHEAD_BYTES
+            yield from self._run_steps(self._staging.shorten_steps(size))
+
+    def _find_ways_to_room(self, index: int, plan: _Plan) -> Iterator[DiskSteps[None]]:
+        """Yield the removal of unwanted pieces, and then of what the cluster has removed."""
+        yield self._staging.make_room_steps(plan.pieces)
+        if self._removed is not None:
+            yield self._removed.give_up_steps(index, plan.starts)
+
+    def _remaining_bytes(self) -> int:
+        """Return the space that the rest of the fetch needs; 0 until it is planned."""
+        if self._progress is None:
+            return 0
+        return self._progress.total_bytes - self._progress.staged_bytes + self._copy_bytes
+
     def _wait_for_space(self, size: int) -> Steps:
-        """Wait until the disk has room for `size` more bytes; the leader need not wait too."""
-        if size <= (yield self._room_bytes):
+        """Wait until the disk has room for `size` more bytes; the leader need not wait too.
+
+        The rest of the snapshot need not fit yet: a file system may compress it.
+        """
+        if (yield from self._has_room(size)):
             return
-        if self._making_room is not None:
-            yield from self._run_steps(self._making_room)
-            if size <= (yield self._room_bytes):
-                return
-        logger.warning("waiting for disk space to fetch a snapshot", extra={"needed_bytes": size})
+        if not self._has_waited:
+            self._has_waited = True
+            facts = {"needed_bytes": size, "missing_bytes": self.missing_bytes}
+            logger.warning("waiting for disk space to fetch a snapshot", extra=facts)
         self._keep_alive_at = float("inf")
-        while size > (yield self._room_bytes):
+        while not (yield from self._has_room(size)):
             yield Pause(clock.now() + WAIT_S)
         self._keep_alive_at = clock.now()
+
+    def _has_room(self, size: int) -> Generator[Any, Any, bool]:
+        """Return whether `size` bytes fit now. Make room first, unless the whole rest fits."""
+        needed_bytes = max(size, self._remaining_bytes())
+        room_bytes: float = yield self._room_bytes
+        while needed_bytes > room_bytes and (steps := next(self._ways_to_room, None)) is not None:
+            yield from self._run_steps(steps)
+            room_bytes = yield self._room_bytes
+        missing_bytes = int(max(0, needed_bytes - room_bytes))
+        if self._progress is None:  # only the checkpoint's size is known
+            missing_bytes = max(missing_bytes, self.missing_bytes)
+        self.missing_bytes = missing_bytes
+        if not missing_bytes:
+            self._has_waited = False
+        return size <= room_bytes
 
     def _source_of(self, ask: ByteRange) -> str | None:
         """Return the node to request a range from; None to wait for a nearby node's fetch."""
@@ -313,15 +372,15 @@ class Catchup:
             size += len(data)
         return list(writes.values()), size
 
-    def _compare_with_local(self) -> DiskSteps[tuple[list[Piece], dict[int, LocalExtent]]]:
+    def _compare_with_local(self) -> DiskSteps[_Plan]:
         """Compare the fetched checkpoint with the local files. Raises BadSnapshot.
 
-        Return the segment ranges to fetch, and the extents of the local logs that they continue.
-        All local logs are synced. Streams are compared one by one, to keep nothing of equal ones.
+        All local logs are synced. Streams are compared one by one, to keep little of equal ones.
         """
         yield from self._stream_files.sync_steps()
         pieces: list[Piece] = []
         local: dict[int, LocalExtent] = {}
+        starts: dict[int, int] = {}
         step = StepSize()
         try:
             for stream in stream_states(step.counted(self._staging.checkpoint_sections())):
@@ -329,6 +388,7 @@ class Catchup:
                 if stream is None:
                     continue
                 row, state = stream
+                starts[row.id] = first_stored_offset(state)
                 wanted = {row.id: state}
                 extents = self._stream_files.local_extents(wanted)
                 if missing := plan_pieces(wanted, extents, {row.id: row.chain}):
@@ -336,7 +396,7 @@ class Catchup:
                     local |= extents
         except BadCheckpoint as error:
             raise BadSnapshot(str(error)) from error
-        return pieces, local
+        return _Plan(pieces, local, starts)
 
     def _run_steps(self, steps: DiskSteps[T]) -> Generator[DiskJob, Any, T]:
         """Run each step as a job; on BadSnapshot give up, so that the next offer starts over."""

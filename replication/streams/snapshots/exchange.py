@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 
 from cute_logger.storage.errors import DamagedBatch
 
@@ -10,9 +10,10 @@ from ...raft.messages import SnapshotData, SnapshotRead
 from ...raft.snapshot_offers import SnapshotMark
 from ..disk.work_context import WorkContext
 from .catchup import Catchup, FetchProgress
+from .removed_segments import RemovedSegments
 from .source import SegmentSource, SnapshotSource
 from .source_choice import SourceChooser
-from .staging import Staging
+from .staging import Staging, is_fetching
 
 
 class SnapshotExchange:
@@ -25,16 +26,23 @@ class SnapshotExchange:
         on_damaged: Callable[[], None],
         on_damaged_read: Callable[[int, DamagedBatch], None],
         room_bytes: Callable[[], float],
+        shortages: Callable[[], Mapping[str, int]],
     ) -> None:
         """`on_fetched`: a snapshot is complete, so this node must reopen its folder.
 
         `on_damaged`: this node's own checkpoint cannot be read, so a new one is needed.
         `on_damaged_read`: bytes of a segment that another node requested are damaged here.
         `room_bytes`: how much a fetch may write to the disk now; runs on the streams thread.
+        `shortages`: the `missing_bytes` that each responsive peer reports.
         """
         files, folder = context.files, context.folder
         stream_files, jobs = context.stream_files, context.jobs
         self._core = context.core
+        self._stream_files = stream_files
+        self._shortages = shortages
+        self._may_have_pieces = is_fetching(files, folder)
+        self.is_serving = False
+        """True while another node fetches the pinned snapshot, and has room for it."""
         self._post = context.core.gate.post
         self.segments = SegmentSource(files, folder, stream_files)
         self._source = SnapshotSource(
@@ -49,7 +57,9 @@ class SnapshotExchange:
             context.limits.catchup_bytes_per_s,
             neighbours,
             room_bytes,
+            RemovedSegments(files, folder, stream_files, context.machine),
         )
+        self._core.serve_from(stream_files.given_up.index)
 
     def pace(self, bytes_per_s: int) -> None:
         """Set the rate limit of snapshot fetches."""
@@ -80,24 +90,65 @@ class SnapshotExchange:
         """The progress of the fetch; None if there is none, or it is not planned yet."""
         return self._catchup.progress
 
+    @property
+    def missing_bytes(self) -> int:
+        """Disk space that this node lacks for the snapshot that it needs."""
+        return self._catchup.missing_bytes
+
+    @property
+    def lacks_segments(self) -> bool:
+        """True until this node has applied the removal of all segments that it has given up."""
+        return self._core.applied_index() < self._stream_files.given_up.index
+
     def poll(self) -> None:
         """Pin a snapshot for the core to offer, and act on an offer that it has received."""
-        core, source, catchup = self._core, self._source, self._catchup
+        self._poll_source()
+        self._poll_catchup()
+
+    def _poll_source(self) -> None:
+        core, source = self._core, self._source
         if core.snapshots.take_request():
             source.pin()
-        source.poll()
+        followers_lack_space = self._followers_lack_space()
+        source.poll(followers_lack_space=followers_lack_space)
         if source.pinned is not None and core.all_caught_up():
-            source.release()  # a pinned snapshot pauses compaction
+            source.release()
+        self.is_serving = source.is_being_read and not followers_lack_space
         pinned = source.pinned
         if pinned is None:
             core.snapshots.withdraw()
         else:
             core.snapshots.offer(SnapshotMark(pinned.index, pinned.term, pinned.size))
+
+    def _followers_lack_space(self) -> bool:
+        """Return whether followers need the pinned snapshot, and it fits none of them."""
+        index = self.pinned_index
+        if index is None:
+            return False
+        shortages = [
+            missing_bytes
+            for peer, missing_bytes in self._shortages().items()
+            if (acked := self._core.match_index(peer)) is not None and acked < index
+        ]
+        return bool(shortages) and all(shortages)
+
+    def _poll_catchup(self) -> None:
+        core, catchup = self._core, self._catchup
+        core.serve_from(self._stream_files.given_up.index)
         offered = core.snapshots.take_received()
         if offered is not None:
+            self._may_have_pieces = True
             catchup.on_offer(*offered)
-        if catchup.index is not None and core.commit_index() >= catchup.index:
+        is_overtaken = catchup.index is not None and core.commit_index() >= catchup.index
+        if is_overtaken or self._are_pieces_in_the_way():
+            self._may_have_pieces = False
             catchup.cancel()
+
+    def _are_pieces_in_the_way(self) -> bool:
+        """Return whether the leader's log can serve this node, and needs the pieces' space."""
+        if not (self._may_have_pieces and self._core.snapshots.is_log_sufficient):
+            return False
+        return self._core.disk_is_short or self.missing_bytes > 0
 
     def release(self) -> None:
         """Give up the pinned snapshot; followers continue with a newer one."""

@@ -31,6 +31,8 @@ logger = logging.getLogger("cute_logger.replication.snapshots.source")  # the re
 
 IDLE_S = 30.0
 """Time without a read after which a pinned snapshot is released, besides the time to load it."""
+QUIET_S = 8.0
+"""Time without a read after which no follower is fetching; above their `KEEP_ALIVE_S`."""
 LOADED_BYTES_PER_S = 4 << 20
 LOADED_STREAMS_PER_S = 500
 """Low estimates of the rates at which a follower loads a checkpoint and opens its streams."""
@@ -49,7 +51,7 @@ class DamagedRead(NamedTuple):
 
 
 class OutdatedRead(NamedTuple):
-    """The result of reading a damaged segment that was trimmed, replaced or deleted.
+    """The result of reading a damaged or hollow segment that was trimmed, replaced or deleted.
 
     Only an old checkpoint lists the segment, so a new checkpoint is needed.
     """
@@ -75,6 +77,8 @@ class SegmentSource:
 
     def read(self, stream_id: int, name: SegmentName, position: int, length: int) -> SegmentBytes:
         """Return verified bytes of a segment; None if it is gone, or ends there."""
+        if self._stream_files.given_up.covers(stream_id, name.base_offset):
+            return OutdatedRead()
         path = store_path(self._folder.stream_folder(stream_id), *name)
         try:
             self._stream_files.check(stream_id, name, position, length)
@@ -133,8 +137,15 @@ class SnapshotSource:
         self.is_pinning = False
         """True while the checkpoint that will be `pinned` is being read."""
         self._read_at = 0.0
+        """Time of the last read of the pinned snapshot; until then, of its pinning."""
+        self._requested_at = float("-inf")
+        """Time of the last request for any pinned snapshot."""
         self._reading: set[tuple[str, SnapshotRead]] = set()
         """The requests that wait for the disk, each with its sender."""
+
+    @property
+    def is_being_read(self) -> bool:
+        return self.pinned is not None and clock.now() < self._requested_at + QUIET_S
 
     def pin(self) -> None:
         """Pin the newest checkpoint for a follower, unless one is pinned."""
@@ -150,8 +161,11 @@ class SnapshotSource:
             logger.error("the checkpoint is damaged", extra={"reason": str(damage)})
             self._on_damaged()
 
-    def poll(self) -> None:
-        """Release the snapshot if no follower seems to need it, or its hold has ended."""
+    def poll(self, *, followers_lack_space: bool = False) -> None:
+        """Release the snapshot if no follower seems to need it, or its hold has ended.
+
+        If the `followers_lack_space`, that is sooner: only a newer snapshot may fit.
+        """
         if any(request.index != NO_SNAPSHOT for _, request in self._reading):
             self._read_at = clock.now()
         if self.pinned is None:
@@ -160,7 +174,8 @@ class SnapshotSource:
         load_s = self.pinned.size // LOADED_BYTES_PER_S
         load_s += self._segments.stream_count // LOADED_STREAMS_PER_S
         idle_s = clock.now() - self._read_at
-        if idle_s > IDLE_S + load_s or SNAPSHOT not in self._holds:
+        idle_s_max = min(IDLE_S, QUIET_S) if followers_lack_space else IDLE_S
+        if idle_s > idle_s_max + load_s or SNAPSHOT not in self._holds:
             self.release()
         elif idle_s > IDLE_S:
             self._holds.renew(SNAPSHOT)
@@ -184,7 +199,7 @@ class SnapshotSource:
         if request.index == NO_SNAPSHOT and request.stream_id is not None:
             job = partial(self._read_segment, request.stream_id, request)
         elif self.pinned is not None and request.index == self.pinned.index:
-            self._read_at = clock.now()
+            self._read_at = self._requested_at = clock.now()
             self._holds.renew(SNAPSHOT)
             job = partial(self._read, self.pinned.file, request)
         else:

@@ -177,6 +177,17 @@ class Staging:
         """Remove the pieces of earlier fetches, other than `pieces`, before the commit does."""
         yield from self._remove_others(pieces)
 
+    def shorten_steps(self, size: int) -> DiskSteps[None]:
+        """Free up to `size` bytes at the ends of pieces, which then have to be fetched again."""
+        for path in (yield from self._list_pieces()):
+            if size > 0 and self._files.exists(path):
+                with closing(self._files.open(path)) as file:
+                    cut_bytes = min(size, file.size())
+                    file.truncate(file.size() - cut_bytes)
+                    file.sync()
+                size -= cut_bytes
+                yield
+
     def unsynced_paths(self) -> list[str]:
         """Like `unsynced_paths_steps`, in one step."""
         return [path for path in _pieces(self._files, self._folder) if path not in self._sure]

@@ -224,4 +224,12 @@ LIVENESS = Mode(
     durability_share=0.0,
     has_lasting_faults=True,
 )
-NAMED_MODES = MODES | {LIVENESS.name: LIVENESS}
+SMALL_DISKS = Mode(
+    "small_disks",
+    {"small_disk": 8, "power": 1, "power_writing": 2, "kill_leader": 1, "transfer": 3},
+    fault_every_s=0.6,
+    duration_s=20.0,
+    scrub_bytes_per_s=1 << 20,
+    varies=False,
+)
+NAMED_MODES = MODES | {mode.name: mode for mode in (LIVENESS, SMALL_DISKS)}

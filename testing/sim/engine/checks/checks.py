@@ -9,6 +9,7 @@
 - Groups, leases and transactions follow their rules in log order (`group_model.py`).
 - Time follows the majority's clocks, and no record is removed before its age (`ages.py`).
 - Every node knows when it has caught up with what was committed before it started.
+- A node gives up only removed records for a snapshot, and does not take them for damage.
 - No node meets a feature level or a command that its build does not support.
 - A node dies only of a fault injected into its disk, and then sends nothing more.
 
@@ -156,6 +157,18 @@ class Checks:
             if applied < seen.acked_before:
                 text = f"{node_id} has applied {applied}, acknowledged was {seen.acked_before}"
                 self.violate("not caught up", text)
+        self._check_given_up(node_id)
+
+    def _check_given_up(self, node_id: str) -> None:
+        process = self._nodes[node_id].process
+        if process is None or not (given_up := process.recovered.stream_files.given_up).ends:
+            return
+        if process.engine.background.repairs.count and "rot" not in self._world.mode.faults:
+            self.violate("takes what it gave up for damage", node_id)
+        if process.core.applied_index() >= given_up.index:
+            for stream in process.recovered.machine.streams.values():
+                if given_up.covers(stream.id, stream.log_start_offset):
+                    self.violate("gave up live records", f"{node_id} of {stream.name}")
 
     def _check_new_leader(self, node_id: str, journal: RaftJournal, term: int) -> None:
         self._world.trace.add(f"{node_id} leads in term {term}")

@@ -12,6 +12,7 @@ from cute_logger.replication.engine.engine import Engine
 from cute_logger.replication.errors import MembershipConflict
 from cute_logger.replication.levels import FIRST_LEVEL, NEWEST_LEVEL
 from cute_logger.replication.raft.members import Config, with_drained, with_member, without_member
+from cute_logger.replication.streams.disk.capacity import FLOOR_BYTES
 
 from ..cluster import Cluster
 from ..limits import LIMITS
@@ -57,6 +58,7 @@ class Faults:
             "kill_writing": self._stop_writing,
             "kill_all": lambda node: self._kill_all(power=False),
             "absent": self._stop_until_snapshot_needed,
+            "small_disk": self._return_to_small_disk,
             "restart": SimNode.stop,
             "other_build": self._swap_build,
             "power": lambda node: self._kill(node, power=True),
@@ -115,6 +117,7 @@ class Faults:
             node.set_disk_slow(0.0)
             node.disk.is_full = False
             node.disk.room_bytes = ROOM_BYTES
+            node.disk.size_bytes = None
             node.disk.stop_after = node.disk.fail_after = None
             if node.level < NEWEST_LEVEL:
                 self._swap_build(node)
@@ -167,6 +170,19 @@ class Faults:
         """Keep a node down for several seconds, so that it needs a snapshot to catch up."""
         node.kill(power=self._rng.random() < 0.5)
         node.start_after(self._rng.uniform(2.0, 6.0))
+
+    def _return_to_small_disk(self, node: SimNode) -> None:
+        """Make one node at a time need a snapshot, with room for little more than a checkpoint."""
+        if any(each.disk.size_bytes for each in self._world.nodes.values()):
+            return
+        self._stop_until_snapshot_needed(node)
+        disk = node.disk
+        disk.size_bytes = disk.used_bytes() + FLOOR_BYTES + self._rng.randint(16 << 10, 96 << 10)
+
+        def enlarge() -> None:
+            disk.size_bytes = None
+
+        self._world.scheduler.after(self._rng.uniform(6.0, 9.0), enlarge)
 
     def _kill_all(self, *, power: bool) -> None:
         for node in self._world.nodes.values():

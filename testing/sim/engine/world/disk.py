@@ -52,6 +52,8 @@ class SimDisk:
         """True while writes fail with ENOSPC."""
         self.room_bytes = ROOM_BYTES
         """The free space that the disk reports, in bytes."""
+        self.size_bytes: int | None = None
+        """The size of a small disk, whose free space follows its files instead of `room_bytes`."""
         self._rng = rng
         self._root = FolderNode()
         self._locked: set[str] = set()
@@ -89,7 +91,7 @@ class SimDisk:
             if self.fail_after < 0:
                 self.fail_after = None
                 raise self._make_error(self.failure_errno, path)
-        if takes_space and self.is_full:
+        if takes_space and (self.is_full or self._is_used_up()):
             raise self._make_error(errno.ENOSPC, path)
 
     def before_access(self) -> None:
@@ -183,10 +185,20 @@ class SimDisk:
         return SimLock(self._locked, path)
 
     def free_bytes(self, path: str) -> int:
-        return 0 if self.is_full else self.room_bytes
+        if self.is_full:
+            return 0
+        if self.size_bytes is None:
+            return self.room_bytes
+        return max(0, self.size_bytes - self.used_bytes())
+
+    def used_bytes(self, path: str = "") -> int:
+        return sum(file.allocated_bytes for _, file in self.files_below(path))
+
+    def _is_used_up(self) -> bool:
+        return self.size_bytes is not None and self.used_bytes() >= self.size_bytes
 
     def disk_bytes(self, path: str) -> int:
-        return ROOM_BYTES
+        return self.size_bytes or ROOM_BYTES
 
     def revert(self, path: str, old: SimDisk) -> None:
         """Replace `path` by its durable state on the disk `old`, if it existed there."""

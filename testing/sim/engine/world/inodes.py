@@ -61,6 +61,11 @@ class FileNode:
         return memoryview(self._bytes)[:length]
 
     @property
+    def allocated_bytes(self) -> int:
+        """The disk space that the file takes; zeros at its start count as a hole."""
+        return len(self._bytes[: self.size].lstrip(b"\0"))
+
+    @property
     def stable_size(self) -> int:
         """The length of the prefix that is durable and has no unsynced write."""
         changed = [position for position, _ in self._unsynced]
