@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import sys
 from contextlib import suppress
 from dataclasses import asdict
@@ -14,7 +15,9 @@ from cute_logger.node.setting_values import parse_cluster
 from ...client.api.cluster import ClusterCalls, ProbeCalls
 from ...client.errors import ClusterUnreachable, CuteError, NoLeader, OutcomeUnknown, Unavailable
 from ...client.models.cluster import ClusterInfo, NodeInfo
+from ...common.health import catch_up
 from ...common.health.availability import bootstrap_notes
+from ...common.health.status import MEMORY_LIMIT, member_of
 from ..health.diagnosis import other_cluster_findings
 from ..health.quorum import Verdict, check_can_stop
 from ..health.survey import Survey
@@ -26,6 +29,8 @@ from .output import Size, Span, human_readable, print_json, print_result, print_
 
 RESPONSE_S: Final = 1.0
 """Longest wait of `status` for a node that the queried node cannot reach."""
+FIRST_REPORT_S: Final = 3.0
+"""Longest wait of `add`, at a terminal, for a new learner to report its memory limit."""
 LATE_MS: Final = 1_000
 """Replication lag from which `cute cluster status` shows a voter's lag; a learner's is always
 shown.
@@ -177,6 +182,7 @@ async def add(
     """Add NODE, whose Raft address is HOST:PORT; or move, promote or demote it.
 
     Start the node first, with --join. A voter counts towards the majority once it has caught up.
+    A node stays a learner if it has so little memory that its vote would cause refusals.
     """
     async with single_cluster_client(server) as client:
         try:
@@ -189,9 +195,23 @@ async def add(
             )
             raise
         with suppress(CuteError):  # the change has succeeded
-            for note in bootstrap_notes(await client.cluster()):
-                click.echo(f"note: {note.reason}", err=True)
+            await _print_notes_after_add(client, node)
     print_result(asdict(member), f"{member.id} is a {member.role}", as_json=as_json)
+
+
+async def _print_notes_after_add(client: ClusterCalls, node: str) -> None:
+    info = await client.cluster()
+    if sys.stdout.isatty():  # scripts do not wait
+        with suppress(TimeoutError):
+            async with asyncio.timeout(FIRST_REPORT_S):
+                while (member := member_of(info, node)) is None or member.uptime_ms is None:
+                    await asyncio.sleep(0.1)
+                    info = await client.cluster()
+    for note in bootstrap_notes(info):
+        click.echo(f"note: {note.reason}", err=True)
+    for limit in info.limits:
+        if limit.name == MEMORY_LIMIT:
+            click.echo(f"warning: {limit.detail}", err=True)
 
 
 @cluster.command(
@@ -321,6 +341,8 @@ def _print_status(info: ClusterInfo, warnings: list[str]) -> None:
                 human_readable(Size(each.behind_bytes or 0)),
             )
             print(f"{each.id} is {age} and {size} behind")
+    for note in catch_up.notes(info):
+        click.echo(note.reason, err=not sys.stdout.isatty())
 
 
 def _status_row(node: NodeInfo, info: ClusterInfo) -> tuple[object, ...]:

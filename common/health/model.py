@@ -88,6 +88,19 @@ class StalledWork:
 
 
 @dataclass(frozen=True, slots=True)
+class CatchUp:
+    """The progress of a node that is too far behind for the log, and fetches a snapshot."""
+
+    fetched_bytes: int
+    """Part of `total_bytes` that the node has fetched."""
+    total_bytes: int
+    """Size of the segments that the node lacked; it changes with each newer snapshot."""
+    remaining_ms: int | None
+    """Estimated time until all are fetched, at the rate of the last 30 s; None at first, and while
+    the fetch is stalled."""
+
+
+@dataclass(frozen=True, slots=True)
 class Overload:
     """Requests that a node could not serve in time, during the last 30 seconds."""
 

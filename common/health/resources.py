@@ -58,7 +58,7 @@ def findings(status: ClusterInfo, views: Sequence[ClusterInfo]) -> Iterator[Find
         _check_lag,
         _check_disk_latency,
         _check_file_limit,
-        _check_memory,
+        lambda node: _check_memory(own.get(node.id) or node),  # an older leader lacks the figures
     ):
         for node in status.nodes if check is _check_lag else nodes:
             if (found := check(node)) is not None:

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 
 from ..removed_jobs import RemovedJobs
 from .model import (
+    CatchUp,
     CertificateValidity,
     ConnectionFault,
     Finding,
@@ -146,6 +147,10 @@ class NodeInfo:
     """Time for which that memory has exceeded 90 % of `system_memory_bytes`; 0 if it does not."""
     catch_up_missing_bytes: int | None = None
     """Disk space that the node lacks for the snapshot that it needs, or 0; None before 0.12.0."""
+    catch_up: CatchUp | None = None
+    """The node's `fetched_bytes`, `total_bytes` and estimated `remaining_ms` while it fetches a
+    snapshot; otherwise None, as before 0.12.0.
+    """
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from . import availability, load, maintenance, resources
+from . import availability, catch_up, load, maintenance, resources
 from .model import Finding
 from .status import ClusterInfo
 
@@ -28,6 +28,7 @@ CODES: Final = (
     *("apply_paused", "transaction_waits", "disk_soon", "few_inodes", "clock_off", "behind"),
     *("memory_high", "hung_disk", "slow_disk", "slow_network", "files_used", "few_files"),
     *("versions_differ", "settings_differ", "drained", "work_stalled"),
+    catch_up.CODE,
     *("bootstraps_alone", "address_differs"),
     *load.CODES,
     "links_full",
@@ -74,6 +75,7 @@ def assess(status: ClusterInfo, now_ms: int, peers: Sequence[ClusterInfo] = ()) 
     ]
     notes = [
         *availability.notes(status),
+        *catch_up.notes(status, views),
         *resources.notes(status),
         *load.notes(status, views),
         *maintenance.notes(status, views, now_ms),

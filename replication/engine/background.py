@@ -45,6 +45,7 @@ from ..streams.indexes.indexer import Indexer
 from ..streams.repair.repairs import Repairs
 from ..streams.snapshots.exchange import SnapshotExchange
 from ..streams.snapshots.source_choice import SourceChooser
+from .catch_up_meter import CatchUpMeter
 from .clocks import Clocks
 from .expiry import Expiry
 from .folder_watch import FolderWatch
@@ -149,6 +150,7 @@ class Background:
             damages=self.repairs,
             is_short=self.capacity.is_short,
         )
+        self._catch_up_meter = CatchUpMeter()
         self.snapshots = SnapshotExchange(
             context,
             SourceChooser(context.core.node_id, self.reports.distances),
@@ -220,6 +222,9 @@ class Background:
         self._slow_poll_at = now + SLOW_PERIOD_S
         self.memory.poll()
         self._forecast.poll()
+        self.service.catch_up = self._catch_up_meter.measure(
+            now, self.snapshots.progress, self.snapshots.fetched_bytes, self._core.applied_index()
+        )
         self.handover.leave_if_low_on_space(now)
         self.handover.leave_if_drained(now, is_leading=is_leading)
         if is_leading:

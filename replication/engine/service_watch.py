@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 
 from ...common.health.model import StalledWork
-from ..model.cluster_status import Service
+from ..model.cluster_status import CatchUpReport, Service
 from ..model.metrics import Counters
 from ..raft.core import RaftCore
 from ..runtime import clock
@@ -21,6 +21,7 @@ class ServiceWatch:
         self.links_are_full = False
         self.stalled_work: list[StalledWork] = []
         self.catch_up_missing_bytes = 0
+        self.catch_up: CatchUpReport | None = None
         self._core = core
         self._repairs = repairs
         self._measures = measures
@@ -49,4 +50,5 @@ class ServiceWatch:
             system_memory_bytes=self._measures.system_memory_bytes,
             anonymous_memory_bytes=self._measures.anonymous_memory_bytes,
             memory_high_ms=self._measures.memory_high_ms,
+            catch_up=self.catch_up,
         )

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Any, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
 import msgspec
 
+from ...common.health.model import CatchUp
 from ...common.health.status import ClusterInfo, NodeInfo
 from ...storage.numbers import Number
 
@@ -36,6 +37,14 @@ class Latency(msgspec.Struct, frozen=True, array_like=True):
     """The longest of the recent round trips to each peer in `round_trips_us`."""
 
 
+class CatchUpReport(NamedTuple):
+    """A `CatchUp`, as it is sent to peers."""
+
+    fetched_bytes: Number
+    total_bytes: Number
+    remaining_ms: Number | None
+
+
 class Service(msgspec.Struct, frozen=True, array_like=True):
     """The facts that decide whether a node serves; `NodeInfo` describes them."""
 
@@ -52,6 +61,7 @@ class Service(msgspec.Struct, frozen=True, array_like=True):
     system_memory_bytes: Number | None = None
     anonymous_memory_bytes: Number | None = None
     memory_high_ms: Number | None = None
+    catch_up: CatchUpReport | None = None
 
 
 class Health(msgspec.Struct, frozen=True, array_like=True):
@@ -90,4 +100,9 @@ class Health(msgspec.Struct, frozen=True, array_like=True):
             fields |= msgspec.structs.asdict(service)
             links = fields.pop("links_us")
             fields["links_ms"] = {peer: us and us / 1000 for peer, us in links.items()}
+            if service.catch_up is not None:
+                fetched_bytes, total_bytes, remaining_ms = service.catch_up
+                if service.catch_up_missing_bytes:  # it cannot end at any rate
+                    remaining_ms = None
+                fields["catch_up"] = CatchUp(fetched_bytes, total_bytes, remaining_ms)
         return fields | {"fsync_p99_ms": None if fsync_us is None else fsync_us / 1000}

@@ -14,6 +14,7 @@ from cute_logger.node.replica_settings import replica_config
 from cute_logger.replication.api import members
 from cute_logger.replication.errors import MembershipConflict
 from cute_logger.replication.raft.members import with_member
+from support.command import cute_here
 
 pytestmark = pytest.mark.slow
 
@@ -65,6 +66,10 @@ async def test_a_small_learner_gets_a_warning_and_stops_no_writes(node, small) -
     await grow(node, "beside")
     assert (await warning(node)).startswith("a learner may run out of memory: n2 needs")
     assert "refused" not in await warning(node)
+    address = second_member(node).raft
+    done = await cute_here("cluster", "add", "n2", address, "--server", node.config.http_url)
+    assert (done.code, done.stdout) == (0, b"n2 is a learner\n")
+    assert "warning: a learner may run out of memory" in done.stderr
 
     await small.replica.stop()
     small.context.replica = None

@@ -200,6 +200,9 @@ KINDS: Final = {
     "work_stalled": Kind(
         "attention", "stalled-work", "Compaction or indexing keeps failing, or is long overdue."
     ),
+    "catch_up_progress": Kind(
+        "note", "peer-down", "A node fetches a snapshot: its progress, and the estimated time left."
+    ),
     "bootstraps_alone": Kind(
         "note",
         "settings",

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import sys
+
 import click
 
+from cute_logger.common.health import catch_up
 from cute_logger.common.health.status import voters_of
 from cute_logger.common.health.verdict import VERDICTS, Assessment
 
@@ -43,7 +46,9 @@ async def doctor(server: str | None, as_json: bool) -> int:
     site = f"{min(survey.views).rstrip('/')}/" if survey.views else ""  # nodes serve the runbooks
     for finding in [*found.findings, *found.notes]:
         where = f" [{finding.address}]" if finding.address is not None else ""
-        print(f"- {finding.reason}{where}\n  see {site}docs/runbooks/{finding.runbook}.md")
+        text = f"- {finding.reason}{where}\n  see {site}docs/runbooks/{finding.runbook}.md"
+        is_piped_progress = finding.code == catch_up.CODE and not sys.stdout.isatty()
+        print(text, file=sys.stderr if is_piped_progress else sys.stdout)
     return found.level
 
 

@@ -80,7 +80,27 @@ function Node({ node, isLeader, term, onOpen }) {
       <${Fact} name="Uptime">${node.uptime_ms == null ? NOTHING : about(node.uptime_ms)}<//>
       <${Fact} name="Version">${node.version ?? NOTHING}<//>
     </dl>
+    ${node.catch_up && html`<${CatchUp} ...${node.catch_up} />`}
   </article>`;
+}
+
+function CatchUp({ fetched_bytes: fetched, total_bytes: total, remaining_ms: remaining }) {
+  const isFetched = fetched >= total;
+  const hasEstimate = !isFetched && remaining != null;
+  return html`<label class="catch-up">
+    <span>
+      Catching up: ${size(fetched)} of ${size(total)}${hasEstimate && `, about ${timeLeft(remaining)} left`}
+    </span>
+    <progress value=${isFetched ? 1 : fetched / total}></progress>
+  </label>`;
+}
+
+/** A duration in a unit that is fine enough for an estimate: `90 minutes`, not `1 hour`. */
+function timeLeft(milliseconds) {
+  const seconds = Math.max(1, Math.round(milliseconds / 1_000));
+  if (seconds < 120) return plural(seconds, "second");
+  if (seconds < 7_200) return plural(Math.round(seconds / 60), "minute");
+  return plural(Math.round(seconds / 3_600), "hour");
 }
 
 const Fact = ({ name, alarm, children }) =>
