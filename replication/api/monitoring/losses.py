@@ -67,7 +67,7 @@ class GroupLosses:
             self.totals.pop(pair, None)
 
     def flush(self) -> None:
-        """Log the pending losses as far as the rate allows; called every second."""
+        """Log the pending losses as far as the rate allows; called at least every second."""
         if clock.now() >= self._period_ends_at:
             self._begin_period()
         for pair in list(self._unlogged):

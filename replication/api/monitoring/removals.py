@@ -167,6 +167,7 @@ class RemovalWatcher:
                 await self._count_on_patterns(removal)  # first, while the files still exist
                 await self._count_in_stream(removal)
             await next_step()
+        self._losses.flush()
 
     async def _count_in_stream(self, removal: _Removal) -> None:
         async for step in in_steps(removal.positions.items(), _POSITIONS_PER_STEP):
