@@ -71,7 +71,7 @@ const Rows = ({ positions, most, letters }) =>
       ["Waiting", "number"],
       ["Lag", "number"],
       ["", "wide"],
-      ["Offset", "number"],
+      ["Offset", "number wide"],
       ...(letters ? [["Dead letters"]] : []),
       ["Committed", "wide"],
       ["Member", "wide"],
@@ -87,7 +87,7 @@ const Rows = ({ positions, most, letters }) =>
         <td class="number"><${Waiting} ms=${each.wait_ms} /></td>
         <td class="number">${each.lag ? count(each.lag) : html`<i>none</i>`}</td>
         <td class="wide"><${Bar} share=${each.lag / most} /></td>
-        <td class="number">
+        <td class="number wide">
           ${each.offset == null
             ? NOTHING
             : html`<a href=${addressOf(each, each.offset)}>
