@@ -127,8 +127,13 @@ async def apply_move(client: AsyncClient, plan: MovePlan) -> Outcome:
     return await apply_each(commit, moves)
 
 
-async def is_new_group(client: AsyncClient, group: str) -> bool:
-    return await _find_group(client, group) is None
+async def check_commit(client: AsyncClient, group: str, stream: str) -> tuple[bool, str | None]:
+    """Return whether a commit would create the group, and its `kafka_conflict`."""
+    await require_latest_state(client)
+    found = await _find_group(client, group)
+    if found is None or not found.members:
+        return found is None, None
+    return False, await kafka_conflict(client, group, [stream])
 
 
 async def kafka_conflict(client: AsyncClient, group: str, streams: Iterable[str]) -> str | None:

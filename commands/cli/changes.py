@@ -12,7 +12,7 @@ from ...client.errors import OutcomeUnknown
 from ...client.internal import caller_of
 from ...client.partitions import told
 from ...client.transport.urls import mask_passwords
-from .output import escape_controls
+from .output import can_prompt, escape_controls
 
 if TYPE_CHECKING:
     from ...client.api.base import Calls
@@ -34,6 +34,13 @@ def confirm(client: Calls, question: str) -> None:
     """Ask a question that names the server. Raises click.Abort unless the answer is yes."""
     server = mask_passwords(caller_of(client).urls[0])
     click.confirm(f"[{server}] {question}", abort=True, err=True)
+
+
+def require_consent(client: Calls, action: str) -> None:
+    """Ask before an action, such as `alter 2 streams`. Raises UsageError without a terminal."""
+    if not can_prompt():
+        raise click.UsageError(f"pass --yes to {action}")
+    confirm(client, f"{action[0].upper()}{action[1:]}?")
 
 
 def report_failures(outcome: Outcome, participle: str) -> int:

@@ -17,7 +17,7 @@ from ..admin.calls import advisory, map_concurrently
 from ..admin.group_moves import (
     MovePlan,
     apply_move,
-    is_new_group,
+    check_commit,
     kafka_conflict,
     offset_at,
     plan_move,
@@ -143,7 +143,7 @@ async def _commit_one(
     *,
     as_json: bool,
 ) -> None:
-    is_new = await advisory(is_new_group(client, name))
+    is_new, conflict = await advisory(check_commit(client, name, stream)) or (False, None)
     with advice_on_partitions(stream, "to move the group in all partitions, use a time and --all"):
         offset = await _resolve_offset(client, stream, position)
         receipt = await client.commit_offset(name, stream, offset, lease=lease)
@@ -154,7 +154,7 @@ async def _commit_one(
     print_result(asdict(receipt), f"{name} goes on {text}", as_json=as_json)
     if is_new:
         print_note(f"created the new group {name}")
-    await _warn_of_members(client, name, [stream])
+    _warn_of_members(conflict)
 
 
 async def _commit_all(client: AsyncClient, plan: MovePlan, *, as_json: bool) -> int:
@@ -167,7 +167,9 @@ async def _commit_all(client: AsyncClient, plan: MovePlan, *, as_json: bool) -> 
     if plan.is_new and outcome.done:
         print_note(f"created the new group {plan.group}")
     _warn_of_uncovered(plan)
-    await _warn_of_members(client, plan.group, outcome.done)  # one may have joined meanwhile
+    # A member may have joined since the plan was made.
+    consumed = [move.stream for move in plan.moves if move.old_offset is not None]
+    _warn_of_members(await advisory(kafka_conflict(client, plan.group, consumed)))
     return report_failures(outcome, "moved")
 
 
@@ -205,8 +207,8 @@ def _warn_of_uncovered(plan: MovePlan) -> None:
         print_note(f"this covers only some partitions of {stream}; for all, name it with --all")
 
 
-async def _warn_of_members(client: AsyncClient, name: str, streams: list[str]) -> None:
-    if conflict := await advisory(kafka_conflict(client, name, streams)):
+def _warn_of_members(conflict: str | None) -> None:
+    if conflict is not None:
         print_note(f"warning: {conflict}; {STOP_CONSUMERS_HINT}")
 
 

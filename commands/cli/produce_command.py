@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import os
 import re
 import shlex
 import sys
-from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Sequence
-from contextlib import aclosing, contextmanager, nullcontext, suppress
-from dataclasses import dataclass, field
-from typing import Any
+from contextlib import AsyncExitStack, aclosing, contextmanager, nullcontext, suppress
+from functools import partial
+from typing import Any, NamedTuple
 
 import click
 
@@ -20,18 +18,20 @@ from ...client import (
     AsyncClient,
     BatchingProducer,
     CuteError,
-    MixedOutcome,
-    OutcomeUnknown,
+    Record,
     StreamExists,
-    UnknownStream,
 )
+from ..admin.calls import advisory
+from ..admin.keys import Records, partitions_for_keys, split_by_key, tombstone_caveats
 from ..platforms.console import END_OF_INPUT_KEYS
 from ..platforms.paths import with_slashes
+from .changes import advice_on_partitions, print_note
 from .connect import async_command, connected_client, json_option, server_option, stream_argument
 from .lines import open_input, read_lines
 from .option_types import LocalPath
-from .output import Counter, print_json, progress
+from .output import Counter, progress
 from .produce_plan import BATCH_RECORDS_MAX, AtomicAppend, ProduceOptions, ProducePlan, plan_produce
+from .produce_totals import ProduceTotals
 from .transfer.fields import FieldExtractor
 from .transfer.line_records import LineRecords
 from .transfer.rows import encoding_option, open_rows, rows_option
@@ -39,6 +39,8 @@ from .transfer.rows import encoding_option, open_rows, rows_option
 ATOMIC_BYTES_MAX = 16 * 1024 * 1024
 """Maximum input size for one atomic batch; the cluster's own limit is lower."""
 _CREATE_EMPTY_S = 5.0
+_UNFLUSHED_BYTES_MAX = 16 * 1024 * 1024
+"""Bound on the input that the producers of several partitions hold together."""
 _DATA_FILE = re.compile(
     r"""[^\s.]\.(?:[ct]sv|(?:nd)?json|jsonl(?:ines)?|txt|log|xml|ya?ml|xlsx?|parquet|avro
                  |gz|zst|bz2|xz|lz4|zip)(?:\.\d+|\*)?$""",
@@ -72,89 +74,10 @@ def _value_advice(text: str) -> str:
     return f"to send it as a record: cute produce STREAM --value {shlex.quote(text)}"
 
 
-@dataclass(slots=True)
-class ProduceTotals:
-    """Outcomes of the records, in the order they were sent."""
-
-    stream: str
-    count: int = 0
-    first_offset: int | None = None
-    last_offset: int | None = None
-    refused: int = 0
-    unknown: int = 0
-    failure: CuteError | None = None
-    """The first failure; an unknown outcome takes precedence over a refusal."""
-    _waiting: deque[tuple[int, asyncio.Future[list[int]]]] = field(default_factory=deque)
-
-    def wait_for(self, count: int, future: asyncio.Future[list[int]]) -> None:
-        """Register the future of `count` sent records; `collect` tallies them once it is done."""
-        self._waiting.append((count, future))
-
-    def collect(self) -> None:
-        """Tally the outcomes of completed futures in sending order, stopping at the first pending
-        one.
-        """
-        while self._waiting and self._waiting[0][1].done():
-            count, future = self._waiting.popleft()
-            failure = future.exception()
-            if failure is None:
-                self.add(future.result())
-            elif isinstance(failure, MixedOutcome):
-                for part_count, outcome in failure.parts:
-                    self._add_part(part_count, outcome)
-            elif isinstance(failure, CuteError):
-                self._add_part(count, failure)
-            else:
-                raise failure
-
-    def add(self, offsets: Sequence[int]) -> None:
-        if self.first_offset is None:
-            self.first_offset = offsets[0]
-        self.last_offset = offsets[-1]
-        self.count += len(offsets)
-
-    def _add_part(self, count: int, outcome: range | CuteError) -> None:
-        if isinstance(outcome, range):
-            self.add(outcome)
-        else:
-            self._add_failure(count, outcome)
-
-    def _add_failure(self, count: int, failure: CuteError) -> None:
-        is_unknown = isinstance(failure, OutcomeUnknown)
-        self.unknown += count if is_unknown else 0
-        self.refused += 0 if is_unknown else count
-        if self.failure is None or (is_unknown and not isinstance(self.failure, OutcomeUnknown)):
-            self.failure = failure
-
-    @property
-    def found_no_stream(self) -> bool:
-        """Whether the stream was missing from the start, so that its error says everything."""
-        return isinstance(self.failure, UnknownStream) and not self.count
-
-    def print(self, *, as_json: bool) -> None:
-        """Print the acknowledged records' totals to stdout, and failures to stderr."""
-        facts = {
-            "count": self.count,
-            "first_offset": self.first_offset,
-            "last_offset": self.last_offset,
-        }
-        if as_json:
-            doubts = {"refused": self.refused, "unknown": self.unknown} if self.failure else {}
-            print_json({"stream": self.stream, **facts, **doubts})
-        elif not (self.found_no_stream and sys.stdout.isatty()):
-            texts = ("-" if value is None else str(value) for value in facts.values())
-            print(" ".join(f"{name}={text}" for name, text in zip(facts, texts, strict=True)))
-        if self.failure is not None and not self.found_no_stream:
-            upto = "" if self.last_offset is None else f", up to offset {self.last_offset}"
-            click.echo(
-                f"cute: {self.count} records acknowledged{upto}; "
-                f"{self.refused} refused, {self.unknown} with unknown outcome",
-                err=True,
-            )
-
-
 @click.command(
     epilog="Examples: cute produce orders two apples        printf 'a\\nb\\n' | cute produce orders"
+    "        cute produce clicks --key c7 --by-key --header shop=north --value hello"
+    "        cute produce flags --key maintenance --tombstone"
 )
 @stream_argument
 @click.argument("file", type=_PathOrText(dir_okay=False, allow_dash=True), default="-")
@@ -167,6 +90,25 @@ class ProduceTotals:
     help="Append TEXT as one record, whatever it looks like; can be repeated.",
 )
 @click.option("--key", metavar="KEY", help="Give every record this key.")
+@click.option(
+    "headers",
+    "--header",
+    metavar="K=V",
+    multiple=True,
+    help="Give every record this header; can be repeated.",
+)
+@click.option(
+    "is_tombstone",
+    "--tombstone",
+    is_flag=True,
+    help="Delete the key in --key: append a record without a value. Reads no input.",
+)
+@click.option(
+    "is_by_key",
+    "--by-key",
+    is_flag=True,
+    help="Send each record to its key's partition, as Kafka's Java client does, not to the first.",
+)
 @click.option(
     "--key-sep",
     metavar="SEP",
@@ -216,35 +158,90 @@ async def produce(stream: str, server: str | None, as_json: bool, **given: Any) 
     Input can be gzipped or UTF-16, and can have a byte-order mark or Windows line ends. These are
     decoded or removed, with a note on stderr; --raw keeps every byte.
 
-    Prints the count and the first and last offset of the acknowledged records.
+    Prints the count and the first and last offset of the acknowledged records. If --by-key
+    spreads them over several partitions, only --json has their offsets.
     """
     options = ProduceOptions(**given)
     plan = plan_produce(options)
     notes: list[str] = []
-    texts = _argument_texts(options, notes.append)
-    fields = None
-    if options.has_fields:
-        fields = FieldExtractor(options.key_field, options.time_field, is_rows=options.is_rows)
-    records = LineRecords(
-        plan.separator, fields, options.file, is_raw=plan.is_verbatim, key=plan.key
-    )
+    texts = () if options.is_tombstone else _argument_texts(options, notes.append)
     tally = ProduceTotals(stream)
     async with connected_client(server) as client:
+        partitions = [stream]
+        if options.is_by_key:
+            partitions = await partitions_for_keys(client, stream, plan.key)
         with (
-            _open_lines(options, texts, fields, records.forms) as lines,
+            advice_on_partitions(stream, "to send each key to its partition, use --by-key"),
+            _open_records(options, plan, texts) as portions,
             progress("produced") as count_more,
         ):
             try:
-                async with aclosing(lines):
-                    await _append(client, plan, lines, records, tally, count_more)
+                async with aclosing(portions):
+                    await _append(client, plan, partitions, portions, tally, count_more)
             finally:
-                records.finish()
                 if notes and not tally.found_no_stream:
-                    _print_note(*notes)
+                    print_note(*notes)
                 if tally.count or not isinstance(plan.appends, AtomicAppend):
                     tally.print(as_json=as_json)
-    if tally.failure is not None:
-        raise tally.failure
+        if tally.failure is not None:
+            raise tally.failure
+        if options.is_tombstone and plan.key is not None:
+            for caveat in await advisory(tombstone_caveats(client, partitions[0], plan.key)) or ():
+                print_note(caveat)
+
+
+class _Portion(NamedTuple):
+    """The records of the lines that were read together."""
+
+    records: Records
+    size: int
+    """Bytes of those lines."""
+
+
+@contextmanager
+def _open_records(
+    options: ProduceOptions, plan: ProducePlan, texts: Sequence[str]
+) -> Iterator[AsyncGenerator[_Portion, None]]:
+    """Open the input, and yield its records in portions."""
+    if options.is_tombstone:
+        yield _tombstone(plan)
+        return
+    fields = None
+    if options.has_fields:
+        fields = FieldExtractor(options.key_field, options.time_field, is_rows=options.is_rows)
+    converter = LineRecords(
+        plan.separator,
+        fields,
+        options.file,
+        is_raw=plan.is_verbatim,
+        key=plan.key,
+        headers=plan.headers,
+    )
+    with _open_lines(options, texts, fields, converter.forms) as lines:
+        yield _convert(lines, converter, is_atomic=isinstance(plan.appends, AtomicAppend))
+
+
+async def _tombstone(plan: ProducePlan) -> AsyncGenerator[_Portion, None]:
+    yield _Portion([Record(None, plan.key, plan.headers)], 0)
+
+
+async def _convert(
+    lines: AsyncGenerator[list[bytes], None], converter: LineRecords, *, is_atomic: bool
+) -> AsyncGenerator[_Portion, None]:
+    """Yield the records of the lines; with `is_atomic`, as one portion."""
+
+    def portion_of(batch: list[bytes]) -> _Portion:
+        return _Portion(converter.convert(batch), sum(map(len, batch)))
+
+    try:
+        async with aclosing(lines):
+            if is_atomic:
+                yield portion_of(await _collect_lines(lines))
+            else:
+                async for batch in lines:
+                    yield portion_of(batch)
+    finally:
+        converter.finish()
 
 
 def _argument_texts(options: ProduceOptions, note: Callable[[str], None]) -> Sequence[str]:
@@ -273,16 +270,12 @@ def _open_lines(
         yield read_lines(source, is_raw=options.is_raw, forms=forms)
 
 
-def _print_note(text: str) -> None:
-    click.echo(f"cute: {text}", err=True)
-
-
 def argument_text(
     file: str,
     words: Sequence[str],
     *,
     is_rows: bool = False,
-    note: Callable[[str], None] = _print_note,
+    note: Callable[[str], None] = print_note,
 ) -> str | None:
     """Return the arguments as the text of one record; None if they name a file or stdin.
 
@@ -290,7 +283,7 @@ def argument_text(
     """
     if not words and (file == "-" or os.path.lexists(file)):
         if file == "-" and sys.stdin.isatty():
-            _print_note(f"type one record per line; press {END_OF_INPUT_KEYS} to finish")
+            print_note(f"type one record per line; press {END_OF_INPUT_KEYS} to finish")
         return None
     given = (file, *words)
     if named := [word for word in given if os.path.exists(word)]:
@@ -321,30 +314,30 @@ async def _argument_lines(texts: Sequence[str]) -> AsyncGenerator[list[bytes], N
 async def _append(
     client: AsyncClient,
     plan: ProducePlan,
-    lines: AsyncIterator[list[bytes]],
-    records: LineRecords,
+    partitions: list[str],
+    portions: AsyncIterator[_Portion],
     tally: ProduceTotals,
     count_more: Counter,
 ) -> None:
-    """Append the lines as planned, and add the outcomes to `tally`."""
+    """Append the records as planned, and add the outcomes to `tally`."""
     if isinstance(plan.appends, AtomicAppend):
         receipt = await client.produce(
-            tally.stream,
-            records.convert(await _collect_lines(lines)),
+            partitions[0],
+            (await anext(portions)).records,
             if_offset=plan.appends.if_offset,
             idempotency_key=plan.appends.idempotency_key,
             compression=plan.compression,
             create=plan.create,
         )
-        tally.add(range(receipt.first_offset, receipt.last_offset + 1))
+        tally.add(partitions[0], range(receipt.first_offset, receipt.last_offset + 1))
     else:
-        producer = client.producer(
-            tally.stream,
+        new_producer = partial(
+            client.producer,
             batch_records=plan.appends.batch_records,
             compression=plan.compression,
             create=plan.create,
         )
-        await _append_each(producer, tally, lines, records, count_more)
+        await _append_each(new_producer, partitions, portions, tally, count_more)
         if plan.create and not tally.count and tally.failure is None:
             await _create_empty(client, tally.stream)
 
@@ -358,30 +351,41 @@ async def _create_empty(client: AsyncClient, stream: str) -> None:
         with suppress(StreamExists):
             await client.create_stream(stream, timeout=_CREATE_EMPTY_S)
     except CuteError as error:
-        _print_note(f"the input is empty; could not create {stream} if it is missing: {error}")
+        print_note(f"the input is empty; could not create {stream} if it is missing: {error}")
 
 
 async def _append_each(
-    producer: BatchingProducer,
+    new_producer: Callable[[str], BatchingProducer],
+    partitions: list[str],
+    portions: AsyncIterator[_Portion],
     tally: ProduceTotals,
-    lines: AsyncIterator[list[bytes]],
-    records: LineRecords,
     count_more: Counter,
 ) -> None:
-    """Send the lines as they come until the input ends or a record has failed."""
-    try:
-        async with producer:
-            async for some in lines:
-                if taken := records.convert(some):
-                    tally.wait_for(len(taken), await producer.send_many(taken))
-                count_more(len(taken), sum(map(len, some)))
-                tally.collect()
-                if tally.failure is not None:
-                    break
-            await producer.flush()
+    """Send the records as they come until the input ends or a record has failed."""
+    unflushed_bytes = 0
+    async with AsyncExitStack() as stack:
+        stack.callback(tally.collect)
+        producers = {
+            name: await stack.enter_async_context(new_producer(name)) for name in partitions
+        }
+
+        async def flush() -> None:
+            for producer in producers.values():
+                await producer.flush()
             tally.collect()
-    finally:
-        tally.collect()
+
+        async for records, size in portions:
+            for name, batch in split_by_key(records, partitions).items():
+                tally.wait_for(name, len(batch), await producers[name].send_many(batch))
+            count_more(len(records), size)
+            unflushed_bytes += size
+            if len(producers) > 1 and unflushed_bytes > _UNFLUSHED_BYTES_MAX:
+                await flush()
+                unflushed_bytes = 0
+            tally.collect()
+            if tally.failure is not None:
+                break
+        await flush()
 
 
 async def _collect_lines(lines: AsyncIterator[list[bytes]]) -> list[bytes]:

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final
 
 import click
 
+from ...client.record import Record, build_record
 from .transfer.line_records import parse_separator
 
 BATCH_RECORDS_MAX: Final = 10_000
@@ -32,6 +34,9 @@ class ProduceOptions:
     compression: str | None = None
     create: bool = False
     encoding: str | None = None
+    headers: tuple[str, ...] = ()
+    is_tombstone: bool = False
+    is_by_key: bool = False
 
     @property
     def has_fields(self) -> bool:
@@ -66,12 +71,18 @@ class ProducePlan:
     """The bytes between a line's key and its value."""
     is_verbatim: bool
     """Whether lines keep their carriage returns, and get no notes about their form."""
+    headers: Mapping[str, str]
+    """The headers of every record."""
 
 
 def plan_produce(options: ProduceOptions) -> ProducePlan:
     """Return the plan for these options. Raises click.UsageError if they conflict."""
     appends = _plan_appends(options)
     _check_input(options)
+    if options.is_tombstone:
+        _check_tombstone(options)
+    if options.is_by_key:
+        _check_by_key(options, appends)
     return ProducePlan(
         appends,
         compression=options.compression,
@@ -79,6 +90,7 @@ def plan_produce(options: ProduceOptions) -> ProducePlan:
         key=_plan_key(options),
         separator=None if options.key_sep is None else parse_separator(options.key_sep),
         is_verbatim=options.is_raw or options.is_rows or bool(options.values),
+        headers=_plan_headers(options.headers),
     )
 
 
@@ -98,6 +110,41 @@ def _plan_key(options: ProduceOptions) -> bytes | None:
     if not options.key:  # usually an unset variable of the shell
         raise click.UsageError("--key: must not be empty")
     return os.fsencode(options.key)
+
+
+def _plan_headers(texts: tuple[str, ...]) -> Mapping[str, str]:
+    """Return the headers in their order; as in Kafka, a name may be repeated."""
+    pairs = []
+    for text in texts:
+        name, equals, value = text.partition("=")
+        if not (name and equals):
+            raise click.UsageError(f"--header: expected K=V, got {text!r}")
+        pairs.append((name, os.fsencode(value)))
+    try:
+        return build_record(Record(None, header_list=pairs)).headers
+    except ValueError as error:
+        raise click.UsageError(f"--header: {error}") from error
+
+
+def _check_tombstone(options: ProduceOptions) -> None:
+    if options.key is None:
+        raise click.UsageError("--tombstone needs --key")
+    has_input = options.file != "-" or options.words or options.values
+    if has_input or options.is_rows or options.has_fields:
+        raise click.UsageError(
+            "--tombstone cannot be used with FILE, TEXT, --value, --rows or --time-field"
+        )
+
+
+def _check_by_key(options: ProduceOptions, appends: AtomicAppend | BatchedAppends) -> None:
+    if options.key is not None:
+        return
+    if options.key_sep is None and options.key_field is None:
+        raise click.UsageError("--by-key needs --key, --key-sep or --key-field")
+    if isinstance(appends, AtomicAppend):
+        raise click.UsageError(
+            "--if-offset and --idempotency-key apply to one partition, so --by-key needs --key"
+        )
 
 
 def _check_input(options: ProduceOptions) -> None:

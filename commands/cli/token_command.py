@@ -13,6 +13,7 @@ from ...client.api.tokens import TokenCalls
 from ...client.errors import CuteError
 from ...common.moments import moment_text
 from ...common.units import parse_period_ms, parse_size
+from ..admin.tokens import TokenRequest, declare_token, token_differences
 from .connect import (
     FIRST_CONTACT_S,
     async_command,
@@ -62,6 +63,17 @@ def token() -> None:
 @click.option("--expires", metavar="TIME", help="Lifetime of the token, such as 90d or 12h.")
 @click.option("--bytes-per-s", metavar="SIZE", help="Limit on bytes sent and received, per node.")
 @click.option("--requests-per-s", type=click.IntRange(min=1), help="Request rate limit, per node.")
+@click.option(
+    "--if-missing",
+    is_flag=True,
+    help="Succeed without a secret if the token exists with these rights; fail if they differ.",
+)
+@click.option(
+    "is_dry",
+    "--dry-run",
+    is_flag=True,
+    help="Only compare; exit status 1 if the token is missing, has expired, or differs.",
+)
 @server_option
 @json_option
 @async_command
@@ -73,25 +85,44 @@ async def create(
     expires: str | None,
     bytes_per_s: str | None,
     requests_per_s: int | None,
+    if_missing: bool,
+    is_dry: bool,
     server: str | None,
     as_json: bool,
-) -> None:
-    """Create the token NAME and print it. It is shown only once."""
+) -> int:
+    """Create the token NAME and print it. It is shown only once.
+
+    To rotate a token or change its rights, create another and deploy it. Revoke the first once
+    `cute clients --token NAME` shows no more use.
+    """
     try:
         expires_in_ms = parse_period_ms(expires) if expires else None
         bytes_max = parse_size(bytes_per_s) if bytes_per_s else None
     except ValueError as error:
         raise click.UsageError(str(error)) from error
+    request = TokenRequest(
+        name,
+        role,
+        streams=_split_names(streams),
+        groups=_split_names(groups),
+        expires_in_ms=expires_in_ms,
+        bytes_per_s=bytes_max,
+        requests_per_s=requests_per_s,
+    )
     async with responding_client(TokenCalls, server) as client:
-        secret = await client.create_token(
-            name,
-            role,
-            streams=_split_names(streams),
-            groups=_split_names(groups),
-            expires_in_ms=expires_in_ms,
-            bytes_per_s=bytes_max,
-            requests_per_s=requests_per_s,
-        )
+        if is_dry:
+            return _print_differences(
+                name, await token_differences(client, request), as_json=as_json
+            )
+        if if_missing:
+            secret = await declare_token(client, request)
+        else:
+            secret = await client.create_token(**asdict(request))
+    if secret is None:
+        print(f"{name} exists with these rights; its secret cannot be shown again", file=sys.stderr)
+        if as_json:
+            print_json({"name": name, "token": None})
+        return 0
     if expires_in_ms is not None:
         ends_at = time.time_ns() // 1_000_000 + expires_in_ms
         print(f"{name} expires at {moment_text(ends_at)}", file=sys.stderr)
@@ -106,6 +137,16 @@ async def create(
             " once they have a root_token_file; to try it: CUTE_ROOT_TOKEN_FILE=FILE cute up",
             file=sys.stderr,
         )
+    return 0
+
+
+def _print_differences(name: str, differences: list[str] | None, *, as_json: bool) -> int:
+    """Print the result of `token_differences`, and return the exit code."""
+    exists = differences is not None
+    text = "would be created" if differences is None else "; ".join(differences) or "no change"
+    result = {"name": name, "exists": exists, "differences": differences or []}
+    print_result(result, f"{name}: {text}", as_json=as_json)
+    return 0 if exists and not differences else 1
 
 
 async def _allows_anonymous(server: str | None) -> bool:
@@ -150,7 +191,7 @@ async def ls(server: str | None, as_json: bool) -> None:
 @json_option
 @async_command
 async def revoke(name: str, server: str | None, as_json: bool) -> None:
-    """Revoke the token NAME. Takes effect on all nodes within a second."""
+    """Revoke the token NAME. All nodes refuse its clients within a second."""
     async with responding_client(TokenCalls, server) as client:
         await client.revoke_token(name)
     print_result({"name": name, "revoked": True}, f"{name} revoked", as_json=as_json)

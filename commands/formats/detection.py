@@ -1,4 +1,4 @@
-"""Detection of input formats that `cute import` does not accept, to suggest a command that does."""
+"""Detection of input formats that were given to the wrong command, to suggest the right one."""
 
 from __future__ import annotations
 
@@ -62,6 +62,32 @@ def detect_format(line: bytes, *, is_first: bool, text: bytes = b"") -> InputFor
     if form in (_LAID_OUT, _NOT_UTF8, _ARRAY) and is_first:
         return _format_of_values(form, text or line)
     return form if form is None or is_first else InputFormat(form.name, command="")
+
+
+def is_exported_record(line: bytes) -> bool:
+    """Return whether a line has the fields that `cute export` and `cute read --json` print."""
+    if b'"offset"' not in line:
+        return False
+    try:
+        value = json.loads(line)
+    except (ValueError, RecursionError):
+        return False
+    fields = value.keys() - {"append_time"} if isinstance(value, dict) else set()
+    return {"offset", "timestamp", "headers"} <= fields <= FIELDS
+
+
+def is_multiline_json(lines: list[bytes]) -> bool:
+    """Return whether the first line opens a JSON array or object, and leaves it open."""
+    first = next((line.strip() for line in lines if line.strip()), b"")
+    if not first.startswith((b"[", b"{")):
+        return False
+    try:
+        json.loads(first)
+    except json.JSONDecodeError as error:
+        return error.pos == len(error.doc)
+    except (ValueError, RecursionError):
+        pass
+    return False
 
 
 def _format_of_values(form: InputFormat, text: bytes) -> InputFormat:

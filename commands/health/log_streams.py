@@ -28,7 +28,8 @@ async def find_log_streams(
 
 async def _holds_log_lines(client: ReadCalls, stream: str, timeout: float) -> bool:
     try:
-        records = await client.read(stream, order="desc", limit=1, timeout=timeout)
+        # A descending read would warn of the removed records of an emptied partition.
+        records = await client.read(stream, -1, limit=1, timeout=timeout)
     except CuteError:
         return False
     return any(map(_is_log_line, records))

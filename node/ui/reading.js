@@ -12,6 +12,7 @@ const BULK_PAGE = 1_000; // Records of a page for a download.
 const PAGE_BYTES = 256 << 10;
 const SEARCH_BYTES = 4 << 20; // Scanned for one page of a search for text.
 const PAGES = 40; // Pages scanned for a match before the user must ask for more.
+const FILLING_PAGES = 3; // Reads for one page of unfiltered records: each one stops before a large batch.
 const KEPT = 300; // Records of a tail.
 const READABLE = 100; // Records a second; of more, only the newest are shown.
 
@@ -31,14 +32,16 @@ export function usePages(stream, asked) {
     const { signal } = (under.current = new AbortController());
     setState({ records: old, isBusy: true });
     // A filter's matches may be far apart: show them as they come, until they fill a page.
-    const wanted = old.length + (asked.by === "query" ? PAGE : 0);
+    const isUnfiltered = ["newest", "offset"].includes(asked.by) && !hasText(asked);
+    const fillingPages = asked.by === "query" ? PAGES : isUnfiltered ? FILLING_PAGES : 0;
+    const wanted = old.length + PAGE;
     const left = { pages: PAGES };
     try {
       for (let isBusy = true; isBusy && !signal.aborted; ) {
         const page = await look(stream, asked, next, signal, left);
         if (!signal.aborted) setMismatches((known) => mergeMismatches(known, page.mismatches));
         [old, next] = [[...old, ...page.records], page.next];
-        isBusy = next !== null && old.length < wanted && left.pages > 0;
+        isBusy = next !== null && old.length < wanted && PAGES - left.pages < fillingPages;
         if (!signal.aborted) setState(isBusy ? { records: old, isBusy } : { records: old, next });
       }
     } catch (problem) {

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import shlex
+from collections.abc import Mapping
 from typing import Final
 
 import click
@@ -13,6 +14,7 @@ from msgspec.structs import replace
 from cute_logger.client import Record
 from cute_logger.node.json_fields import raw_fields
 
+from ...formats.detection import is_exported_record, is_multiline_json
 from ...formats.rows import columns_in
 from ..lines import suggested_command
 from ..output import escape_controls
@@ -33,15 +35,18 @@ class LineRecords:
         *,
         is_raw: bool,
         key: bytes | None = None,
+        headers: Mapping[str, str] | None = None,
     ) -> None:
         """Set up for the input `file`. With `separator` a line is KEY SEPARATOR VALUE, with
-        `fields` a JSON object. `key` is the key of every record.
+        `fields` a JSON object. Every record gets `key` and `headers`.
         """
         self.forms: list[str] = []
         """Names of the input encodings that were decoded, such as gzip; filled by `read_lines`."""
         self._separator = separator
         self._fields = fields
         self._key = key
+        self._headers = headers
+        self._has_checked_export = False
         self._has_checked_key = False
         self._file = file
         self._is_raw = is_raw
@@ -60,6 +65,17 @@ class LineRecords:
         """Number of blank lines that were skipped because `--key-sep` is in use."""
 
     def convert(self, lines: list[bytes]) -> list[Record | bytes | str]:
+        if lines and not self._has_checked_export:
+            self._warn_of_export(lines[0])
+        records = self._parse(lines)
+        if not self._headers:
+            return records
+        return [
+            replace(each if isinstance(each, Record) else Record(each), headers=self._headers)
+            for each in records
+        ]
+
+    def _parse(self, lines: list[bytes]) -> list[Record | bytes | str]:
         if not self._is_raw:
             lines = self._as_text(lines)
         if self._separator is not None:
@@ -115,11 +131,20 @@ class LineRecords:
         is_csv = is_named or (
             len(lines) > 1 and columns_in(lines[0]) and set(b",;\t|") & {*lines[0]} & {*lines[1]}
         )
-        if is_csv and self._separator is None:
-            command = f"{suggested_command(self._file, [])} --rows"
+        is_json = is_multiline_json(lines)
+        if (is_csv or is_json) and self._separator is None:
+            form, parts = ("multi-line JSON", "values") if is_json else ("CSV", "rows")
             _print_note(
-                "this looks like CSV. Each line becomes a record; to parse rows instead:\n "
-                f" {command}"
+                f"this looks like {form}. Each line becomes a record; to parse {parts} instead:\n "
+                f" {suggested_command(self._file, [])} --rows"
+            )
+
+    def _warn_of_export(self, first_line: bytes) -> None:
+        self._has_checked_export = True
+        if is_exported_record(first_line):
+            _print_note(
+                "this looks like the output of `cute export`, and each whole line becomes a value."
+                " To keep the records' values, keys, headers and times, use `cute import` instead"
             )
 
     def _warn_of_field_as_key(self, lines: list[bytes], key: str) -> None:

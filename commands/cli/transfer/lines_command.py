@@ -9,15 +9,18 @@ headers if `headers` cannot represent them all.
 from __future__ import annotations
 
 import sys
-from contextlib import ExitStack, aclosing
+from contextlib import ExitStack, aclosing, suppress
 from functools import partial
 from itertools import count
 
 import click
 
+from cute_logger.client import StreamExists
+
 from ...formats import LINE_BYTES_MAX
 from ...formats.detection import PLAIN_TEXT, InputFormat, detect_format
 from ...formats.kcat import KCAT_BEGINNING
+from ..changes import print_note
 from ..connect import (
     async_command,
     connected_client,
@@ -35,7 +38,7 @@ from ..output import print_json, progress
 from ..read_command import FORMATS, partitions_of, print_all
 from .from_history import import_history, is_history_location
 from .importing import ImportRun, InvalidKcatMessage, InvalidRecord
-from .rows import encoding_option, open_rows, rows_option
+from .rows import encoding_option, open_rows
 
 _EXPORTED_BYTES_MAX = 7 * LINE_BYTES_MAX
 """Upper bound of an exported line: JSON spells a control character in six bytes."""
@@ -45,7 +48,11 @@ pipelines.
 """
 
 
-@click.command("export", epilog="Example: cute export orders > orders.jsonl")
+@click.command(
+    "export",
+    epilog="Examples: cute export orders > orders.jsonl        "
+    "cute export orders | cute import copy --create",
+)
 @click.argument("stream")
 @history_option
 @strict_option
@@ -58,6 +65,8 @@ async def export(stream: str, history: str | None, skip_gaps: bool, server: str 
     Each line has the offset, key, value, headers and timestamp. Partitions are printed one after
     another, and each line names its partition. A pattern such as 'orders-*' exports several streams
     in commit order, and each line names its stream and Raft index.
+
+    `cute read --json` prints the same format for a range or a filter.
     """
     exported = 0
     async with connected_client(server, history) as client:
@@ -99,11 +108,24 @@ def _parse_source(ctx: click.Context, param: click.Parameter, value: str) -> str
 @click.command(
     "import",
     epilog="Examples: cute import orders orders.jsonl        "
+    "cute export orders | cute import copy --create        "
+    "cute read orders --from -1h --json | cute import recent --create        "
     "cute import replay s3://bucket/history/stream=orders --from 2026-01-01 --to 2026-02-01",
 )
 @click.argument("stream")
 @click.argument("file", type=click.Path(readable=False), callback=_parse_source, default="-")
-@rows_option
+@click.option(
+    "--create",
+    is_flag=True,
+    help="Create STREAM if it is missing, with the default settings and one partition.",
+)
+@click.option(
+    "is_rows",
+    "--rows",
+    is_flag=True,
+    help="Read records from CSV with a column named value (optionally key, timestamp, headers), or"
+    " from JSON in any layout. To store whole rows as values, use `cute produce --rows`.",
+)
 @encoding_option
 @click.option(
     "is_again",
@@ -136,6 +158,7 @@ def _parse_source(ctx: click.Context, param: click.Parameter, value: str) -> str
 async def import_(
     stream: str,
     file: str,
+    create: bool,
     is_rows: bool,
     encoding: str | None,
     is_again: bool,
@@ -184,6 +207,9 @@ async def import_(
                     source = stack.enter_context(
                         open_rows(source, binary=KCAT_BEGINNING, as_records=True, encoding=encoding)
                     )
+            if create:
+                with suppress(StreamExists):  # with other settings
+                    await client.create_stream(stream)
             count_more = stack.enter_context(progress("imported"))
             # Recovered records that a trim has removed are in history, and would be replayed twice.
             again = is_again if is_again or is_lost_only else None
@@ -202,6 +228,11 @@ async def import_(
                     )
                 else:
                     await _import_lines(importing, source, file, is_rows)
+    _print_totals(importing, stream, as_json=as_json)
+
+
+def _print_totals(importing: ImportRun, stream: str, *, as_json: bool) -> None:
+    """Print the counts. Raises click.ClickException if the stream lacks some of the records."""
     removed = importing.removed
     if as_json:
         told = {"count": importing.count, "repeated": importing.duplicate_count}
@@ -213,6 +244,13 @@ async def import_(
             f"{removed} of the records are not in {stream}: they were imported earlier, and a trim"
             " or retention has removed them. Use --again to append all records after the"
             " existing ones"
+        )
+    if not importing.count:
+        print_note("nothing was appended: the input has no records")
+    elif importing.count == importing.duplicate_count:
+        print_note(
+            "nothing was appended: an earlier import had the same records. To send a record again,"
+            " use `cute produce`, which has --header, and --tombstone to delete a key"
         )
 
 

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import shlex
 from collections.abc import AsyncIterator, Iterator
 
 import pytest
 
-from cute_logger.client import Client
+from cute_logger.client import AsyncClient, Client
 from cute_logger.testing.cluster import ProcessCluster
+from support.command import Finished, cute_here
 from support.scripted_node import ScriptedNode
 
 
@@ -39,3 +41,19 @@ def url(real_node: ProcessCluster) -> Iterator[str]:
                 log.delete_stream(stream.name)
         for group in log.groups():
             log.delete_group(group.name)
+
+
+@pytest.fixture
+async def client(url: str) -> AsyncIterator[AsyncClient]:
+    async with AsyncClient([url]) as log:
+        yield log
+
+
+@pytest.fixture
+def shell(url: str):
+    """A function that runs a command line of `cute` against the real node."""
+
+    async def run(line: str, stdin: bytes = b"") -> Finished:
+        return await cute_here("--server", url, *shlex.split(line), stdin=stdin)
+
+    return run

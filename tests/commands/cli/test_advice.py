@@ -121,3 +121,18 @@ async def test_after_that_was_meant_as_an_offset_is_reported(
 
 async def test_package_has_the_version_of_the_command() -> None:
     assert (await cute_here("--version")).stdout.decode().split()[-1] == cute_logger.__version__
+
+
+@pytest.mark.parametrize(
+    "line", ["delete s --key k", "rm s --keys k", "group rm g --yesterday", "stream trim s --ye"]
+)
+async def test_mistyped_option_is_never_corrected_to_yes(line: str) -> None:
+    done = await cute_here(*line.split())
+    assert done.code == 2
+    assert "--yes" not in done.stderr.replace("--yesterday", "")
+
+
+@pytest.mark.parametrize("line", ["purge s", "stream truncate s", "topic empty s"])
+async def test_guess_at_emptying_a_stream_names_the_command(line: str) -> None:
+    done = await cute_here(*line.split())
+    assert (done.code, "cute stream trim NAME --before latest" in done.stderr) == (2, True)

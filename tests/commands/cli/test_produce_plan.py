@@ -30,6 +30,12 @@ def test_a_condition_or_an_idempotency_key_makes_one_append() -> None:
         (ProduceOptions(key=""), "--key: must not be empty"),
         (ProduceOptions(key="k", key_sep=":"), "--key cannot"),
         (ProduceOptions(key="k", key_field="id"), "--key cannot"),
+        (ProduceOptions(headers=("name",)), "expected K=V"),
+        (ProduceOptions(headers=("cute-not-before=soon",)), "--header: "),
+        (ProduceOptions(is_tombstone=True), "needs --key"),
+        (ProduceOptions(is_tombstone=True, key="k", values=("",)), "--tombstone cannot"),
+        (ProduceOptions(is_by_key=True), "needs --key"),
+        (ProduceOptions(is_by_key=True, key_sep=":", if_offset=0), "one partition"),
     ],
 )
 def test_invalid_options_are_refused(options: ProduceOptions, message: str) -> None:

@@ -21,6 +21,11 @@ async def test_tokens_are_made_shown_once_and_revoked(tmp_path: Path) -> None:
         ends_at = datetime.fromisoformat(made.stderr.strip().removeprefix("app expires at "))
         assert abs(ends_at - datetime.now(UTC) - timedelta(days=1)) < timedelta(minutes=5)
         assert (await cute_here("stream", "create", "orders", *servers, CUTE_TOKEN=token)).code == 0
+        for line in (
+            "stream create orders --update",
+            "produce orders --key k --by-key --tombstone",
+        ):
+            assert (await cute_here(*line.split(), *servers, CUTE_TOKEN=token)).code == 0, line
         refused = await cute_here("token", "ls", *servers, CUTE_TOKEN=token)
         assert refused.code == 1
         assert "lacks permission" in refused.stderr
@@ -60,3 +65,27 @@ async def test_expiry_without_a_unit_is_refused() -> None:
         refused = await cute_here("token", "create", "x", "--role", "read", "--expires", expires)
         assert refused.code == 2
         assert why in refused.stderr
+
+
+async def test_token_is_declared_once(client, shell) -> None:
+    line = "token create declared --if-missing --role read --streams a,b --expires 1d"
+    assert (await shell(f"{line} --dry-run")).code == 1
+    assert (await shell(line)).stdout.startswith(b"cute_")
+    before = await client.tokens()
+    again = await shell(line.replace("a,b", "b,a"))
+    assert (again.code, again.stdout) == (0, b"")
+    assert (await shell(f"{line} --dry-run")).code == 0
+    for other in (
+        "--role write",
+        "--streams a",
+        "--groups g",
+        "--expires ''",
+        "--bytes-per-s 1MiB",
+    ):
+        refused = await shell(f"{line} {other}")
+        assert (refused.code, "expected" in refused.stderr) == (1, True), other
+    assert await client.tokens() == before
+    await client.revoke_token("declared")
+    await client.create_token("declared", "read", streams=["a", "b"], expires_in_ms=1)
+    assert "expired" in (await shell(line)).stderr
+    await client.revoke_token("declared")

@@ -156,6 +156,14 @@ async def test_search_for_log_streams_does_not_warn_of_partitions(log, caplog) -
     assert "uses only the first" not in caplog.text
 
 
+async def test_search_for_log_streams_does_not_warn_of_an_emptied_partition(log, caplog) -> None:
+    await log.create_stream("emptied-topic", partitions=2)
+    await log.produce("emptied-topic", "removed")
+    await log.trim("emptied-topic", 1)
+    assert await find_log_streams(log, {"emptied-topic": 1}, 30) == {}
+    assert "may be incomplete" not in caplog.text
+
+
 async def test_doctor_notes_log_streams_without_retention(node, log) -> None:
     async def noted() -> set[str]:
         done = await cute_here(

@@ -307,6 +307,18 @@ async def test_from_time_takes_a_span_and_leaves_out_older_records(
     await tab.get_by_text("60 records in total").wait_for()
 
 
+async def test_first_page_continues_into_a_large_batch(
+    shared_cluster: ProcessCluster, visit
+) -> None:
+    await shared_cluster.leader()
+    async with AsyncClient(shared_cluster.url("n1")) as log:
+        await log.produce("loaded", [f"bulk-{n} {'x' * 200}" for n in range(3000)], create=True)
+        await log.produce("loaded", ["a", "b", "c"])
+    tab = await visit(f"{shared_cluster.url('n1')}/#/streams/loaded")
+    await tab.get_by_role("button", name="More").wait_for()
+    assert "bulk-2960" in await tab.locator("main").inner_text()
+
+
 async def test_backdated_record_shows_its_append_time(
     shared_cluster: ProcessCluster, visit
 ) -> None:

@@ -1,0 +1,68 @@
+"""An estimate of the records that new settings allow a stream to remove.
+
+Retention removes whole segments, whose bounds clients do not know. So the estimate counts all
+records beyond the new limits, although those in the newest segments stay longer.
+"""
+
+from __future__ import annotations
+
+import time
+from typing import TYPE_CHECKING
+
+from ...client.errors import OffsetTrimmed
+from ...replication.state.settings import RETENTION, has_compact_policy, has_delete_policy
+from .losses import Removal
+
+if TYPE_CHECKING:
+    from ...client import AsyncClient, StreamInfo
+    from ...replication.model.types import StreamConfig
+
+
+async def estimate_removal(
+    client: AsyncClient, partition: StreamInfo, changes: StreamConfig
+) -> Removal:
+    """Return the records beyond the limits that `changes` lower; all if they enable compaction."""
+    config = {**partition.config, **changes}
+    start, end = partition.log_start_offset, partition.high_watermark
+    if has_compact_policy(config) and not has_compact_policy(partition.config):
+        return Removal(partition, end)
+    old_limits = _limits(partition.config)
+    before = start
+    for name, limit in _limits(config).items():
+        if name in old_limits and old_limits[name] <= limit:
+            continue
+        if name == "retention.records":
+            first_kept = end - limit
+        elif name == "retention.bytes":
+            first_kept = end - (end - start) * limit // max(1, partition.bytes)
+        else:
+            first_kept = await _first_appended_since(client, partition, time.time() * 1000 - limit)
+        before = max(before, first_kept)
+    return Removal(partition, before)
+
+
+def _limits(config: StreamConfig) -> dict[str, int]:
+    """Return the retention settings that are in effect."""
+    if not has_delete_policy(config):
+        return {}
+    return {name: int(config[name]) for name in RETENTION if config.get(name, -1) != -1}
+
+
+async def _first_appended_since(client: AsyncClient, partition: StreamInfo, since: float) -> int:
+    """Bisect by append time, since retention ignores the timestamps that producers set."""
+    low, high = partition.log_start_offset, partition.high_watermark
+    if (partition.last_timestamp or 0) < since:
+        return high
+    probe = low  # usually nothing is too old, which this first probe shows
+    while low < high:
+        try:
+            page = await client.read_page(partition.name, probe, limit=1, append_time=True)
+            is_older = any((record.append_time or 0) < since for record in page.records)
+        except OffsetTrimmed:
+            is_older = True
+        if is_older:
+            low = probe + 1
+        else:
+            high = probe
+        probe = (low + high) // 2
+    return low

@@ -1,0 +1,191 @@
+"""Altering and declaring streams: how their settings differ from the requested ones.
+
+This module uses the nodes' definitions of the settings, which are slow to import.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from ...client.arguments import checked_stream
+from ...client.errors import StreamExists, UnknownStream
+from ...client.internal import require_latest_state
+from ...node.stream_settings import (
+    STREAM_SETTINGS,
+    StreamConfigError,
+    complete_stream_config,
+    format_setting,
+    minutes_for_m,
+    parse_stream_config,
+    with_defaults,
+)
+from ...replication.state.settings import conflicting_setting, forbidden_change
+from .calls import Outcome, apply_each, map_concurrently
+from .losses import NO_LOSS, Loss, find_losses
+from .retention import estimate_removal
+from .selection import required_topics
+
+if TYPE_CHECKING:
+    from ...client import AsyncClient, StreamInfo
+    from ...replication.model.types import StreamConfig
+
+DEFAULTS: Final = with_defaults({})
+
+
+class Change(NamedTuple):
+    setting: str
+    old: int | str | bool
+    new: int | str | bool
+
+    def __str__(self) -> str:
+        old, new = (value_text(self.setting, value) for value in (self.old, self.new))
+        return f"{self.setting}: {old} → {new}"
+
+
+@dataclass(frozen=True, slots=True)
+class StreamPlan:
+    """The changes to one stream."""
+
+    name: str
+    partitions: list[StreamInfo]
+    """The stream as it is; empty if it has to be created."""
+    changes: list[Change]
+    refusal: str | None = None
+    """The reason why the changes cannot be made."""
+    loss: Loss = NO_LOSS
+
+    @property
+    def differs(self) -> bool:
+        return bool(self.changes) or not self.partitions
+
+    @property
+    def will_change(self) -> bool:
+        return self.differs and self.refusal is None
+
+    @property
+    def new_values(self) -> StreamConfig:
+        return {change.setting: change.new for change in self.changes}
+
+
+def value_text(setting: str, value: int | str | bool) -> str:
+    """Return a setting's value as `--config` takes it."""
+    if isinstance(value, bool) or setting not in STREAM_SETTINGS:
+        return str(value).lower()
+    return format_setting(setting, value)
+
+
+def resolve_defaults(given: StreamConfig) -> StreamConfig:
+    """Replace each value `default` by the setting's default."""
+    return {
+        name: DEFAULTS.get(name, value) if value == "default" else value
+        for name, value in given.items()
+    }
+
+
+def differences(config: StreamConfig, requested: StreamConfig) -> list[Change]:
+    """Return the changes that give `config` the parsed values in `requested`."""
+    current = with_defaults(config)
+    return [
+        Change(name, current[name], new) for name, new in requested.items() if new != current[name]
+    ]
+
+
+def drift(stream: StreamInfo, given: StreamConfig) -> list[Change]:
+    """Return the settings of an accepted creation that the stream no longer has."""
+    try:
+        return differences(stream.config, parse_stream_config(minutes_for_m(given)))
+    except StreamConfigError:  # the node is newer than this command
+        return []
+
+
+async def plan_alterations(
+    client: AsyncClient, pattern: str, given: StreamConfig
+) -> list[StreamPlan]:
+    """Plan to alter the matching streams. Raises UnknownStream; ValueError for invalid input."""
+    if "@" in pattern:
+        raise ValueError(f"{pattern} names partitions: they share the settings of their stream")
+    requested = _parse(given)
+    await require_latest_state(client)
+    plans = []
+    for name, partitions in (await required_topics(client, pattern)).items():
+        config = with_defaults(partitions[0].config)
+        changes = differences(config, requested)
+        plans.append(StreamPlan(name, partitions, changes, _refusal(config, requested)))
+    removals = await map_concurrently(
+        lambda partition: estimate_removal(client, partition, requested),
+        [partition for plan in plans if plan.will_change for partition in plan.partitions],
+    )
+    losses = await find_losses(client, removals)
+    return [
+        replace(plan, loss=replace(losses.get(plan.name, NO_LOSS), is_exact=False))
+        for plan in plans
+    ]
+
+
+async def apply_alterations(
+    client: AsyncClient, plans: Sequence[StreamPlan], recreated: Collection[str] = ()
+) -> Outcome:
+    """Alter the streams that differ, except the `recreated` ones."""
+    refusals = {plan.name: plan.refusal for plan in plans if plan.refusal is not None}
+    refusals |= dict.fromkeys(recreated, "it was recreated after the listing")
+    values = {
+        plan.name: plan.new_values for plan in plans if plan.differs and plan.name not in refusals
+    }
+    outcome = await apply_each(lambda name: client.alter_stream(name, values[name]), values)
+    outcome.failed |= refusals
+    return outcome
+
+
+async def plan_declaration(
+    client: AsyncClient, name: str, given: StreamConfig, partitions: int | None
+) -> StreamPlan:
+    """Plan to create a stream, or to alter the `given` settings. Raises ValueError."""
+    try:
+        (plan,) = await plan_alterations(client, checked_stream(name), given)
+    except UnknownStream:
+        changes = differences(DEFAULTS, complete_stream_config(given))
+        if partitions is not None and partitions > 1:
+            changes.append(Change("partitions", 1, partitions))
+        return StreamPlan(name, [], changes)
+    count = len(plan.partitions)
+    if partitions is None or partitions == count:
+        return plan
+    refusal = f"expected {partitions} partitions, got {count}; a Kafka admin client can add some"
+    changes = [*plan.changes, Change("partitions", count, partitions)]
+    return StreamPlan(name, plan.partitions, changes, refusal)
+
+
+async def declare_stream(
+    client: AsyncClient, name: str, given: StreamConfig, partitions: int | None
+) -> tuple[StreamInfo, StreamPlan]:
+    """Create a stream, or alter the `given` settings; return it, and the plan that was applied.
+
+    Raises StreamExists if it cannot be changed that way.
+    """
+    plan = await plan_declaration(client, name, given, partitions)
+    if not plan.partitions:
+        with suppress(StreamExists):  # another client has just created it
+            return await client.create_stream(name, given, partitions=partitions), plan
+        plan = await plan_declaration(client, name, given, partitions)
+    if plan.refusal is not None:
+        raise StreamExists(f"{name} was not altered: {plan.refusal}")
+    if plan.changes:
+        return await client.alter_stream(name, plan.new_values), plan
+    return await client.stream(name), plan
+
+
+def _parse(given: StreamConfig) -> StreamConfig:
+    try:
+        return parse_stream_config(given)
+    except StreamConfigError as error:
+        raise ValueError(f"{error.name}: {error}") from error
+
+
+def _refusal(config: StreamConfig, requested: StreamConfig) -> str | None:
+    if (setting := forbidden_change(config, requested)) is not None:
+        return f"it is immutable, so {setting} cannot be changed"
+    conflict = conflicting_setting({**config, **requested})
+    return None if conflict is None else conflict[1]

@@ -1,0 +1,105 @@
+"""The outcomes of the records that `cute produce` has sent."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections import deque
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass, field
+
+import click
+
+from ...client import CuteError, MixedOutcome, OutcomeUnknown, UnknownStream
+from .output import print_json
+
+
+@dataclass(slots=True)
+class Acknowledged:
+    count: int = 0
+    first_offset: int | None = None
+    last_offset: int | None = None
+
+
+@dataclass(slots=True)
+class ProduceTotals:
+    """Outcomes of the records, in the order they were sent."""
+
+    stream: str
+    count: int = 0
+    partitions: dict[str, Acknowledged] = field(default_factory=dict)
+    refused: int = 0
+    unknown: int = 0
+    failure: CuteError | None = None
+    """The first failure; an unknown outcome takes precedence over a refusal."""
+    _waiting: deque[tuple[str, int, asyncio.Future[list[int]]]] = field(default_factory=deque)
+
+    def wait_for(self, partition: str, count: int, future: asyncio.Future[list[int]]) -> None:
+        """Register the future of `count` sent records; `collect` tallies them once it is done."""
+        self._waiting.append((partition, count, future))
+
+    def collect(self) -> None:
+        """Tally the outcomes of completed futures in sending order, stopping at the first pending
+        one.
+        """
+        while self._waiting and self._waiting[0][-1].done():
+            partition, count, future = self._waiting.popleft()
+            failure = future.exception()
+            if failure is None:
+                self.add(partition, future.result())
+            elif isinstance(failure, MixedOutcome):
+                for part_count, outcome in failure.parts:
+                    self._add_part(partition, part_count, outcome)
+            elif isinstance(failure, CuteError):
+                self._add_part(partition, count, failure)
+            else:
+                raise failure
+
+    def add(self, partition: str, offsets: Sequence[int]) -> None:
+        acknowledged = self.partitions.setdefault(partition, Acknowledged(first_offset=offsets[0]))
+        acknowledged.last_offset = offsets[-1]
+        acknowledged.count += len(offsets)
+        self.count += len(offsets)
+
+    def _add_part(self, partition: str, count: int, outcome: range | CuteError) -> None:
+        if isinstance(outcome, range):
+            self.add(partition, outcome)
+        else:
+            self._add_failure(count, outcome)
+
+    def _add_failure(self, count: int, failure: CuteError) -> None:
+        is_unknown = isinstance(failure, OutcomeUnknown)
+        self.unknown += count if is_unknown else 0
+        self.refused += 0 if is_unknown else count
+        if self.failure is None or (is_unknown and not isinstance(self.failure, OutcomeUnknown)):
+            self.failure = failure
+
+    @property
+    def found_no_stream(self) -> bool:
+        """Whether the stream was missing from the start, so that its error says everything."""
+        return isinstance(self.failure, UnknownStream) and not self.count
+
+    def print(self, *, as_json: bool) -> None:
+        """Print the acknowledged records' totals to stdout, and failures to stderr."""
+        name = self.stream
+        total = Acknowledged(self.count)
+        if len(self.partitions) == 1:
+            ((name, total),) = self.partitions.items()
+        facts = asdict(total)
+        if as_json:
+            doubts = {"refused": self.refused, "unknown": self.unknown} if self.failure else {}
+            if len(self.partitions) > 1:
+                facts["partitions"] = {key: asdict(each) for key, each in self.partitions.items()}
+            print_json({"stream": name, **facts, **doubts})
+        elif not (self.found_no_stream and sys.stdout.isatty()):
+            texts = ("-" if value is None else str(value) for value in facts.values())
+            print(" ".join(f"{name}={text}" for name, text in zip(facts, texts, strict=True)))
+            if name != self.stream:
+                click.echo(f"cute: these are offsets of the partition {name}", err=True)
+        if self.failure is not None and not self.found_no_stream:
+            upto = "" if total.last_offset is None else f", up to offset {total.last_offset}"
+            click.echo(
+                f"cute: {self.count} records acknowledged{upto}; "
+                f"{self.refused} refused, {self.unknown} with unknown outcome",
+                err=True,
+            )

@@ -1,0 +1,267 @@
+"""`cute stream create` and `cute stream alter`.
+
+They import `admin.settings` when they run, since it would slow down every `cute stream` command.
+"""
+
+from __future__ import annotations
+
+import sys
+from dataclasses import asdict
+from functools import partial
+from typing import TYPE_CHECKING
+
+import click
+
+from ...client.api.streams import StreamCalls
+from ...common.units import approx_duration, count_text
+from ..admin.calls import advisory
+from ..admin.selection import recreated_topics
+from .changes import (
+    dry_run_option,
+    failure_fields,
+    print_note,
+    report_failures,
+    require_consent,
+    yes_option,
+)
+from .connect import (
+    async_command,
+    complete_stream_names,
+    connected_client,
+    is_pattern,
+    json_option,
+    responding_client,
+    server_option,
+)
+from .output import print_result
+from .stream_views import loss_text, print_stream, unread_texts
+
+if TYPE_CHECKING:
+    from ...client import AsyncClient, StreamInfo
+    from ...replication.model.types import StreamConfig
+    from ..admin.settings import StreamPlan
+
+
+def _complete_settings(_: click.Context, __: click.Parameter, incomplete: str) -> list[str]:
+    from ..admin.settings import DEFAULTS
+
+    return [f"{name}=" for name in DEFAULTS if name.startswith(incomplete)]
+
+
+_config_option = partial(
+    click.option,
+    "settings",
+    "--config",
+    metavar="K=V",
+    multiple=True,
+    shell_complete=_complete_settings,
+    help="A setting, as `cute stream info` lists them; repeatable. K=default is its default.",
+)
+
+
+@click.command(
+    epilog="Examples: cute stream create orders --config retention.ms=7d        "
+    "cute stream create orders --config retention.ms=7d --update --dry-run"
+)
+@click.argument("name")
+@_config_option()
+@click.option(
+    "--partitions",
+    type=click.IntRange(min=1),
+    help="Number of partitions, which Kafka clients divide among consumers. Default: 1.",
+)
+@click.option(
+    "is_update", "--update", is_flag=True, help="If the stream exists, alter the named settings."
+)
+@click.option(
+    "is_dry",
+    "--dry-run",
+    is_flag=True,
+    help="Only show what --update would change; exit status 1 if the stream is missing or differs.",
+)
+@server_option
+@json_option
+@async_command
+async def create(
+    name: str,
+    settings: tuple[str, ...],
+    partitions: int | None,
+    is_update: bool,
+    is_dry: bool,
+    server: str | None,
+    as_json: bool,
+) -> int:
+    """Create the stream NAME, or declare its settings.
+
+    Also succeeds if the stream exists and has these settings, or was created with them.
+
+    A deployment script declares a stream with --update, which never prompts, and detects drift with
+    --dry-run. `cute index create` and `cute token create --if-missing` can be repeated too.
+    """
+    config = _parse_settings(settings)
+    if is_update or is_dry:
+        async with connected_client(server) as client:
+            return await _declare(client, name, config, partitions, is_dry=is_dry, as_json=as_json)
+    async with responding_client(StreamCalls, server) as creator:
+        stream = await creator.create_stream(name, config, partitions=partitions)
+    print_stream(stream, as_json=as_json)
+    if config:
+        _note_drift(stream, config)
+    return 0
+
+
+async def _declare(
+    client: AsyncClient,
+    name: str,
+    config: StreamConfig,
+    partitions: int | None,
+    *,
+    is_dry: bool,
+    as_json: bool,
+) -> int:
+    from ..admin.settings import declare_stream, plan_declaration
+
+    if is_dry:
+        plan = await plan_declaration(client, name, config, partitions)
+        print_result(_plan_fields([plan]), _plan_text(plan), as_json=as_json)
+        return 1 if plan.differs else 0
+    stream, plan = await declare_stream(client, name, config, partitions)
+    print_stream(stream, as_json=as_json)
+    if plan.partitions and plan.changes:
+        print(_plan_text(plan), file=sys.stderr)
+    return 0
+
+
+def _note_drift(stream: StreamInfo, config: StreamConfig) -> None:
+    from ..admin.settings import drift
+
+    if changes := drift(stream, config):
+        listed = ", ".join(map(str, changes))
+        print_note(f"{stream.name} was altered since its creation; --update restores {listed}")
+
+
+@click.command(
+    epilog="Examples: cute stream alter orders --config retention.ms=7d        "
+    "cute stream alter 'logs-*' --config retention.ms=1h --dry-run"
+)
+@click.argument("name", shell_complete=complete_stream_names)
+@_config_option(required=True)
+@yes_option
+@dry_run_option
+@server_option
+@json_option
+@async_command
+async def alter(
+    name: str,
+    settings: tuple[str, ...],
+    is_sure: bool,
+    is_dry: bool,
+    server: str | None,
+    as_json: bool,
+) -> int:
+    """Change settings of one or many streams.
+
+    Other settings keep their values. NAME can be a quoted pattern or a list, such as
+    'logs-*,stock'. The changes are then listed first; without a terminal, they require --yes.
+
+    --dry-run shows the old and new values. For lower retention it also estimates the records that
+    would be removed, and names the groups that have not read them.
+    """
+    from ..admin.settings import plan_alterations
+
+    config = _parse_settings(settings)
+    async with connected_client(server) as client:
+        if is_dry or is_pattern(name):
+            plans = await plan_alterations(client, name, config)
+            return await _alter_all(
+                client, name, plans, is_sure=is_sure, is_dry=is_dry, as_json=as_json
+            )
+        plans = await advisory(plan_alterations(client, name, config)) or []
+        print_stream(await client.alter_stream(name, config), as_json=as_json)
+    for plan in plans:
+        if plan.loss.records:
+            print_note(f"warning: {'; '.join(_loss_texts(plan))}")
+    return 0
+
+
+async def _alter_all(
+    client: AsyncClient,
+    pattern: str,
+    plans: list[StreamPlan],
+    *,
+    is_sure: bool,
+    is_dry: bool,
+    as_json: bool,
+) -> int:
+    from ..admin.settings import apply_alterations
+
+    topics = {plan.name: plan.partitions for plan in plans if plan.will_change}
+    streams = count_text(len(topics), "stream")
+    text = "\n".join(map(_plan_text, plans))
+    if is_dry:
+        print_result(_plan_fields(plans), f"{text}\n{streams} would be altered", as_json=as_json)
+        return 0
+    print(text, file=sys.stderr)
+    recreated = set[str]()
+    if topics and not is_sure:
+        require_consent(client, f"alter {streams}")
+        recreated = await recreated_topics(client, pattern, topics)
+    outcome = await apply_alterations(client, plans, recreated)
+    result = _plan_fields(plans) | {"altered": outcome.done} | failure_fields(outcome)
+    print_result(result, f"{count_text(len(outcome.done), 'stream')} altered", as_json=as_json)
+    return report_failures(outcome, "altered")
+
+
+def _plan_text(plan: StreamPlan) -> str:
+    if not plan.differs:
+        return f"{plan.name}: no change"
+    lines = [f"{plan.name}:" if plan.partitions else f"{plan.name}: would be created"]
+    lines += map(str, plan.changes)
+    if plan.refusal is not None:
+        lines.append(f"cannot be altered: {plan.refusal}")
+    elif plan.new_values.get("immutable"):
+        lines.append("this cannot be undone, and the stream can never be deleted")
+    if plan.loss.records:
+        lines += _loss_texts(plan)
+    return "\n  ".join(lines)
+
+
+def _loss_texts(plan: StreamPlan) -> list[str]:
+    estimate = f"the new settings remove {loss_text(plan.loss)} (an estimate)"
+    return [estimate, *unread_texts(plan.loss)]
+
+
+def _plan_fields(plans: list[StreamPlan]) -> dict[str, object]:
+    streams = [
+        {
+            "name": plan.name,
+            "exists": bool(plan.partitions),
+            "changes": [change._asdict() for change in plan.changes],
+            "refusal": plan.refusal,
+            "loss": asdict(plan.loss),
+        }
+        for plan in plans
+    ]
+    return {"streams": streams}
+
+
+def _parse_settings(texts: tuple[str, ...]) -> StreamConfig:
+    if not texts:
+        return {}
+    from ..admin.settings import resolve_defaults
+
+    return resolve_defaults(dict(map(_parse_setting, texts)))
+
+
+def _parse_setting(text: str) -> tuple[str, int | str | bool]:
+    """Parse `k=v` into a name and a value; integers, true and false are converted."""
+    name, equals, value = text.partition("=")
+    if not equals or not name:
+        raise click.UsageError(f"--config: expected K=V, got {text!r}")
+    if value in ("true", "false"):
+        return name, value == "true"
+    if not (value.removeprefix("-").isdecimal() and value.isascii()):
+        return name, value
+    if name.endswith(".ms") and 0 < int(value) < 60_000:
+        click.echo(f"{name}={value} is {approx_duration(int(value))}", err=True)
+    return name, int(value)

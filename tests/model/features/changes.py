@@ -1,0 +1,102 @@
+"""The commands that move a whole group, trim by time, alter by pattern, and produce by key."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+from cute_logger.common.moments import END_MS
+from support.command import cute_here
+
+from ..model import Content, Partition, expect, require
+from ..run import Run, operation
+
+
+async def _cute(run: Run, *words: str, code: int = 0) -> Any:
+    """Run a command, and return its JSON."""
+    done = await cute_here(*words, "--json", "--server", ",".join(run.cluster.urls))
+    require(done.code == code, f"cute {words} exited with {done.code}: {done.stderr[-2000:]}")
+    return json.loads(done.stdout)
+
+
+async def _mutable_topic(run: Run) -> list[Partition]:
+    return run.model.topic((await run.partition(lambda each: not each.is_immutable)).topic)
+
+
+def _choose_time(run: Run, partitions: list[Partition]) -> tuple[str, int]:
+    """Return the time of a record, or either end: as an argument, and in ms."""
+    seconds = [entry.row.timestamp // 1000 for each in partitions for entry in each.entries[-5:]]
+    times = [(f"@{second}", second * 1000) for second in seconds if 10**9 < second < 10**10]
+    chosen = run.random.choice([("earliest", 0), ("latest", END_MS), *times])
+    run.note(chosen[0])
+    return chosen
+
+
+def _check_offset(partition: Partition, offset: int, timestamp: int) -> None:
+    """Require `offset` to be that of the first retained record at or after a time."""
+    partition.allow_removals()
+    passed = filter(partition.is_certain, partition.entries[:offset])
+    what = f"offset {offset} of {partition.name} for {timestamp}"
+    require(all(entry.row.timestamp < timestamp for entry in passed), f"{what} is too high")
+    is_reached = offset == partition.end or partition.entries[offset].row.timestamp >= timestamp
+    require(is_reached, f"{what} is too low")
+
+
+@operation(is_retried=True)
+async def move_group(run: Run) -> None:
+    partitions = run.model.topic((await run.partition()).topic)
+    time, timestamp = _choose_time(run, partitions)
+    words = "group", "commit", "replayer", partitions[0].topic, time, "--all"
+    await _cute(run, *words, "--dry-run")
+    moves = (await _cute(run, *words))["positions"]
+    for partition, move in zip(partitions, moves, strict=True):
+        expect("old offset", move["old_offset"], partition.offsets.get("replayer"))
+        _check_offset(partition, move["offset"], timestamp)
+        partition.offsets["replayer"] = move["offset"]
+
+
+@operation(is_retried=True)
+async def trim_by_time(run: Run) -> None:
+    partitions = await _mutable_topic(run)
+    time, timestamp = _choose_time(run, partitions)
+    await _cute(run, "stream", "trim", partitions[0].topic, "--before", "latest", "--dry-run")
+    done = await _cute(run, "stream", "trim", partitions[0].topic, "--before", time, "--yes")
+    unread = done["streams"][0]["loss"]["unread"]
+    for partition in partitions:
+        before = done["before"][partition.name]
+        _check_offset(partition, before, timestamp)
+        for group, offset in partition.offsets.items():
+            if any(map(partition.is_certain, partition.entries[offset:before])):
+                require(group in unread, f"the loss of {group} in {partition.name} was not named")
+        partition.trim(before)
+        partition.allow_removals()
+
+
+@operation(is_retried=True)
+async def alter_and_declare(run: Run) -> None:
+    """Alter two streams at once, and let a declaration detect and undo that in one."""
+    first, second = (await _mutable_topic(run))[0], (await _mutable_topic(run))[0]
+    alter = "stream", "alter", f"{first.topic},{second.topic}", "--config"
+    await _cute(run, *alter, "retention.ms=1s", "--dry-run")
+    await _cute(run, *alter, "compression.type=lz4", "--yes")
+    second.config["compression.type"] = "lz4"
+    declare = "stream", "create", first.topic, "--update", "--config", "compression.type=default"
+    await _cute(run, *declare, "--dry-run", code=1)
+    await _cute(run, *declare)
+    await _cute(run, *declare, "--dry-run")
+    first.config["compression.type"] = "none"
+
+
+@operation(is_retried=True)
+async def produce_and_delete_by_key(run: Run) -> None:
+    topic = (await run.partition(lambda each: each.retention("ms") < 0)).topic
+    key = f"shell-{run.random.randrange(4)}"
+    name = await run.log.partition(topic, key, after=await run.applied_index())
+    partition = next(each for each in run.model.topic(topic) if each.name == name)
+    words = "produce", topic, "--key", key, "--by-key", "--header=via=a", "--header=via=b"
+    for option, value in ("--value=on", b"on"), ("--tombstone", None):
+        done = await _cute(run, *words, option)
+        expect("receipt", (done["stream"], done["first_offset"]), (name, partition.end))
+        info = await run.log.stream(name, after=await run.applied_index())
+        content = Content(key.encode(), value, (("via", "a"), ("via", "b")))
+        run.model.write([(partition, content)], timestamp=info.last_timestamp)
