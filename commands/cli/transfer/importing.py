@@ -65,6 +65,8 @@ class ImportRun:
         """Lower bound of the source stream's partition count, inferred from the lines read so far.
         """
         self._held_bytes = 0
+        self.has_several_sources = False
+        """Whether the input has records of more than one partition, as a topic's export does."""
 
     @property
     def count(self) -> int:
@@ -139,6 +141,8 @@ class ImportRun:
                 " To keep them apart, import into a stream created with `cute stream create NAME"
                 " --partitions N`"
             )
+        if self._source_count not in (0, number + 1):
+            self.has_several_sources = True
         self._source_count = max(self._source_count, number + 1)
         return name
 

@@ -247,7 +247,7 @@ def _print_totals(importing: ImportRun, stream: str, *, as_json: bool) -> None:
         )
     if not importing.count:
         print_note("nothing was appended: the input has no records")
-    elif importing.count == importing.duplicate_count:
+    elif importing.count == importing.duplicate_count and not importing.has_several_sources:
         print_note(
             "nothing was appended: an earlier import had the same records. To send a record again,"
             " use `cute produce`, which has --header, and --tombstone to delete a key"
