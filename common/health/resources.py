@@ -51,6 +51,7 @@ def findings(status: ClusterInfo, views: Sequence[ClusterInfo]) -> Iterator[Find
     for view in views:
         yield from _shortage_findings(view)
     for check in (
+        _check_catch_up_space,
         _check_damage,
         partial(_check_disk_forecast, status),
         _check_inodes,
@@ -251,6 +252,17 @@ def _check_clock(status: ClusterInfo, node: NodeInfo) -> _Found:
     else:
         reference = "the majority's"
     return "clock_off", f"the clock of {node.id} is {off} {side} {reference}", "clock-off"
+
+
+def _check_catch_up_space(node: NodeInfo) -> _Found:
+    if not node.catch_up_missing_bytes:
+        return None
+    reason = (
+        f"{node.id} cannot catch up: its disk lacks at least"
+        f" {approx_size(node.catch_up_missing_bytes)} for the snapshot. Enlarge the disk, trim"
+        " streams, or empty its data folder if the streams alone would fit"
+    )
+    return "catch_up_no_space", reason, "catch-up-space"
 
 
 def _check_lag(node: NodeInfo) -> _Found:

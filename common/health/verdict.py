@@ -20,7 +20,8 @@ VERDICTS: Final = ("fine", "attention", "down")
 CODES: Final = (
     *("unreachable", "token_refused", "two_clusters", "fenced", "other_cluster"),
     *("not_founded", "no_leader", "voters_gone", "appends_refused", "appends_stalled"),
-    *("not_a_member", "disk_short", "node_down", "joining", "catching_up", "wrong_address"),
+    *("not_a_member", "catch_up_no_space"),
+    *("disk_short", "node_down", "joining", "catching_up", "wrong_address"),
     *("clients_cut_off", "cannot_forward", "address_failed", "link_down"),
     *("certificate_files", "certificate", "certificate_chain", "token_expires"),
     *("backup_old", "no_backup", "backup_damaged", "verification_unconfirmed", "verification_old"),

@@ -25,6 +25,8 @@ PATIENCE_S = 2.0
 REMIND_S = 60.0
 REMIND_RARELY_S = 3600.0
 """Time between two lines about a finding such as an old backup, which can last for days."""
+STALLED_S = 30.0
+"""Time without progress after which a catch-up is logged as a warning."""
 _SEEN_HERE = (
     "no_leader",
     "not_founded",
@@ -55,12 +57,16 @@ class ActiveAlert:
     alert: Alert
     since: float
     log_at: float
-    is_logged: bool = False
+    logged_level: int = logging.NOTSET
+    """Level of the last line about it, if there was one."""
 
 
 class Alarms:
     def __init__(self) -> None:
         self._active: dict[tuple[str, str | None], ActiveAlert] = {}
+        self._progress: tuple[int, int] | None = None
+        """This node's applied index, and the bytes that it has of a snapshot."""
+        self._progress_at = 0.0
 
     def check(self, status: ClusterInfo, now_ms: int = 0) -> None:
         """Log the alarms that are due and those that have ended; called every `CHECK_S`."""
@@ -68,14 +74,30 @@ class Alarms:
         found = {(alert.event, alert.node): alert for alert in alerts(status, now_ms)}
         for key in self._active.keys() - found.keys():
             active = self._active.pop(key)
-            if active.is_logged:
+            if active.logged_level:
                 self._log(logging.INFO, f"over: {active.alert.event}", active, now)
+        expected_codes = self._track_catch_up(status, now)
         for key, alert in found.items():
             active = self._active.setdefault(key, ActiveAlert(alert, now, now + PATIENCE_S))
             active.alert = alert
-            if now >= active.log_at:
-                active.log_at, active.is_logged = now + alert.remind_s, True
-                self._log(logging.WARNING, alert.event, active, now)
+            level = logging.INFO if alert.facts["code"] in expected_codes else logging.WARNING
+            if now >= active.log_at or logging.NOTSET < active.logged_level < level:
+                active.log_at = now + alert.remind_s
+                active.logged_level = level
+                self._log(level, alert.event, active, now)
+
+    def _track_catch_up(self, status: ClusterInfo, now: float) -> tuple[str, ...]:
+        """Return the codes of the findings that a healthy catch-up of this node explains."""
+        me = member_of(status, status.node)
+        if me is None:
+            return ()
+        progress = status.applied_index, me.catch_up.fetched_bytes if me.catch_up else 0
+        if progress != self._progress:
+            self._progress = progress
+            self._progress_at = now
+        is_catching_up = me.becomes_voter or me.has_caught_up is False or me.catch_up is not None
+        is_healthy = is_catching_up and now < self._progress_at + STALLED_S
+        return ("joining", "catching_up", "behind") if is_healthy else ()
 
     def _log(self, level: int, event: str, active: ActiveAlert, now: float) -> None:
         alert = active.alert

@@ -93,7 +93,8 @@ Examples:
     default="all",
     show_default=True,
     help="Fault profile. all cycles through every mode except liveness, in which some nodes "
-    "stay broken, and whole, which runs full nodes with real clients, like --app.",
+    "stay broken, small_disks, in which nodes lack room to catch up, and whole, which runs full "
+    "nodes with real clients, like --app.",
 )
 @click.option(
     "--jobs", type=click.IntRange(1), help="Number of processes.  [default: one per core]"

@@ -7,7 +7,8 @@ from dataclasses import replace
 
 import pytest
 
-from cute_logger.replication.api.alarms import PATIENCE_S, REMIND_S, Alarms, alerts
+from cute_logger.common.health.model import CatchUp
+from cute_logger.replication.api.alarms import PATIENCE_S, REMIND_S, STALLED_S, Alarms, alerts
 from cute_logger.replication.model.cluster_status import ClusterStatus, NodeStatus
 from cute_logger.replication.model.limits import LimitUse
 from cute_logger.replication.runtime import clock
@@ -98,6 +99,23 @@ def test_any_other_finding_is_logged_by_the_node_concerned() -> None:
     assert [each.event for each in alerts(replace(status, node="n2"))] == [
         "needs attention: damage"
     ]
+
+
+@pytest.mark.parametrize("role", [{}, {"role": "learner", "becomes_voter": True}])
+def test_catch_up_is_a_warning_only_once_it_stalls(role, monkeypatch, caplog) -> None:
+    caplog.set_level(logging.INFO)
+    late = replace(N3, has_caught_up=False, uptime_ms=60_000, behind_ms=600_000, **role)
+    alarms = Alarms()
+
+    def check(now: float, fetched_bytes: int) -> set[str]:
+        monkeypatch.setattr(clock, "now", lambda: now)
+        me = replace(late, catch_up=CatchUp(fetched_bytes, 1000, None))
+        alarms.check(replace(WELL, node="n3", nodes=[N1, N2, me]))
+        return {record.levelname for record in caplog.records}
+
+    check(0, 0)
+    assert check(100, 1) == {"INFO"}
+    assert check(100 + STALLED_S, 1) == {"INFO", "WARNING"}
 
 
 def test_restarted_young_cluster_does_not_claim_to_bootstrap() -> None:

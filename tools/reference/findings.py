@@ -57,6 +57,9 @@ KINDS: Final = {
         "Doctor reaches a node that is not a member. It is a note unless that node is trying to"
         " bootstrap.",
     ),
+    "catch_up_no_space": Kind(
+        "attention", "catch-up-space", "The snapshot that a node needs does not fit on its disk."
+    ),
     "disk_short": Kind(
         "attention", "disk-short", "A node has less free space or fewer inodes than its reserve."
     ),
