@@ -53,7 +53,7 @@ class MetricsHistory:
     def _take_sample(self) -> None:
         if self._context.replica is None:
             return
-        vitals, appends = self._context.vitals(), self._context.traffic.appends
+        vitals = self._context.vitals()
         if vitals is self._seen:
             return
         before, self._seen = self._seen, vitals
@@ -62,6 +62,7 @@ class MetricsHistory:
         self._read_count = self._context.traffic.read_count()
         if before is None:
             return
+        appends = self._context.traffic.recent_appends()
         sample = Sample(
             at=time.time_ns() // 1_000_000,
             # Deleting a stream lowers the total.

@@ -14,7 +14,7 @@ from ..requests.listings.body import ListingBody
 from ..requests.listings.scheduler import Build
 from .bodies import JSON, MSGPACK
 from .request import Request
-from .responses import begin_stream, prefers_msgpack, write_timeout
+from .responses import begin_stream, write_timeout
 
 _MSGPACK_HEAD: Final = struct.Struct(">BI")
 """The type and the length of an array or a map."""
@@ -88,7 +88,7 @@ async def respond_with_listing(
     `selection` has the parameters that the result depends on. A listing that `is_narrow` does not
     wait for the route's complete listings.
     """
-    is_msgpack = prefers_msgpack(request)
+    is_msgpack = request.wants_msgpack
     encoder = ListingEncoder(is_msgpack=is_msgpack)
     content_type = MSGPACK if is_msgpack else JSON
     return await respond_with_body(

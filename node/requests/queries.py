@@ -21,7 +21,7 @@ from ...common.where import (
     parse_where,
     source_named,
 )
-from ...replication.streams.search.filter import Filter
+from ...replication.streams.search.filter import NO_FILTER, Filter
 from ...storage.indexes.values import parse_source
 from .problems import invalid
 
@@ -41,9 +41,14 @@ Count: TypeAlias = Annotated[int, Meta(ge=0, le=INTEGER_MAX)]
 Timeout: TypeAlias = Annotated[int, Meta(ge=1, le=60_000)]
 
 
+_ALL_UNSET: Final = (UNSET,) * 5
+
+
 def parse_filter(asked: Any) -> Filter:
     """Return the filter in the options that all scans take. Raises Problem `invalid_request`."""
     text, key = asked.contains, getattr(asked, "key", UNSET)
+    if (text, key, asked.excludes, asked.where, asked.level) == _ALL_UNSET:
+        return NO_FILTER
     try:
         contains = None if text is UNSET else contains_filter(text, bool(asked.ignore_case))
     except ValueError as error:

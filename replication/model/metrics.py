@@ -32,6 +32,16 @@ class Durations:
         self._recent: deque[tuple[float, float]] = deque(maxlen=RECENT_MAX)
         """Pairs of end time and duration."""
 
+    @classmethod
+    def merge_recent(cls, parts: Sequence[Durations]) -> Durations:
+        """Return the recent durations of all `parts`, for quantiles; the result has no buckets."""
+        pairs: list[tuple[float, float]] = []
+        for part in parts:
+            pairs += part._recent
+        merged = cls(())
+        merged._recent.extend(sorted(pairs))
+        return merged
+
     def add(self, seconds: float, count: int = 1) -> None:
         self._counts[bisect_left(self.bounds_s, seconds)] += count
         self.sum_s += seconds * count

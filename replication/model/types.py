@@ -110,7 +110,7 @@ class Receipt(msgspec.Struct, frozen=True, gc=False):
     """`quorum`: the batch is on the disks of a majority."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)  # not frozen, which would make it five times as costly to create
 class StreamInfo:
     id: str
     """Id of the stream, unique across names and clusters."""

@@ -21,7 +21,6 @@ from ..bodies import read_typed_body
 from ..origin import CONTINUED
 from ..relay.messages import APPEND_BYTES_MAX, RelayedAppend
 from ..request import Outgoing, Request
-from ..responses import prefers_msgpack
 from .records import APPEND, JsonAppend, MsgpackAppend, idempotency_key, packed_append
 
 
@@ -60,7 +59,7 @@ async def _pack(
         token=None if token is None else token.encode(errors="surrogateescape"),
         request_id=request.id,
         body_bytes=len(raw),
-        wants_msgpack=converted is None and prefers_msgpack(request),
+        wants_msgpack=converted is None and request.wants_msgpack,
     )
     if converted is not None:
         is_first_batch = converted.method == "POST" and CONTINUED not in converted.headers

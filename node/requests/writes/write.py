@@ -16,7 +16,7 @@ HTTP and Kafka give one to every request, since any may have a body. Only writes
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Hashable
 from time import perf_counter
 from typing import Literal, TypeAlias, TypeVar
 
@@ -228,34 +228,32 @@ class Write(msgspec.Struct, kw_only=True, eq=False):
         error: Exception | None = None,
         *,
         is_timed: bool = True,
-        others: Sequence[Write] = (),
+        count: int = 1,
     ) -> None:
         """Charge, count and release the write; `status` is None if it gets no response.
 
-        `others` are writes that began with this one, and end in the same way.
+        `count` includes writes that began and ended with this one, and were only released.
         """
         if error is not None:
             self.count_if_overload(error)
-        if self.charging == "at_end":
-            for write in (self, *others):
-                write.caller.charge(write.quota_bytes)
-        self.release(others)
-        traffic, count = self.context.traffic, 1 + len(others)
+        if self.caller is not ANYBODY and self.charging == "at_end":
+            self.caller.charge(self.quota_bytes)
+        self.release()
+        traffic = self.context.traffic
         traffic.count_response(route, status, count)
         if is_timed:
             traffic.time(route, perf_counter() - self.began, count)
 
-    def release(self, others: Sequence[Write] = ()) -> None:
-        """Give back all that the write and `others` hold, uncounted. Later calls do nothing."""
-        context, held_bytes = self.context, 0
-        for write in (self, *others):
-            held_bytes += write.held_bytes
-            context.in_flight -= write._is_in_flight
-            write.held_bytes, write._is_in_flight = 0, False
-            if write._turn is not None:
-                write._turn.finish()
-        if held_bytes:
-            context.bodies.give_back(held_bytes)
+    def release(self) -> None:
+        """Give back all that the write holds, uncounted. Later calls do nothing."""
+        context = self.context
+        context.in_flight -= self._is_in_flight
+        self._is_in_flight = False
+        if self._turn is not None:
+            self._turn.finish()
+        if self.held_bytes:
+            context.bodies.give_back(self.held_bytes)
+            self.held_bytes = 0
         if context.stopping:
             context.wake_if_idle()
 

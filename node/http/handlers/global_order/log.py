@@ -36,7 +36,7 @@ from cute_logger.replication.streams.global_order.order import appended_after
 
 from ...bodies import JSON, MSGPACK
 from ...request import Request, long_poll, wait_for_consistency
-from ...responses import accepted_types, deliver, deliver_records, prefers_msgpack
+from ...responses import accepted_types, deliver, deliver_records
 from ..events import streaming_media_type
 from ..records import SLICE_RECORDS
 from .events import follow_log, with_last_event_id, with_resumed_time
@@ -181,7 +181,7 @@ def _page_metadata(request: Request, page: log_pages.LogPage, wanted: Range) -> 
 
 
 async def _convert_records(request: Request, query: LogQuery, page: log_pages.LogPage) -> list[Any]:
-    convert = packed_records if prefers_msgpack(request) else text_records
+    convert = packed_records if request.wants_msgpack else text_records
     is_down, decoder = query.order == "desc", request.context.live_replica().reads.decoder
     converted = (each for piece in page.pieces for each in convert(piece, is_down=is_down))
     if (weight := headers_weight(page.records)) > INLINE_WEIGHT:
