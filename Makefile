@@ -33,7 +33,7 @@ PEER_LOADS := figures deployed paths calls peers small many
 
 .PHONY: help up test test-core test-slow test-fast test-all lint shellcheck docs site dist load figures \
 	peers-installed screenshots hosts hours model chaos mutations languages generated-clients \
-	contract fuzz kafka takeover linearizability properties memory-limit saturation overload limits senders deployment constraints clean
+	contract fuzz kafka takeover linearizability properties memory-limit replacement saturation overload limits senders deployment constraints clean
 
 help:
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-11s %s\n", $$1, $$2 }' Makefile
@@ -132,6 +132,9 @@ hours: $(STAMP)
 
 memory-limit: $(STAMP)
 	$(MODULE) campaigns.memory $(BENCH)
+
+replacement: $(STAMP)
+	$(MODULE) campaigns.replacement $(BENCH)
 
 saturation: $(STAMP)
 	$(MODULE) campaigns.saturation $(BENCH)
