@@ -131,7 +131,8 @@ class ValueIndex:
         self._trees = trees
         self._is_suspended = False
         self._is_unsynced = False
-        self._is_writable = False
+        self.is_writable = False
+        """False if the next `add` has to reopen the files."""
 
     @classmethod
     def open(
@@ -240,7 +241,7 @@ class ValueIndex:
         its owner rebuilds it.
         """
         with self._lock_if_idle() as is_idle:
-            if is_idle and self._is_writable:
+            if is_idle and self.is_writable:
                 self._close_files()
                 if self._is_suspended:
                     with suppress(BadIndex):
@@ -269,7 +270,7 @@ class ValueIndex:
                 self._is_suspended = True
             self._snapshot, self._is_unsynced = None, False
         self._env.close()
-        self._is_writable = False
+        self.is_writable = False
         self._trees.forget_writer(self)
 
     def _resume(self, *, writable: bool) -> None:
@@ -299,7 +300,7 @@ class ValueIndex:
         with self._writing:
             if self._is_suspended:
                 self._trees.make_room(may_sync=True)
-            must_reopen = writable and not self._is_writable
+            must_reopen = writable and not self.is_writable
             if must_reopen:
                 self._trees.make_room_for_writer()
             if must_reopen or self._is_suspended:
@@ -358,7 +359,7 @@ class ValueIndex:
                 max_spare_txns=1,
                 mode=0o640,
             )
-        self._is_writable = writable
+        self.is_writable = writable
         if writable:
             self._trees.use_writer(self)
 

@@ -251,6 +251,31 @@ def test_build_that_cannot_write_its_runs_still_erases_them(node: Indexed) -> No
     assert_finishes(node, errors=node.measures.derived_work_errors["index"])
 
 
+@pytest.mark.parametrize("event", ["time", "records", "restart"])
+def test_read_only_tree_defers_small_commits(
+    node: Indexed, inserted: list[bytes], event: str
+) -> None:
+    node.settle()
+    assert node.indexer.tree(node.stream, 1).tree.stop_writing()
+    for added in (1, 2):
+        append(node, 1)
+        node.turn(3)
+        assert (info(node).lag, info(node).records) == (0, COUNT + added)
+        assert_results(node)
+    assert len(inserted) == COUNT
+    if event == "time":
+        node.now += tree_content.DEFER_S
+    elif event == "records":
+        append(node, tree_content.FEW_RECORDS)
+    else:
+        node.crash()
+        node.open()
+        node.settle()
+    node.turn(2)
+    assert len(inserted) > COUNT
+    assert_finishes(node)
+
+
 RELEASED_START = """
 import sys
 from cute_logger.replication.streams.indexes.files import IndexFiles

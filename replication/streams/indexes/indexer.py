@@ -177,7 +177,9 @@ class Indexer:
         progress = 0.0
         if isinstance(content, TreeContent):
             through = content.through if content.tree is not None else start
-            is_ready, records, lag = content.is_ready, content.records, end - max(start, through)
+            is_ready = content.is_ready
+            records = content.records + content.deferred_count
+            lag = end - max(start, through, content.deferred_through)
             progress = content.spilled_progress()
         elif isinstance(content, FilterContent):
             is_ready, records, lag = content.is_ready, content.records, content.missing_records()

@@ -39,6 +39,11 @@ BUILDING_ENTRIES_MAX: Final = 300_000
 """Index entries (20 MB) that are buffered for one sorted run, while catching up."""
 COMMIT_S: Final = 1.0
 """Period at which a tree that has caught up is committed; each commit is an fsync."""
+DEFER_S: Final = 10.0
+"""Like `COMMIT_S`, for fewer than `FEW_RECORDS` in a tree that is not open for writing.
+
+Reopening it costs several times as much as the commit.
+"""
 GATHER_S: Final = 0.1
 """Time that a caught-up index waits for more records if fewer than `FEW_RECORDS` are new.
 
@@ -123,6 +128,10 @@ class TreeContent:
         """The entries above `through`, for searches; None until the tree has caught up once."""
         self.records = 0
         """Entries added since the node started."""
+        self.deferred_through = 0
+        """Offset that a deferred commit would have reached; searches find its entries in memory."""
+        self.deferred_count = 0
+        """Entries of that commit."""
         self.is_hurried = False
         """True while a search waits for records that are not in the tree yet."""
         self.pending_bytes = 0
@@ -240,6 +249,15 @@ class TreeContent:
         is_wanted = is_late or self.is_hurried or not self.is_ready
         return (self.reached >= end and is_wanted) or (is_late and self.is_ready)
 
+    def _may_defer_commit(self, now: float) -> bool:
+        assert self.tree is not None
+        assert self._pending_since is not None
+        is_urgent = self.is_hurried or self._must_commit or self._committing is not None
+        if is_urgent or self.tree.is_writable or not self.is_ready:
+            return False
+        is_small = max(self._count, self.reached - self.through) < FEW_RECORDS
+        return is_small and now - self._pending_since < DEFER_S
+
     def _on_opened(self, opened: object) -> None:
         assert isinstance(opened, ValueIndex)
         self._opened = opened
@@ -278,6 +296,7 @@ class TreeContent:
         self._runs, self._sum = [], TreeSum()
         self._spill = self._spilling = self._committing = None
         self._count = self.pending_bytes = 0
+        self.deferred_through = self.deferred_count = 0
         self._pending_since = self._check = None
 
     def flush(self) -> None:
@@ -350,7 +369,10 @@ class TreeContent:
         if self._spilling is not None:
             return self._spill_step(end)
         if self._is_commit_due(now, end):
-            return self._commit_step(end)
+            if not self._may_defer_commit(now):
+                return self._commit_step(end)
+            self.deferred_through = self.reached
+            self.deferred_count = self._count
         if self._is_buffer_full():
             return self._commit_step(end) if self.is_ready else self._spill_step(end)
         return None
@@ -384,7 +406,7 @@ class TreeContent:
             if is_last:
                 self.through = self.reached
                 self.records += self._count
-                self._count = 0
+                self._count = self.deferred_count = 0
                 self._sum = TreeSum()
                 self._spill = self._committing = None
                 if self.newest is not None:

@@ -17,15 +17,18 @@ from cute_logger.client.api.backups import BackupCalls
 IN_FLIGHT = 16
 BATCH_RECORDS = 5_000
 DEADLINE_S = 900
+QUIET_S = 10
+"""Time after which every deferred commit is due."""
 MEMORY_MIB_MAX = 256
 WRITTEN_BYTES_MAX = 130
 
 
-async def many_indexes(trial: Trial, streams: int = 1_000, rounds: int = 3) -> None:
+async def many_indexes(trial: Trial, streams: int = 1_000, rounds: int = 5) -> None:
     """Append to each indexed stream with a condition, and look up keys in each.
 
-    An append's CPU time includes its index's commit, which it shares with no other append. The node
-    needs 24 open files for each tree to keep them all open. Limit: 256 MiB of anonymous memory.
+    Each round appends once to each stream, and waits for the indexes. The appends' CPU time
+    includes a final pause for deferred commits; with one round, no two appends share a commit.
+    The node needs 24 open files for each tree to keep them all open. Limit: 256 MiB of memory.
     """
     names = [f"tenant-{number}" for number in range(streams)]
     async with (
@@ -44,19 +47,21 @@ async def many_indexes(trial: Trial, streams: int = 1_000, rounds: int = 3) -> N
 
         await _for_each(names, create)
         await _until_indexed(log, names)
+        await _take_checkpoint(log)
+        count = rounds * streams
+
+        began_s = cpu_s(pid)
         for number in range(rounds):
-            began_s = cpu_s(pid)
             await _for_each(names, partial(append, f"new-{number}"))
             await _until_indexed(log, names[::-20])
-            append_s = (cpu_s(pid) - began_s) / streams
-            await _until_indexed(log, names)
-            await _take_checkpoint(log)
+        await asyncio.sleep(QUIET_S)
+        await _until_writes_end(pid)
+        trial.note("CPU time per conditional append, µs", 1e6 * (cpu_s(pid) - began_s) / count)
+        await _take_checkpoint(log)
 
-            began_s = cpu_s(pid)
-            await _for_each(5 * names, partial(log.get, key=f"old-{number % 20}"))
-            lookup_s = (cpu_s(pid) - began_s) / (5 * streams)
-            trial.note("CPU time per conditional append, µs", 1e6 * append_s)
-            trial.note("CPU time per look-up, µs", 1e6 * lookup_s)
+        began_s = cpu_s(pid)
+        await _for_each(rounds * names, partial(log.get, key="old-7"))
+        trial.note("CPU time per look-up, µs", 1e6 * (cpu_s(pid) - began_s) / count)
         memory_mib = anonymous_mib(pid)
         trial.note("anonymous memory, MiB", memory_mib)
         trial.expect(memory_mib <= MEMORY_MIB_MAX, f"the node takes {memory_mib:.0f} MiB")
@@ -112,6 +117,16 @@ async def _take_checkpoint(log: AsyncClient) -> None:
     """Finish the node's work on earlier appends, so that it is not measured."""
     async with BackupCalls(log).held_checkpoint():
         pass
+
+
+async def _until_writes_end(pid: int) -> None:
+    """Wait for a second in which the node writes less than a page."""
+    async with asyncio.timeout(DEADLINE_S):
+        while True:
+            before = _written_bytes(pid)
+            await asyncio.sleep(1)
+            if _written_bytes(pid) - before < 4096:
+                return
 
 
 def _written_bytes(pid: int) -> int:
