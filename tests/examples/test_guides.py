@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import shutil
 import sqlite3
 import subprocess
 import sys
@@ -168,6 +169,28 @@ def test_shell_guide_commands_run(cluster: CuteCluster) -> None:
         run(cluster, ["sh", "-c", command.replace("1000000", "1000")])
     assert cluster.client().stream("orders").high_watermark == 2001
     assert cluster.client().stream("copy").high_watermark == 2001
+
+
+@pytest.mark.beyond_sample
+@pytest.mark.skipif(shutil.which("jq") is None, reason="needs jq")
+def test_shell_guide_recipes_work(cluster: CuteCluster) -> None:
+    log = cluster.client(read_from="leader")
+    log.create_stream("state", {"cleanup.policy": "compact"})
+    log.create_stream("unused", {"retention.records": 5})
+    log.produce("orders", b"\xff", key="c8", create=True)
+    log.commit_offset("billing", "orders", 1)
+    section = text_of("docs/shell.md#How do I…")
+    for command in re.findall(r"`(cute [^`]+)`", section):
+        run(cluster, ["sh", "-c", command])
+    copying, erasing, finding = re.findall(r"```bash\n(.*?)```", section, re.DOTALL)
+    run(cluster, ["bash", "-ec", copying])
+    assert (len(log.read("orders-copy")), len(log.read("sample"))) == (3, 1)
+    assert log.committed_offset("billing-2", "orders") == 1
+    run(cluster, ["bash", "-c", erasing])
+    assert [record.value for record in log.read("sales")] == [b"\xff", b"hello"]
+    assert [(each.stream, each.lag) for each in log.group("billing").streams] == [("sales", 0)]
+    found = re.findall(r"^[a-z-]+$", run(cluster, ["bash", "-ec", finding]), re.MULTILINE)
+    assert found == ["unused", "orders-copy", "sample", "state"]
 
 
 def test_python_examples_print_the_documented_output(cluster: CuteCluster) -> None:
