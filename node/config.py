@@ -200,7 +200,7 @@ class NodeConfig:
     log_level: str = _setting(
         "info",
         Choice(("debug", "info", "warning", "error"), {"warn": "warning"}),
-        "Minimum log level: `debug`, `info`, `warning`, `error`.",
+        "Minimum log level: `debug`, `info`, `warning`, `error`. `debug` logs every request.",
         metavar="LEVEL",
     )
     log_format: str = _setting(

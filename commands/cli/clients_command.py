@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+import time
 from contextlib import suppress
 
 import click
@@ -12,6 +13,7 @@ from ...client.api.clients import ClientReportCalls
 from ...client.errors import CuteError, Refused
 from ...common.client_report import ClientReport, ClientUse
 from ...common.moments import moment_text
+from ...common.units import approx_duration
 from .connect import (
     FIRST_CONTACT_S,
     async_command,
@@ -21,7 +23,7 @@ from .connect import (
     responding_client,
     server_option,
 )
-from .output import Timestamp, print_json, print_table
+from .output import print_json, print_table
 
 _COLUMNS = ("STREAM", "ACCESS", "TOKEN", "CLIENT", "ADDRESS", "VIA", "REQUESTS", "LAST", "ERRORS")
 
@@ -89,9 +91,17 @@ def _row_of(use: ClientUse) -> tuple[object, ...]:
         use.address,
         use.protocol,
         use.requests,
-        Timestamp(use.last_at),
-        f"{use.errors} (last: {use.last_error})" if use.errors else None,
+        _last_use(use.last_at),
+        f"{use.errors}, last {use.last_error}" if use.errors else None,
     )
+
+
+def _last_use(at_ms: int) -> int | str:
+    """Return the time for a pipe, and for a terminal the age, which needs a narrower column."""
+    if not sys.stdout.isatty():
+        return at_ms
+    age_ms = max(0, time.time_ns() // 1_000_000 - at_ms)
+    return f"{approx_duration(age_ms)} ago"
 
 
 def _print_coverage(report: ClientReport) -> None:

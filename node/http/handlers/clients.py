@@ -19,10 +19,10 @@ from ...requests.names import checked_patterns
 from ...requests.problems import invalid
 from ...requests.queries import Query
 from ..bodies import MSGPACK
+from ..failures import failure_in
 from ..leader_watch import NotConnected, ResponseLost
 from ..request import Outgoing, Request
 from ..responses import respond
-from ..summaries import failure_in
 
 TIMEOUT_S: Final = 2.0
 _FILTERS: Final = ("stream", "token")
