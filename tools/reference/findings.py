@@ -247,7 +247,7 @@ KINDS: Final = {
         "note", "group-lag", "Doctor finds a group whose unread records were removed."
     ),
     "group_retention": Kind(
-        "note", "group-lag", "Doctor finds a group that has used over 75% of a stream's retention."
+        "note", "group-loss", "Doctor finds a group that has used over 75% of a stream's retention."
     ),
     "group_waiting": Kind(
         "note", "group-lag", "Doctor finds a group with a record that has waited for 3 minutes."

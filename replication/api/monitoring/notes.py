@@ -43,7 +43,7 @@ def wait_note(pair: Pair, figures: GroupFigures, *, is_leader: bool) -> Finding 
         reason += (
             f"; it may lose records, having used {figures.retention_used:.0%} of the retention"
         )
-        return Finding("group_retention", reason, RUNBOOK)
+        return Finding("group_retention", reason, "group-loss")
     return Finding("group_waiting", reason, RUNBOOK) if figures.wait_ms >= LONG_WAIT_MS else None
 
 
@@ -59,5 +59,6 @@ def shortened(notes: list[Finding]) -> list[Finding]:
         kept += own[:NOTES_PER_CODE]
         if len(own) > NOTES_PER_CODE:
             more = count_text(len(own) - NOTES_PER_CODE, "more position")
-            kept.append(Finding(code, f"`cute group ls` shows at least {more} {state}", RUNBOOK))
+            reason = f"`cute group ls` shows at least {more} {state}"
+            kept.append(Finding(code, reason, own[0].runbook))
     return kept
