@@ -58,6 +58,12 @@ def _group_metrics(series: NamedSeries, caller: Caller) -> Iterator[Metric]:
         "The group's lease holders, workers, or Kafka consumers of the stream. On the leader only.",
         labels=("group", "stream"),
     )
+    idle = GaugeMetricFamily(
+        "cute_group_idle_seconds",
+        "Time since the group last had a member or committed. On the leader only; a new leader"
+        " knows only the last commit.",
+        labels=("group", "stream"),
+    )
     retention = GaugeMetricFamily(
         "cute_group_retention_used",
         "Largest share of retention.ms, retention.bytes or retention.records that the group's"
@@ -79,8 +85,10 @@ def _group_metrics(series: NamedSeries, caller: Caller) -> Iterator[Metric]:
         if figures.backlog is not None:
             backlog.add_metric(pair, figures.backlog)
         members.add_metric(pair, figures.members)
+        if figures.active_at:
+            idle.add_metric(pair, figures.idle_ms / 1000)
         lost.add_metric(pair, series.lost_records[pair])
-    yield from (wait, backlog, members, retention, lost)
+    yield from (wait, backlog, members, idle, retention, lost)
 
 
 def _stream_metrics(series: NamedSeries, caller: Caller) -> Iterator[Metric]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
 from ...engine.engine import Engine
@@ -13,6 +13,7 @@ from ..jobs import Jobs
 from ..pattern_groups import REFRESH_CPU_S, REFRESH_S, PatternGroups
 from .extents import retention_used
 from .pairs import Pair, position_names
+from .traces import Traces
 from .waits import ReadBudget, WaitingTimes, WaitUnknown
 
 REFRESH_ROWS: Final = 10_000
@@ -35,6 +36,10 @@ class GroupFigures:
     has_gap: bool = False
     """True if the group would resume at records that were removed."""
     committed_at: int = 0
+    active_at: int = 0
+    """Time of the last known commit or member, ms since the Unix epoch; 0 if there is none."""
+    idle_ms: int = 0
+    traces: Traces = field(default_factory=Traces)
     first_unprocessed: tuple[str, int] | None = None
     """Partition and offset of the record that has waited longest."""
 
@@ -72,7 +77,16 @@ class GroupMeter:
                 figures.wait_ms = max(figures.wait_ms, previous.wait_ms)
                 figures.retention_used = max(figures.retention_used, previous.retention_used)
                 figures.is_wait_known = True
+            self._add_activity(figures, previous)
             self.figures[pair] = figures
+
+    def _add_activity(self, figures: GroupFigures, previous: GroupFigures | None) -> None:
+        now_ms = self._clocks.wall_ms()
+        if figures.members or (previous and figures.traces.shows_run_since(previous.traces)):
+            figures.active_at = now_ms
+        else:
+            figures.active_at = max(figures.committed_at, previous.active_at if previous else 0)
+        figures.idle_ms = max(0, now_ms - figures.active_at)
 
     async def _charge(self, rows: int) -> None:
         """Count work that is about to be done, and pause first if the step is full."""
@@ -96,6 +110,8 @@ class GroupMeter:
             members.update(
                 member.id for member in kafka.members.values() if member.subscribes_to(pair.stream)
             )
+            if not kafka.members:
+                figures.traces.empty_generation = kafka.generation
         figures.members = len(members)
         return figures
 
@@ -115,6 +131,7 @@ class GroupMeter:
             return
         now = groups.now(self._clocks.log_ms())
         figures.committed_at = max(figures.committed_at, position.committed_at or 0)
+        figures.traces.positions.append(position)
         figures.has_gap |= self.has_gap(group, name)
         if position.lease is not None and position.lease.expires_at > now:
             members.add(position.lease.member)

@@ -19,7 +19,7 @@ from cute_logger.replication.api.monitoring import figures, losses, names
 from cute_logger.replication.api.monitoring.waits import WaitingTimes
 from cute_logger.replication.engine.clocks import Clocks
 from support.background import until_settled
-from support.kafka import join_alone
+from support.kafka import join_alone, kafka
 from support.waiting import DEADLINE_S
 
 from ..conftest import leading, node_config
@@ -29,6 +29,7 @@ pytestmark = pytest.mark.slow
 HOUR_MS = 3_600_000
 WAIT = "cute_group_wait_seconds"
 LOST = "cute_group_lost_records_total"
+IDLE = "cute_group_idle_seconds"
 OMITTED = "cute_metrics_names_omitted"
 
 
@@ -179,6 +180,26 @@ async def test_kafka_members_count_in_the_streams_that_they_subscribe_to(node, l
         await log.commit_offset(group, "orders", 0)
         await join_alone(node.config.http, group, topic)
     assert await series(node, "cute_group_members") == {"reading": 1, "moved": 0}
+
+
+async def test_a_member_between_two_scrapes_resets_the_idle_time(node, log, hours) -> None:
+    await log.produce("orders", ["a", "b"])
+    for group in "consumer", "kafka":
+        await log.commit_offset(group, "orders", 0)
+    await work(node, take=1, member="w1")
+    hours.passed = 1
+    assert await series(node, IDLE) == {"consumer": 3600, "kafka": 3600, "workers": 3600}
+    for hour in 2, 3:
+        hours.passed = hour
+        await log.release_lease(await log.lease("consumer", "orders"))
+        await join_alone(node.config.http, "kafka", "orders")
+        async with kafka(node.config.http) as connection:
+            member = {"member": "", "instance": "only", "reason": None}
+            await connection.ask("LeaveGroup", group="kafka", members=[member])
+        assert await series(node, IDLE) == {"consumer": 0, "kafka": 0, "workers": hour * 3600}
+    hours.passed = 4
+    await log.trim("orders", 1)
+    assert await series(node, IDLE) == {"consumer": 3600, "kafka": 3600, "workers": 4 * 3600}
 
 
 async def test_a_pattern_waits_for_its_oldest_retained_record(node, log, hours) -> None:
