@@ -77,3 +77,4 @@ async def test_refused_producer_is_found(shared_cluster: ProcessCluster, log: As
         await log.produce("orders", "x" * 300)
     output = await Runbook("refused-appends", shared_cluster).do()
     assert "max.message.bytes" in output
+    assert "record_too_large" in output

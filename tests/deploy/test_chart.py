@@ -65,8 +65,9 @@ def without_known_differences(objects: dict[str, Any]) -> dict[str, Any]:
             spec.pop("updateStrategy", None)
             spec["volumeClaimTemplates"][0] |= {"apiVersion": "v1", "kind": "PersistentVolumeClaim"}
         if name == "PrometheusRule/cute":
-            for rule in spec["groups"][0]["rules"]:
-                rule["expr"] = rule["expr"].split()  # Kustomize adds empty lines
+            for group in spec["groups"]:
+                for rule in group["rules"]:
+                    rule["expr"] = rule["expr"].split()  # Kustomize adds empty lines
         if name.startswith("CronJob/"):
             spec["jobTemplate"]["spec"]["template"].pop("metadata", None)  # the chart adds a label
         if name in ("Deployment/cute-archive", "CronJob/cute-history"):

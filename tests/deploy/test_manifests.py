@@ -100,9 +100,15 @@ def test_prometheus_rule_has_the_current_alerts() -> None:
 
 def test_each_alert_has_a_runbook_and_a_real_cause() -> None:
     alerts = DEPLOY / "monitoring/alerts.yaml"
-    rules = yaml.safe_load(alerts.read_text())["groups"][0]["rules"]
+    groups = yaml.safe_load(alerts.read_text())["groups"]
+    rules = [rule for group in groups for rule in group["rules"] if "alert" in rule]
     assert all((ROOT / rule["annotations"]["runbook"]).exists() for rule in rules)
-    tests = ("cluster/test_troubles.py", "cluster/test_archive.py", "node/test_alerts.py")
+    tests = (
+        "cluster/test_troubles.py",
+        "cluster/test_archive.py",
+        "node/test_alerts.py",
+        "campaigns/applications/incidents.py",
+    )
     causes = "".join((ROOT / "tests" / name).read_text() for name in tests)
     assert all(f'"{rule["alert"]}"' in causes for rule in rules)
     run("promtool", "check", "rules", str(alerts))

@@ -6,7 +6,8 @@ metadata:
 spec:
   # Alerts for Prometheus. Nodes are scraped as job `cute`; each alert names its page in docs/runbooks.
   # Nodes report the members, their reachability and the leader, so Prometheus may miss some nodes or
-  # scrape some twice. A restart, the addition of a node or an import of a few hours raises no alert.
+  # scrape some twice. A restart, the addition of a node or an import of a few hours raises no alert
+  # about the cluster.
   groups:
     - name: cute
       rules:
@@ -295,7 +296,7 @@ spec:
           for: 1m
           labels: { severity: warning }
           annotations:
-            summary: "The state needs {{ $value | humanizePercentage }} of a node's memory limit. At 100%, new streams, groups and idempotency keys are refused. Add memory, or shrink the largest part as `cute doctor` says."
+            summary: "The state needs {{ $value | humanizePercentage }} of a node's memory limit. At 100% of a voter's, new streams, groups and idempotency keys are refused. Add memory, or shrink the largest part as `cute doctor` says."
             largest: >-
               {{ range query "topk(1, max by (part) (cute_state_bytes{job='cute'}))" }}{{ .Labels.part }}{{ end }}
             runbook: docs/runbooks/memory.md
@@ -332,3 +333,155 @@ spec:
           annotations:
             summary: "{{ or $labels.node \"The cluster\" }} needs attention: {{ $labels.code }}. `cute doctor` names the cause and its runbook."
             runbook: docs/runbooks.md
+
+    # Alerts that name a group or stream. Only the leader exports their series, except refusals, so
+    # the rules drop `instance`. They keep the target labels `cluster` and `namespace`, if there are
+    # any. A rule uses the results of those above it.
+    - name: cute-applications
+      interval: 1m
+      rules:
+        # The Unix time at which the first unprocessed record became due; now if there is none.
+        - record: cute:group_due_at
+          expr: >-
+            max by (cluster, namespace, group, stream)
+            (timestamp(cute_group_wait_seconds{job="cute"}) - cute_group_wait_seconds{job="cute"})
+
+        # The waiting time, which keeps rising while a failover interrupts its series.
+        - record: cute:group_wait_seconds
+          expr: time() - last_over_time(cute:group_due_at[5m])
+
+        - record: cute:group_idle_seconds
+          expr: min by (cluster, namespace, group, stream) (last_over_time(cute_group_idle_seconds{job="cute"}[5m]))
+
+        - record: cute:group_retention_used
+          expr: max by (cluster, namespace, group, stream) (last_over_time(cute_group_retention_used{job="cute"}[5m]))
+
+        # The next four series exist only while their condition holds.
+        # A consumer has run lately. In a crash loop it may never be a member during a scrape.
+        - record: cute:group_active
+          expr: >-
+            group by (cluster, namespace, group, stream)
+            (max_over_time(cute_group_members{job="cute"}[10m]) > 0 or cute:group_idle_seconds < 10 * 60)
+
+        # The group has kept up for two hours, so it is not a nightly job.
+        - record: cute:group_continuous
+          expr: >-
+            cute:group_active and cute:group_active offset 1h and cute:group_active offset 2h
+            and max_over_time(cute:group_wait_seconds[2h]) < 15 * 60
+
+        # The backlog is shrinking. The waiting time can still rise, if the records arrived together.
+        - record: cute:group_catching_up
+          expr: >-
+            cute:group_active and
+            max by (cluster, namespace, group, stream) (max_over_time(cute_group_backlog{job="cute"}[4m]))
+            < min by (cluster, namespace, group, stream) (min_over_time(cute_group_backlog{job="cute"}[4m] offset 5m))
+
+        # Nothing has run for a week. Retention or a quiet stream can keep the waiting time shorter.
+        - record: cute:group_abandoned
+          expr: >-
+            (cute:group_idle_seconds > 7 * 86400 or cute:group_wait_seconds > 7 * 86400)
+            unless last_over_time(cute:group_active[7d])
+
+        - alert: CuteGroupStuck
+          expr: >-
+            cute:group_wait_seconds > 15 * 60
+            and abs(last_over_time(cute:group_due_at[5m]) - last_over_time(cute:group_due_at[5m] offset 15m)) < 1 * 60
+            and cute:group_active and cute:group_active offset 15m
+            unless cute:group_catching_up
+          for: 5m
+          labels: { severity: warning }
+          annotations:
+            summary: "Group {{ $labels.group }} is running, but a record of {{ $labels.stream }} has waited {{ $value | humanizeDuration }}. `cute group show` gives its offset."
+            runbook: docs/runbooks/group-lag.md
+
+        # The waiting time is rising, and is unusual for the past week, for this time yesterday, and
+        # for this time last week. Without a day of history, only continuous groups are checked.
+        - alert: CuteGroupLate
+          expr: >-
+            cute:group_wait_seconds > 15 * 60
+            and cute:group_wait_seconds > cute:group_wait_seconds offset 15m
+            and cute:group_wait_seconds > 1.5 * (
+              quantile_over_time(0.9, cute:group_wait_seconds[7d] offset 1d)
+              or 0 * last_over_time(cute:group_continuous[1d])
+            )
+            unless cute:group_wait_seconds < 1.25 * max_over_time(cute:group_wait_seconds[4h] offset 22h)
+            unless cute:group_wait_seconds < 1.25 * max_over_time(cute:group_wait_seconds[4h] offset 166h)
+            unless cute:group_catching_up
+            unless cute:group_abandoned
+            unless on (cluster, namespace, group, stream) ALERTS{alertname="CuteGroupStuck", alertstate="firing"}
+          for: 20m
+          labels: { severity: warning }
+          annotations:
+            summary: "Group {{ $labels.group }} has stopped or is too slow: a record of {{ $labels.stream }} has waited {{ $value | humanizeDuration }}. `cute group show` lists its members."
+            runbook: docs/runbooks/group-lag.md
+
+        # The share falls during a replay, and that of a nightly job was as high yesterday.
+        - alert: CuteGroupNearRetention
+          expr: >-
+            cute:group_retention_used > 0.75
+            and (min_over_time(cute:group_retention_used[1d]) <= 0.75 or cute:group_idle_seconds < 1 * 86400)
+            and cute:group_retention_used >= last_over_time(cute:group_retention_used[15m] offset 5m)
+            unless cute:group_retention_used < 0.1 + (max_over_time(cute:group_retention_used[4h] offset 22h) > 0.75)
+            unless cute:group_catching_up
+            unless cute:group_abandoned
+          for: 10m
+          labels: { severity: warning }
+          annotations:
+            summary: "Group {{ $labels.group }} is about to lose records: those that it has not read use {{ $value | humanizePercentage }} of the retention of {{ $labels.stream }}."
+            runbook: docs/runbooks/group-loss.md
+
+        - record: cute:group_lost_records
+          expr: max by (cluster, namespace, group, stream) (cute_group_lost_records_total{job="cute"}) > 0
+
+        # Records were lost lately. `increase` misses a counter that first appears above zero. Such a
+        # count is new if it is the week's highest, and Prometheus was already scraping the cluster.
+        - record: cute:group_losing
+          expr: >-
+            group by (cluster, namespace, group, stream) (
+              increase(cute_group_lost_records_total{job="cute"}[15m]) > 0
+              or cute:group_lost_records
+              unless cute:group_lost_records <= max_over_time(cute:group_lost_records[7d] offset 15m)
+              and on (cluster, namespace) up{job="cute"} offset 30m == 1
+            )
+
+        # A group that has been idle for a day is reported only for its first loss in a week.
+        - alert: CuteGroupLostRecords
+          expr: >-
+            last_over_time(cute:group_losing[1h])
+            unless (last_over_time(cute:group_losing[7d] offset 1h) unless cute:group_idle_seconds < 1 * 86400)
+            unless last_over_time(cute:group_abandoned[2h])
+          labels: { severity: warning }
+          annotations:
+            summary: "Retention or a trim removed records of {{ $labels.stream }} before group {{ $labels.group }} processed them."
+            runbook: docs/runbooks/group-loss.md
+
+        - record: cute:stream_records
+          expr: max by (cluster, namespace, stream) (last_over_time(cute_stream_records_total{job="cute"}[5m]))
+
+        # The current time, while a stream has had appends lately. The window is longer than that of
+        # refusals, so an append in the same minute as a refusal counts as the later one.
+        - record: cute:stream_appended_at
+          expr: timestamp(cute:stream_records > 0 unless cute:stream_records == cute:stream_records offset 6m)
+
+        # The current time, while a stream has had refusals lately. Their counters first appear above zero.
+        - record: cute:stream_refused_at
+          expr: >-
+            time() * group by (cluster, namespace, stream, code) (
+              increase(cute_stream_refusals_total{job="cute"}[5m]) > 0
+              or cute_stream_refusals_total{job="cute"} > 0
+              unless cute_stream_refusals_total{job="cute"} offset 5m
+              and on (cluster, namespace, instance) up{job="cute"} offset 5m == 1
+            )
+
+        # No append has succeeded since a refusal. Where appends are not counted, as for unknown
+        # streams, the refusals must continue. Expected refusals are ignored, and a full disk has its own alert.
+        - alert: CuteStreamRefusals
+          expr: >-
+            last_over_time(cute:stream_refused_at{code!~"condition_failed|lease_lost|producer_expired|session_lost|disk_full"}[1h])
+            unless last_over_time(cute:stream_refused_at[1h]) <= ignoring (code) group_left () last_over_time(cute:stream_appended_at[1h])
+            unless (last_over_time(cute:stream_refused_at[1h]) < time() - 3 * 60 unless ignoring (code) cute:stream_records)
+          for: 10m
+          labels: { severity: warning }
+          annotations:
+            summary: "Appends {{ with $labels.stream }}to {{ . }} {{ end }}are refused with {{ $labels.code }}. The nodes' logs name the client."
+            runbook: docs/runbooks/refused-appends.md
