@@ -24,6 +24,7 @@ from pathlib import Path
 from benchmarks.tools.report import BUILD, scratch
 from cute_logger.testing.cluster import ProcessCluster
 from support.alerts import RULES
+from support.processes import PATIENT
 
 from .incidents import REFUSED, STUCK, expected_alerts
 from .programs import Programs
@@ -118,7 +119,7 @@ async def fail_over(cluster: ProcessCluster, watch: Watch) -> None:
 
 async def run(folder: Path, minute_s: int) -> list[str]:
     token = secrets.token_hex(24)
-    settings = ("--retention-period", f"{minute_s}s")
+    settings = (*PATIENT, "--retention-period", f"{minute_s}s")
     async with ProcessCluster.running(folder, *settings, root_token=token) as cluster:
         addresses = [url.removeprefix("http://") for url in cluster.urls]
         with (
