@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import copy
 import re
+from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
@@ -34,6 +35,7 @@ from .catalog import (
     write_with_digest,
 )
 from .location import BackupLocation, read_ahead
+from .piece_index import PieceFile, PieceIndex
 from .progress import Progress
 
 FORMAT = 1
@@ -91,16 +93,6 @@ class ArchivePiece(msgspec.Struct):
         )
 
 
-class PieceFile(NamedTuple):
-    """A piece, as its file's name describes it."""
-
-    first: int
-    last: int
-    complete_until: int
-    name: str
-    size: int
-
-
 class Range(NamedTuple):
     """A period in which every moment can be restored exactly. It begins with a backup."""
 
@@ -143,6 +135,21 @@ class Archive:
         self.history = history
         self.backups = [each for each in self._backups if each.history == history]
         self.pieces = sorted(each for each in self._files[history] if is_complete(each.name))
+
+    @property
+    def pieces(self) -> list[PieceFile]:
+        return self._index.pieces
+
+    @pieces.setter
+    def pieces(self, pieces: list[PieceFile]) -> None:
+        self._index = PieceIndex(pieces)
+
+    def _backups_before(self, index: int) -> int:
+        """Return the number of backups with a Raft index below `index`."""
+        return bisect_left(self.backups, index, key=attrgetter("raft_index"))
+
+    def _backups_within(self, first: int, last: int) -> list[BackupFile]:
+        return self.backups[self._backups_before(first) : self._backups_before(last + 1)]
 
     def previous_history(self) -> Archive | None:
         """Return the previous history that has a backup, from the same listing."""
@@ -188,19 +195,18 @@ class Archive:
     def chain(self, index: int) -> list[PieceFile]:
         """Return the pieces that continue from Raft index `index` without a gap."""
         chain = []
-        for piece in self.pieces:
-            if piece.first <= index + 1 <= piece.last:
+        for piece in self._index.after(index):
+            if piece.last > index:
                 chain.append(piece)
                 index = piece.last
         return chain
 
     def restorable_range(self, backup: BackupFile) -> Range:
         """Return the moments that the backup and the pieces after it can restore."""
-        chain = self.chain(backup.raft_index)
-        last = chain[-1].last if chain else backup.raft_index
-        times = [each.timestamp for each in self.backups if each.raft_index <= last]
-        times += [each.complete_until for each in self.pieces if each.last <= last]
-        return Range(backup.raft_index, backup.timestamp, last, max(times))
+        last, timestamp = self._index.end_from(backup.raft_index)
+        if count := self._backups_before(last + 1):
+            timestamp = max(timestamp, self.backups[count - 1].timestamp)
+        return Range(backup.raft_index, backup.timestamp, last, timestamp)
 
     def ranges(self) -> list[Range]:
         """Return all ranges, oldest first; a backup that no piece continues has none."""
@@ -219,10 +225,8 @@ class Archive:
             return []
         holes, end = [], self.backups[0].raft_index
         for piece in self.pieces:
-            if piece.first > end + 1:
-                indexes = (each.raft_index for each in self.backups)
-                if not any(piece.first - 1 <= index <= piece.last for index in indexes):
-                    holes.append((end + 1, piece.first - 1))
+            if piece.first > end + 1 and not self._backups_within(piece.first - 1, piece.last):
+                holes.append((end + 1, piece.first - 1))
             end = max(end, piece.last)
         return holes
 
@@ -252,30 +256,30 @@ class Archive:
                 return self.read(file)
         return None
 
-    def _read_or_error(self, file: PieceFile) -> bytes | BadBackup:
+    def _read_or_error(self, file: PieceFile) -> tuple[PieceFile, bytes | BadBackup]:
         try:
-            return read_checked(self.location, file.name)
+            return file, read_checked(self.location, file.name)
         except BadBackup as error:
-            return error
+            return file, error
 
-    def _read_all(self, files: list[PieceFile]) -> Iterator[ArchivePiece | BadBackup]:
+    def _read_all(
+        self, files: Iterable[PieceFile]
+    ) -> Iterator[tuple[PieceFile, ArchivePiece | BadBackup]]:
         """Yield each piece or its damage. Only bytes are read ahead: decoded entries are larger."""
-        contents = read_ahead(self._read_or_error, files, attrgetter("size"))
-        for file, data in zip(files, contents, strict=True):
+        for file, data in read_ahead(self._read_or_error, files, attrgetter("size")):
             try:
-                yield data if isinstance(data, BadBackup) else self._decode(file, data)
+                yield file, data if isinstance(data, BadBackup) else self._decode(file, data)
             except BadBackup as error:
-                yield error
+                yield file, error
 
     def entries(self, index: int, term: int, progress: Progress) -> Iterator[Entry]:
         """Yield the entries that follow the one with this index and term, up to the first gap.
 
         Raises BadBackup at a damaged piece, unless other pieces have its entries.
         """
-        digest = next((each.entry for each in self.backups if each.raft_index == index), None)
+        digest = next((each.entry for each in self._backups_within(index, index)), None)
         damages = list[tuple[int, BadBackup]]()
-        files = [each for each in self.pieces if each.last > index]
-        for file, piece in zip(files, self._read_all(files), strict=True):
+        for file, piece in self._read_all(self._index.after(index)):
             if file.first > index + 1:
                 break
             if isinstance(piece, BadBackup):
