@@ -11,7 +11,7 @@ import asyncio
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from typing import NoReturn
 
 from cute_logger.client import CuteError, Forbidden, NotReady, Refused, Unauthenticated
@@ -34,8 +34,9 @@ from .catalog import (
     time_text,
 )
 from .create import PIECE_BYTES, record_backup, run_concurrently, take
+from .deadlines import Watchdog
 from .history import compare, contradicts
-from .location import BackupLocation
+from .location import BackupLocation, RejectedKey, UnreachableLocation
 from .progress import NO_PROGRESS
 from .reuse import is_intact
 
@@ -45,6 +46,8 @@ RETRY_S = 1.0
 RETRY_S_MAX = 8.0
 """Longest pause of the copying: meanwhile the nodes may drop the entries that it needs."""
 CHECK_RETRY_S_MAX = 300.0
+REJECTED_S = 30.0
+"""Time for which the bucket may reject the key. Only a new process can read new variables."""
 CONTACT_S = 5.0
 """Time limit of the request that lists the members."""
 READ_S = 3.0
@@ -86,7 +89,8 @@ class Archiver:
     ) -> None:
         self._reads = reads
         self._reports = reports
-        self._location = location
+        self._watchdog = Watchdog(say)
+        self._location = location.watched_by(self._watchdog)
         self._every_s = every_s
         self._keep_s = keep_s
         self._say = say
@@ -121,17 +125,44 @@ class Archiver:
         """Length and end of the pause after a `_refusal`; see `_listing`."""
 
     async def run(self) -> None:
-        """Run until cancelled. Raises Diverged, Unauthenticated and Forbidden; retries the rest."""
+        """Run until cancelled, and then write the open piece.
+
+        Raises Diverged, Unauthenticated, Forbidden, RejectedKey, and the error of that last write.
+        Everything else is retried.
+        """
         steps = (
             (self._copy_entries, "archiving", RETRY_S_MAX),
             (self._report_if_due, "reporting to the cluster", RETRY_S_MAX),
             (self._audit_if_due, "checking the location", CHECK_RETRY_S_MAX),
         )
+        loops = [_run_forever(*step, self._say) for step in steps]
         with self._writer:
             try:
-                await run_concurrently(_run_forever(*step, self._say) for step in steps)
-            finally:
-                await self._write_piece()
+                await run_concurrently([self._abandon_requests_when_cancelled(), *loops])
+            except asyncio.CancelledError:
+                await self._write_last_piece()
+                raise
+            except Exception:
+                with suppress(StorageError, OSError):  # report the reason for ending instead
+                    await self._write_last_piece()
+                raise
+
+    async def _abandon_requests_when_cancelled(self) -> None:
+        """Release the threads that wait for the location, since a cancelled backup joins them."""
+        try:
+            await asyncio.Event().wait()
+        finally:
+            self._watchdog.cancel()
+
+    async def _write_last_piece(self) -> None:
+        self._location = self._location.watched_by(Watchdog(self._say, is_shutdown=True))
+        try:
+            await self._write_piece()
+        except UnreachableLocation:
+            self._say(
+                "the last piece is not archived; the next start reads it from the nodes again"
+            )
+            raise
 
     # ---- copying
 
@@ -265,6 +296,8 @@ class Archiver:
         archive = await asyncio.to_thread(Archive, self._location, cluster_id)
         try:
             yield archive
+        except RejectedKey:
+            raise  # each retry must reach the bucket, to tell how long this lasts
         except (StorageError, OSError) as error:
             longest_s = EXPIRY_S if isinstance(error, BadBackup) else CHECK_RETRY_S_MAX
             self._refused_s = min(4 * (self._refused_s or RETRY_S), longest_s)
@@ -470,12 +503,23 @@ async def _run_forever(
 ) -> NoReturn:
     """Repeat a step forever, and report its errors at most once a minute."""
     warn_at, has_warned, pause_s = 0.0, False, RETRY_S
+    rejected_at: float | None = None
     while True:
         try:
             await step()
         except (Diverged, Unauthenticated, Forbidden):
             raise
         except (CuteError, StorageError, OSError) as error:
+            if not isinstance(error, RejectedKey):
+                rejected_at = None
+            elif rejected_at is None:
+                rejected_at = time.monotonic()
+                pause_s = RETRY_S
+            elif time.monotonic() >= rejected_at + REJECTED_S:
+                raise RejectedKey(
+                    f"{error}. The bucket has rejected the key for {REJECTED_S:g} s: restart the"
+                    " archiver with a valid one"
+                ) from error
             if time.monotonic() >= warn_at:
                 warn_at, has_warned = time.monotonic() + REPORT_S, True
                 say(f"{activity} failed: {error}; retrying")
@@ -483,6 +527,7 @@ async def _run_forever(
             pause_s = min(2 * pause_s, pause_s_max)
         else:
             pause_s = RETRY_S
+            rejected_at = None
             if has_warned:
                 has_warned = False
                 say(f"{activity} works again")

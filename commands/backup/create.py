@@ -12,7 +12,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AsyncExitStack, closing, suppress
+from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass
 from functools import partial
 from io import BytesIO
@@ -127,13 +127,15 @@ async def take(
     and the location raise.
     """
     copy = _BackupRun(calls, location, progress, discarded_history, is_suspect=is_suspect)
-    with closing(copy):
+    try:
         left = ATTEMPTS
         while left:
             began = time.monotonic()
             with suppress(SegmentGone):
                 return await copy.attempt()
             left -= time.monotonic() - began < LONG_ATTEMPT_S
+    finally:
+        await asyncio.to_thread(copy.close)  # a stalled write must not block the event loop
     raise BadBackup("segments were removed faster than they could be copied; try again")
 
 

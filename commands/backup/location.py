@@ -6,6 +6,7 @@ durable. Every method blocks, and may be called by several threads.
 
 from __future__ import annotations
 
+import copy
 import errno
 import os
 import re
@@ -17,6 +18,7 @@ from collections.abc import Callable, Container, Hashable, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from datetime import datetime
+from functools import partial
 from io import BytesIO
 from pathlib import Path
 from typing import IO, Any, NamedTuple, Protocol, TypeVar
@@ -27,15 +29,12 @@ from cute_logger.storage.errors import StorageError
 from cute_logger.storage.filesystem import OS_FILES, inherit_owner
 
 from ..platforms.paths import from_url_path
+from .bucket_errors import FILE_FAULTS, REJECTED_KEY, Cause, cause_of, error_code, error_text
+from .deadlines import CALL_S, Connection, Stalled, Watchdog
 
 PARTIAL_SUFFIX = ".partial"
 _HAS_BUCKETS = re.compile("s3a?:|gcs?:|gs:|az:|abfss?:")
 """Schemes of storage that needs no folders, and whose buckets are never created here."""
-_NOISE = re.compile(
-    r"An error occurred \(.*?\) when .*?: |\?list-type=[^\" ]*"
-    r"|Parameter validation failed:\s*|: Bucket name must match.*"
-)
-"""Boilerplate in the error messages of Amazon's library."""
 SYNC_BYTES = 1 << 20
 """Bytes per fsync: the fsync of a node on the same disk waits behind all unsynced writes."""
 IN_FLIGHT_MAX = 48
@@ -63,6 +62,10 @@ class UnreachableLocation(StorageError):
     """The location cannot be reached; the message says which, and why."""
 
 
+class RejectedKey(UnreachableLocation):
+    """The bucket rejects the credentials as unknown, wrong or expired."""
+
+
 class UnreadableFile(StorageError):
     """The location lists a file, but does not return its bytes; the message says why."""
 
@@ -87,6 +90,10 @@ class StoredFile(NamedTuple):
 
 class BackupLocation(Hashable, Protocol):
     url: str
+
+    def watched_by(self, watchdog: Watchdog) -> BackupLocation:
+        """Return the same location, with its requests under the control of `watchdog`."""
+        ...
 
     def files(self, folder: str = "") -> dict[str, StoredFile]:
         """Return every file below `folder`, by name; none if it is not there."""
@@ -155,21 +162,48 @@ def parse_location(url: str) -> BackupLocation:
         server = f"{scheme}://{rest.partition('/')[0]}"
         raise InvalidLocation(f"{url}: expected s3://bucket/folder, with AWS_ENDPOINT_URL={server}")
     try:
-        import fsspec.config
         import fsspec.core
     except ImportError as error:
         raise InvalidLocation(f"{url} is not a folder; s3://… needs `pip install s3fs`") from error
-    options = {}
-    if scheme in ("s3", "s3a"):  # the library's default is 10 connections
-        configured = fsspec.config.conf.get("s3", {}).get("config_kwargs", {})
-        options["config_kwargs"] = {"max_pool_connections": IN_FLIGHT_MAX} | configured
+    address = f"{scheme}://{rest}"
     try:
-        system, root = fsspec.core.url_to_fs(f"{scheme}://{rest}", **options)
+        options, has_deadlines = _s3_options() if scheme in ("s3", "s3a") else ({}, False)
+        open_system = partial(fsspec.core.url_to_fs, address, **options)
+        # A system that may be closed after a stall must not be shared with other locations.
+        open_first = partial(open_system, skip_instance_cache=not has_deadlines)
+        system, root = Watchdog().run(open_first, 2 * CALL_S)
     except (ImportError, ValueError) as error:
         raise InvalidLocation(f"{url}: {error}") from error
+    except Stalled as error:
+        reason = Cause.TIMEOUT.describe(error)
+        raise UnreachableLocation(f"{_without_password(address)}: {reason}") from error
     if not root.strip("/"):
         raise InvalidLocation(f"{url} has no bucket name: expected s3://bucket/folder")
-    return ObjectStorage(f"{scheme}://{rest.rstrip('/')}", system, root)
+
+    def reconnect() -> Any:
+        return open_system(skip_instance_cache=True)[0]
+
+    connection = Connection(system, reconnect, root, has_deadlines=has_deadlines)
+    return ObjectStorage(address.rstrip("/"), connection, root)
+
+
+def _s3_options() -> tuple[dict[str, Any], bool]:
+    """Return the options for s3fs, and whether they give its requests deadlines."""
+    import fsspec.config
+
+    fsspec.get_filesystem_class("s3")  # its ImportError names the package to install
+    from .s3_session import IS_SUPPORTED, DeadlineSession
+
+    configured = fsspec.config.conf.get("s3", {}).get("config_kwargs", {})
+    config = {"max_pool_connections": IN_FLIGHT_MAX} | configured  # the library's default is 10
+    has_deadlines = IS_SUPPORTED and "http_session_cls" not in configured
+    if has_deadlines:
+        config["http_session_cls"] = DeadlineSession
+    return {"config_kwargs": config}, has_deadlines
+
+
+def _without_password(url: str) -> str:
+    return re.sub("//[^/]*@", "//", url)
 
 
 def _folder_path(url: str, rest: str | None) -> str:
@@ -192,6 +226,9 @@ class Folder:
     def __init__(self, path: str) -> None:
         self.url = path
         self._root = Path(path)
+
+    def watched_by(self, watchdog: Watchdog) -> Folder:
+        return self  # only a mount's options can limit a system call
 
     def files(self, folder: str = "") -> dict[str, StoredFile]:
         def raise_unless_missing(error: OSError) -> None:
@@ -241,20 +278,20 @@ class Folder:
     def _write(self, name: str, source: IO[bytes], rename: Callable[[str, str], None]) -> None:
         path = str(self._root / name)
         # Containers that share a folder have the same process ids.
-        folder, partial = _make_parent(path), f"{path}.{os.urandom(6).hex()}{PARTIAL_SUFFIX}"
+        folder, temporary = _make_parent(path), f"{path}.{os.urandom(6).hex()}{PARTIAL_SUFFIX}"
         source.seek(0)
         try:
-            with open(partial, "wb") as file:
+            with open(temporary, "wb") as file:
                 while part := source.read(SYNC_BYTES):
                     file.write(part)
                     file.flush()
                     os.fsync(file.fileno())
-            inherit_owner(partial)
+            inherit_owner(temporary)
         except OSError as error:
             with suppress(OSError):
-                os.unlink(partial)  # a full disk needs the room
+                os.unlink(temporary)  # a full disk needs the room
             raise OSError(error.errno, error.strerror, folder) from error
-        rename(partial, path)
+        rename(temporary, path)
         OS_FILES.sync_folder(folder)
 
     def move(self, name: str, target: str) -> None:
@@ -297,13 +334,29 @@ def _rename_unless_exists(source: str, target: str) -> None:
 class ObjectStorage:
     """A location in object storage. It touches only files below its URL, where it has rights."""
 
-    def __init__(self, url: str, system: Any, root: str) -> None:
-        self.url = re.sub("//[^/]*@", "//", url)
+    def __init__(self, url: str, connection: Connection, root: str) -> None:
+        self.url = _without_password(url)
         """The address, without a password."""
-        self._system = system
+        self._connection = connection
+        self._watchdog = Watchdog()
         self._root = root.rstrip("/")
         self._listed: tuple[float, Container[str]] = 0.0, ()
         """The last listing's monotonic time and names."""
+
+    def watched_by(self, watchdog: Watchdog) -> ObjectStorage:
+        location = copy.copy(self)
+        location._watchdog = watchdog  # noqa: SLF001  # of this class
+        return location
+
+    def _call(self, method: str, *arguments: object, **options: object) -> Any:
+        """Call a method of the file system with a deadline, and without its cached listings."""
+
+        def call(system: Any) -> Any:
+            system.invalidate_cache()
+            result = getattr(system, method)(*arguments, **options)
+            return list(result) if isinstance(result, Iterator) else result
+
+        return self._connection.run(call, self._watchdog)
 
     @contextmanager
     def _translate_errors(self) -> Iterator[None]:
@@ -315,20 +368,17 @@ class ObjectStorage:
         except (FileNotFoundError, FileExistsError, UnreachableLocation):
             raise
         except Exception as error:
-            reason = _NOISE.sub("", str(error))
-            if _error_code(error) == "InvalidObjectState":
-                reason = "a file is in cold storage: restore it to a storage class that can be read"
-            elif isinstance(error, PermissionError):
-                rights = "valid credentials with list, read, write and delete permissions"
-                reason = f"access denied ({reason.rstrip('.')}); requires {rights}"
-            elif type(error).__name__ == "NoCredentialsError":
-                reason = "no credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
-            raise UnreachableLocation(f"{self.url}: {reason or type(error).__name__}") from error
+            cause = cause_of(error)
+            if cause is Cause.NO_KEY:
+                self._connection.reset()  # a client looks for credentials only once
+            kind = RejectedKey if cause in REJECTED_KEY else UnreachableLocation
+            raise kind(f"{self.url}: {cause.describe(error)}") from error
 
     def _check_bucket(self) -> None:
         """Raise UnreachableLocation if "not found" can only mean that the bucket is missing."""
         if _HAS_BUCKETS.match(self.url):
-            raise UnreachableLocation(f"{self.url}: no such bucket") from None
+            remedy = "create it, or check its name and the server's address"
+            raise UnreachableLocation(f"{self.url}: no such bucket: {remedy}") from None
 
     def files(self, folder: str = "") -> dict[str, StoredFile]:
         found = self._find(f"{folder}/" if folder else "")
@@ -337,10 +387,9 @@ class ObjectStorage:
 
     def _find(self, prefix: str) -> dict[str, StoredFile]:
         with self._translate_errors():
-            self._system.invalidate_cache()
             # Without a prefix s3fs asks of an empty folder whether it is a file.
             try:
-                found = self._system.find(self._root, prefix=prefix, detail=True)
+                found = self._call("find", self._root, prefix=prefix, detail=True)
             except FileNotFoundError:
                 self._check_bucket()
                 return {}
@@ -355,15 +404,14 @@ class ObjectStorage:
 
     def top_level_names(self) -> list[str]:
         with self._translate_errors(), suppress(FileNotFoundError):
-            paths = self._system.ls(self._root, detail=False, refresh=True)
+            paths = self._call("ls", self._root, detail=False, refresh=True)
             return [path.rstrip("/").rpartition("/")[2] for path in paths]
         return []
 
     def exists(self, name: str) -> bool:
         with self._translate_errors(), suppress(FileNotFoundError):
-            self._system.invalidate_cache()
             with suppress(PermissionError):  # see `read`
-                return bool(self._system.info(f"{self._root}/{name}")["type"] == "file")
+                return bool(self._call("info", f"{self._root}/{name}")["type"] == "file")
             return name in self._find(name)
         return False
 
@@ -371,32 +419,35 @@ class ObjectStorage:
         try:
             return self._get(name)
         except UnreachableLocation as error:
+            failure = error.__cause__ or error
+            if cause_of(failure) not in FILE_FAULTS:
+                raise
             # S3 reports a missing file as access denied, unless the caller may list the bucket.
             listed_at, names = self._listed
             is_listed = name in names and time.monotonic() < listed_at + LISTING_S
-            is_denied = isinstance(error.__cause__, PermissionError)
+            is_denied = isinstance(failure, PermissionError)
             if not (is_denied and is_listed):
                 if name not in self._find(name):
                     raise FileNotFoundError(name) from None
                 if is_denied:  # another process may have created it since
                     with suppress(UnreachableLocation):
                         return self._get(name)
-            raise UnreadableFile(_NOISE.sub("", str(error.__cause__))) from error
+            raise UnreadableFile(error_text(failure)) from error
 
     def _get(self, name: str) -> bytes:
         with self._translate_errors():
             # Without `start`, s3fs first asks for the size, in a request of its own.
-            data: bytes = self._system.cat_file(f"{self._root}/{name}", start=0)
+            data: bytes = self._call("cat_file", f"{self._root}/{name}", start=0)
         return data
 
     def _get_small(self, name: str, size: int) -> bytes | None:
         """Read a file with one request; return None if that leaves its content in doubt."""
         with self._translate_errors():
             try:
-                data: bytes = self._system.cat_file(f"{self._root}/{name}", start=0, end=size + 1)
+                data: bytes = self._call("cat_file", f"{self._root}/{name}", start=0, end=size + 1)
             except OSError as error:
                 # S3 may deny a missing file (see `read`), and refuses any range of an empty one.
-                if isinstance(error, PermissionError) or _error_code(error) == "InvalidRange":
+                if isinstance(error, PermissionError) or error_code(error) == "InvalidRange":
                     return None
                 raise
         return data if len(data) <= size else None
@@ -407,46 +458,65 @@ class ObjectStorage:
             return
         if not self.exists(name):
             raise FileNotFoundError(name)
-        with (
-            self._translate_errors(),
-            self._system.open(f"{self._root}/{name}", cache_type="none") as file,
-        ):
-            while part := file.read(PART_BYTES):
-                yield part
+        path = f"{self._root}/{name}"
+        with self._translate_errors():
+            stored_size = self._call("size", path)
+            for start in range(0, stored_size, PART_BYTES):
+                end = min(start + PART_BYTES, stored_size)
+                yield self._call("cat_file", path, start=start, end=end)
 
     def write(self, name: str, data: bytes) -> None:
-        self._put(name, lambda path: self._system.pipe_file(path, data))
+        self._put(name, lambda system, path: system.pipe_file(path, data), len(data))
 
     def create(self, name: str, data: bytes) -> None:
+        def put(system: Any, path: str) -> None:
+            system.pipe_file(path, data, mode="create")
+
         try:
-            self._put(name, lambda path: self._system.pipe_file(path, data, mode="create"))
+            self._put(name, put, len(data))
         except UnreachableLocation:
             if self.exists(name):  # s3fs recognizes only Amazon's wording of that refusal
                 raise FileExistsError(name) from None
             raise
 
     def upload(self, name: str, source: IO[bytes]) -> None:
-        def put(path: str) -> None:
+        def put(system: Any, path: str) -> None:
             source.seek(0)
-            with self._system.open(path, "wb", block_size=PART_BYTES) as file:
+            with system.open(path, "wb", block_size=PART_BYTES) as file:
                 shutil.copyfileobj(source, file, PART_BYTES)
 
-        self._put(name, put)
+        if self._connection.has_deadlines:
+            self._put(name, put)
+        else:  # an abandoned attempt may continue, so attempts cannot share a file position
+            source.seek(0)
+            self.write(name, source.read())
 
-    def _put(self, name: str, put: Callable[[str], object]) -> None:
+    def _put(self, name: str, put: Callable[[Any, str], object], size: int = 0) -> None:
         path = f"{self._root}/{name}"
-        with self._translate_errors():
+
+        def put_in_folder(system: Any) -> None:
             try:
-                put(path)
+                put(system, path)
             except FileNotFoundError:
                 self._check_bucket()
-                self._system.makedirs(path.rpartition("/")[0], exist_ok=True)
-                put(path)
+                system.makedirs(path.rpartition("/")[0], exist_ok=True)
+                put(system, path)
+
+        with self._translate_errors():
+            try:
+                self._connection.run(put_in_folder, self._watchdog, size)
+            except PermissionError as error:
+                if cause_of(error) is not Cause.WRONG_SIGNATURE:
+                    raise
+                # Google reports a checksum as a wrong signature. A wrong secret fails this too.
+                self._find(name)
+                reason = Cause.CHECKSUM.describe(error)
+                raise UnreachableLocation(f"{self.url}: {reason}") from error
 
     def move(self, name: str, target: str) -> None:
         try:
             with self._translate_errors():
-                self._system.cp_file(f"{self._root}/{name}", f"{self._root}/{target}")
+                self._call("cp_file", f"{self._root}/{name}", f"{self._root}/{target}")
         except UnreachableLocation:
             if name in self._find(name):  # see `read`
                 raise
@@ -454,27 +524,21 @@ class ObjectStorage:
         self.remove(name)
 
     def remove(self, name: str) -> None:
-        with self._translate_errors():
-            self._system.rm_file(f"{self._root}/{name}")
+        with self._translate_errors(), suppress(FileNotFoundError):  # as after a retry
+            self._call("rm_file", f"{self._root}/{name}")
 
     def remove_empty_folders(self, folder: str) -> None:
         if _HAS_BUCKETS.match(self.url):
             return
         with self._translate_errors():
-            for path, _, names in self._system.walk(f"{self._root}/{folder}", topdown=False):
+            for path, _, names in self._call("walk", f"{self._root}/{folder}", topdown=False):
                 if not names:
                     with suppress(OSError):  # it has folders that are not empty
-                        self._system.rmdir(path)
+                        self._call("rmdir", path)
 
     def written_ms(self, name: str) -> int:
         with self._translate_errors():
-            return int(self._system.modified(f"{self._root}/{name}").timestamp() * 1000)
-
-
-def _error_code(error: Exception) -> str | None:
-    """Return S3's code for an error of `s3fs`, which chains that of Amazon's library."""
-    response = getattr(error.__cause__, "response", None)
-    return response.get("Error", {}).get("Code") if isinstance(response, dict) else None
+            return int(self._call("modified", f"{self._root}/{name}").timestamp() * 1000)
 
 
 def _to_stored_file(facts: dict[str, Any]) -> StoredFile:
