@@ -6,7 +6,8 @@ import re
 from enum import Enum
 
 _NOISE = re.compile(
-    r"(?:\[Errno \d+\] )?An error occurred \(.*?\) when .*?: |\?list-type=[^\" ]*|^\[Errno \d+\] "
+    r"^\[Errno \d+\] |An error occurred \(.*?\) when calling the \w+ operation( \(.*?\))?: "
+    r"|\?list-type=[^\" ]*"
     r"|Parameter validation failed:\s*|: Bucket name must match.*"
 )
 """Boilerplate in the error messages of Amazon's library."""

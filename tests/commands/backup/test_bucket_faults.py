@@ -143,6 +143,7 @@ async def test_error_names_the_remedy(proxy, location) -> None:
         ("", Refusal(403, "QuotaExceeded"), "quota", UnreachableLocation),
         ("", Refusal(413, ""), "body size limit", UnreachableLocation),
         ("", Refusal(503, "SlowDown"), "throttling", UnreachableLocation),
+        ("", Refusal(502, "BadGateway"), r"unavailable \(No\): check", UnreachableLocation),
         ("", Refusal(404, "NoSuchBucket"), "create it", UnreachableLocation),
     ]:
         proxy.faults.clear()
