@@ -24,6 +24,7 @@ from support.archives import following
 from support.bucket_proxy import BucketProxy, Refusal, Stall
 from support.certificates import certified, files_of
 from support.command import cute
+from support.processes import PATIENT
 from support.seaweed import Seaweed
 from support.waiting import until
 
@@ -126,7 +127,7 @@ class Campaign:
         self.proxy.bytes_per_s = 32_000
         await self.append_burst(2)
 
-    async def run_faults(self) -> None:
+    async def run_faults(self, skipped: list[str]) -> None:
         appending = asyncio.create_task(self.keep_appending())
         await self.until_archived()
         for step in (
@@ -139,6 +140,8 @@ class Campaign:
             self.link_of_1_mbit,
             self.link_of_256_kbit,
         ):
+            if step.__name__ in skipped:
+                continue
             began = time.monotonic()
             await step()
             await self.until_archived()
@@ -172,7 +175,9 @@ class Campaign:
         print(f"the restore has all {len(restored)} acknowledged records")
 
 
-async def run(folder: Path, weed: str, variables: dict[str, str], *, has_tls: bool) -> None:
+async def run(
+    folder: Path, weed: str, variables: dict[str, str], skipped: list[str], *, has_tls: bool
+) -> None:
     context = None
     if has_tls:
         certified(folder / "tls", "s3", host="127.0.0.1")
@@ -183,14 +188,14 @@ async def run(folder: Path, weed: str, variables: dict[str, str], *, has_tls: bo
     async with (
         Seaweed(folder, weed).running() as server,
         BucketProxy(server.url).serving(context) as proxy,
-        ProcessCluster.running(folder / "cluster") as cluster,
-        AsyncClient(cluster.urls) as log,
+        ProcessCluster.running(folder / "cluster", *PATIENT) as cluster,
+        AsyncClient(cluster.urls, timeout=STEP_S) as log,
     ):
         proxy.variables |= variables | {"CUTE_SERVER": ",".join(cluster.urls)}
         with ExitStack() as stack:
             campaign = Campaign(folder, log, proxy, server, stack)
             try:
-                await campaign.run_faults()
+                await campaign.run_faults(skipped)
             finally:
                 print(campaign.messages.read_text(), end="", flush=True)
             await campaign.check_restore()
@@ -203,12 +208,13 @@ def main() -> None:
     parser.add_argument(
         "--packages", help="a folder from `pip install --target`, such as with an older s3fs"
     )
+    parser.add_argument("--skip", nargs="+", default=[], help="steps, such as link_of_1_mbit")
     options = parser.parse_args()
     variables = {"PYTHONPATH": options.packages} if options.packages else {}
     show_version = "import s3fs; print('s3fs', s3fs.__version__)"
     subprocess.run([sys.executable, "-c", show_version], env=variables, check=True)
     with tempfile.TemporaryDirectory(prefix="cute-buckets-") as folder:
-        asyncio.run(run(Path(folder), options.weed, variables, has_tls=options.tls))
+        asyncio.run(run(Path(folder), options.weed, variables, options.skip, has_tls=options.tls))
 
 
 if __name__ == "__main__":
