@@ -21,7 +21,7 @@ async def test_restore_drill_and_recovery_of_a_deleted_stream(
     http, raft = free_ports(2)
     here = {
         "/mnt/backups": f"{tmp_path}/backups",
-        "/tmp/drill": f"{tmp_path}/drill",
+        "/var/tmp/drill": f"{tmp_path}/drill",
         "127.0.0.1:8901": f"127.0.0.1:{http}",
         "127.0.0.1:9901": f"127.0.0.1:{raft}",
     }
