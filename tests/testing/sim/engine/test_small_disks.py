@@ -27,7 +27,8 @@ from cute_logger.replication.streams.snapshots.removed_segments import RemovedSe
 from cute_logger.replication.streams.snapshots.staging import Staging
 from cute_logger.storage.errors import DamagedBatch
 from cute_logger.storage.inspection.stopped_folder import StoppedFolder
-from cute_logger.storage.segments.names import SegmentName
+from cute_logger.storage.segments.names import SegmentName, store_path
+from cute_logger.testing.sim.engine.runner import simulate
 from cute_logger.testing.sim.engine.world.machine import DATA
 from support.extent import extent
 from support.returning import Return, returning
@@ -57,6 +58,12 @@ def test_node_catches_up_despite_a_fault_at_any_step(fault: str, step: int) -> N
         if fault != "power":
             case.first.kill(power=True)  # the node's vote and acknowledgements are needed now
         case.check_recovery()
+
+
+@pytest.mark.beyond_sample
+@pytest.mark.parametrize("seed", range(4))
+def test_small_disks_violate_no_invariant_of_any_client(seed: int) -> None:
+    assert simulate("small_disks", seed).violations == []
 
 
 def test_node_with_room_gives_up_nothing(monkeypatch) -> None:
@@ -142,6 +149,20 @@ def node_without_room_does_not_delay_an_erasure() -> None:
         assert case.missing_bytes()
 
 
+def silent_follower_does_not_pause_compaction() -> None:
+    """A follower of 0.11.0 reports no lack of space, and only stops reading."""
+    with returning() as case, pytest.MonkeyPatch.context() as patch:
+        patch.setattr(source, "IDLE_S", 30.0)
+        patch.setattr(SnapshotExchange, "missing_bytes", 0)
+        case.append("logs", 14)
+        case.run(2.2)
+        case.come_back()
+        case.append("keys", 1, b"")
+        keys = case.first.process.recovered.machine.streams["keys"]
+        case.run_until(lambda: keys.segments.count == 1)
+        assert not case.is_serving()
+
+
 def trim_helps_although_the_checkpoint_has_grown() -> None:
     with returning() as case:
         case.come_back_without_room()
@@ -187,6 +208,29 @@ def stop_without_room(case: Return) -> str:
     case.node.disk.size_bytes = None
     case.node.disk.is_usable = True
     return cluster_id
+
+
+def test_segment_that_was_left_empty_is_extended_without_a_warning(monkeypatch) -> None:
+    with returning() as case:
+        stop_without_room(case)
+        segment = case.node.disk.find_file(store_path(f"{DATA}/streams/{1:010d}", 0))
+        size = segment.size
+        segment.truncate(0)
+        monkeypatch.setattr("cute_logger.storage.log.recovery._logger.warning", pytest.fail)
+        case.node.start()
+        assert segment.size == size
+        case.check_recovery()
+
+
+def test_hollow_segments_are_damage_if_their_record_is_unreadable() -> None:
+    with returning() as case:
+        stop_without_room(case)
+        case.node.disk.find_file(RECORD).rot(30, b"\1")
+        with closing(recovery.recover(case.node._config(), case.node.disk)) as recovered:
+            assert recovered.folder.disk_id == case.node.disk_id
+            assert recovered.stream_files.detected_damage
+            with pytest.raises(DamagedBatch):
+                recovered.stream_files.read(1, 0, 1)
 
 
 def stopped_folder_is_verified_and_exported() -> None:
@@ -241,6 +285,7 @@ CURES: list[tuple[Callable[[], None], object, str, object]] = [
         "_followers_lack_space",
         lambda _: False,
     ),
+    (silent_follower_does_not_pause_compaction, source, "QUIET_S", 1e6),
     (trim_helps_although_the_checkpoint_has_grown, Staging, "shorten_steps", nothing),
     (stopped_folder_is_verified_and_exported, verification, "given_up_in", lambda *_: GivenUp()),
     (forced_recovery_keeps_all_other_records, forced_recovery, "_trims_of_given_up", lambda *_: []),
