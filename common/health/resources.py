@@ -51,7 +51,6 @@ def findings(status: ClusterInfo, views: Sequence[ClusterInfo]) -> Iterator[Find
     for view in views:
         yield from _shortage_findings(view)
     for check in (
-        _check_catch_up_space,
         _check_damage,
         partial(_check_disk_forecast, status),
         _check_inodes,
@@ -59,10 +58,13 @@ def findings(status: ClusterInfo, views: Sequence[ClusterInfo]) -> Iterator[Find
         _check_lag,
         _check_disk_latency,
         _check_file_limit,
-        lambda node: _check_memory(own.get(node.id) or node),  # an older leader lacks the figures
     ):
         for node in status.nodes if check is _check_lag else nodes:
             if (found := check(node)) is not None:
+                yield node_finding(node, *found)
+    for check in (_check_catch_up_space, _check_memory):
+        for node in nodes:  # an older leader lacks these figures
+            if (found := check(own.get(node.id) or node)) is not None:
                 yield node_finding(node, *found)
 
 

@@ -395,3 +395,20 @@ def test_elections_and_a_second_site_without_its_link_are_not_unfit(
         status: Any = SimpleNamespace(**usual | facts, leader_id=leader.strip("-") or None)
         fitness.update(status, election_s, now)
     assert fitness.unfit == unfit
+
+
+def test_lag_is_no_warning_at_the_end_of_a_catch_up(caplog: pytest.LogCaptureFixture) -> None:
+    fitness = Fitness()
+
+    def update(**facts: bool) -> None:
+        usual = {"leader_id": "n1", "is_member": True, "is_fenced": False, "is_stalled": False}
+        status: Any = SimpleNamespace(**usual, **facts)
+        fitness.update(status, 1, 0)
+
+    update(is_started=False, is_lagging=False)
+    update(is_started=True, is_lagging=True)
+    assert fitness.unfit == "lagging"
+    assert "WARNING" not in caplog.text
+    update(is_started=True, is_lagging=False)
+    update(is_started=True, is_lagging=True)
+    assert "WARNING" in caplog.text

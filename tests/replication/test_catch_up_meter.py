@@ -87,7 +87,9 @@ def test_a_node_that_cannot_fit_has_no_estimate() -> None:
 def test_doctor_takes_what_an_older_leader_lacks_from_the_node_itself() -> None:
     node = NodeInfo("n2", None, None, "voter", "follower", 0, True, 0)
     leaders_view = ClusterInfo("id", "n1", "n1", 1, 9, 9, 9, [replace(node, id="n1"), node])
-    itself = replace(node, catch_up=CatchUp(1, 2, 3), memory_high_ms=300_000)
+    itself = replace(
+        node, catch_up=CatchUp(1, 2, 3), memory_high_ms=300_000, catch_up_missing_bytes=1
+    )
     found = assess(leaders_view, 0, [replace(leaders_view, node="n2", nodes=[itself])])
     codes = {finding.code for finding in found.findings + found.notes}
-    assert codes >= {"catch_up_progress", "memory_high"}
+    assert codes >= {"catch_up_no_space", "catch_up_progress", "memory_high"}

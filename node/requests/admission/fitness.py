@@ -39,6 +39,7 @@ class Fitness:
         self.leaderless_checks = 0
         """Number of updates that have found no leader."""
         self._leaderless_since = math.inf
+        self._was_started = False
 
     def update(self, status: Status, election_timeout_s: float, now: float) -> None:
         is_led = status.leader_id is not None
@@ -48,7 +49,10 @@ class Fitness:
         self.is_cut_off = now - self._leaderless_since >= ELECTIONS * max(1.0, election_timeout_s)
         before, self.unfit = self.unfit, self._why_unfit(status)
         if self.unfit != before and self.unfit is not None and status.is_started:
-            logger.warning("sending clients to other nodes", extra={"reason": self.unfit})
+            ends_catch_up = self.unfit == "lagging" and not self._was_started
+            level = logging.INFO if ends_catch_up else logging.WARNING
+            logger.log(level, "sending clients to other nodes", extra={"reason": self.unfit})
+        self._was_started = status.is_started
 
     def _why_unfit(self, status: Status) -> Unfit | None:
         if status.is_fenced:
