@@ -32,7 +32,7 @@ export PYTHONDONTWRITEBYTECODE =
 PEER_LOADS := figures deployed paths calls peers small many
 
 .PHONY: help up test test-core test-slow test-fast test-all lint shellcheck docs site dist load figures \
-	peers-installed screenshots alerts hosts hours model chaos mutations languages generated-clients \
+	peers-installed screenshots alerts buckets hosts hours model chaos mutations languages generated-clients \
 	contract fuzz kafka takeover linearizability properties memory-limit replacement saturation overload limits senders deployment constraints clean
 
 help:
@@ -150,6 +150,9 @@ limits: $(STAMP)
 
 deployment: $(STAMP)
 	$(MODULE) campaigns.deployment $(BENCH)
+
+buckets: $(STAMP)
+	$(MODULE) campaigns.buckets $(BENCH)
 
 senders: $(STAMP)
 	$(MODULE) campaigns.senders $(BENCH)

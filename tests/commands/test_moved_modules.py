@@ -64,6 +64,7 @@ def test_every_module_of_the_commands_is_the_same_under_node() -> None:
     ]
     # This package was never part of `node`, which has its own module of that name.
     names = [name for name in names if not name.startswith("cute_logger.commands.platforms")]
+    names.remove("cute_logger.commands.backup.s3_session")  # it needs the extra s3
     assert len(names) > 100
     for name in names:
         assert import_module(name.replace(".commands.", ".node.", 1)) is import_module(name)
