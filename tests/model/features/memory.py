@@ -6,7 +6,8 @@ from collections.abc import Awaitable
 from functools import partial
 from unittest.mock import patch
 
-from cute_logger import LimitReached
+from cute_logger import LimitReached, MembershipConflict
+from cute_logger.testing.cluster import HOST
 
 from ..model import Difference, expect
 from ..run import Run, eventually, operation
@@ -18,7 +19,10 @@ PARTITIONS = 32
 
 @operation(weight=0.2)
 async def run_out_of_memory(run: Run) -> None:
-    """Check that refused growth leaves no trace, and that duplicates and other appends continue."""
+    """Check that refused growth leaves no trace, and that duplicates and other appends continue.
+
+    As a learner, the same member causes no refusals, and is not promoted.
+    """
     partition = await run.partition()
     key = f"memory-{len(run.steps)}"
     contents = run.some(partition)
@@ -35,11 +39,29 @@ async def run_out_of_memory(run: Run) -> None:
     again = await run.log.produce(partition.name, records, idempotency_key=key)
     expect("offset of a duplicate", again.first_offset, first.first_offset)
     await run.append(partition, run.some(partition))
+
+    await _set_role(run, node, "learner")
+    await run.append(partition, run.some(partition), idempotency_key=f"{key}-learner")
+    await _expect_refused_promotion(run, node)
     await run.log.delete_stream(BALLAST)
 
     await _restart(run, node, "auto")
     await eventually(partial(_expect_exhausted, run, False))
+    await _set_role(run, node, "voter")
     await run.append(partition, run.some(partition), idempotency_key=f"{key}-new")
+
+
+async def _set_role(run: Run, node: str, role: str) -> None:
+    await run.log.add_member(node, f"{HOST}:{run.cluster.raft[node]}", role)
+
+
+async def _expect_refused_promotion(run: Run, node: str) -> None:
+    try:
+        await _set_role(run, node, "voter")
+    except MembershipConflict as refusal:
+        expect("the promotion is refused for memory", "memory_limit" in str(refusal), True)
+    else:
+        raise Difference(f"expected {node} to stay a learner, but it was promoted")
 
 
 async def _restart(run: Run, node: str, memory_limit: str) -> None:
