@@ -13,7 +13,7 @@ T = TypeVar("T")
 R = TypeVar("R")
 
 IN_FLIGHT: Final = 32
-ADVISORY_S: Final = 2.0
+ADVISORY_S: Final = 5.0
 """Time limit of the requests for a warning."""
 
 

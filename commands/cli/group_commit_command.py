@@ -143,7 +143,7 @@ async def _commit_one(
     *,
     as_json: bool,
 ) -> None:
-    is_new, conflict = await advisory(check_commit(client, name, stream)) or (False, None)
+    checked = await advisory(check_commit(client, name, stream))
     with advice_on_partitions(stream, "to move the group in all partitions, use a time and --all"):
         offset = await _resolve_offset(client, stream, position)
         receipt = await client.commit_offset(name, stream, offset, lease=lease)
@@ -152,6 +152,10 @@ async def _commit_one(
     if stream.startswith("@"):
         text = f"after index {receipt.offset} of {stream}, lag {receipt.lag} in Raft entries"
     print_result(asdict(receipt), f"{name} goes on {text}", as_json=as_json)
+    if checked is None:
+        print_note(f"could not check whether {name} has Kafka members, which would undo this")
+        return
+    is_new, conflict = checked
     if is_new:
         print_note(f"created the new group {name}")
     _warn_of_members(conflict)

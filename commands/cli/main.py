@@ -241,9 +241,8 @@ class LazyGroup(click.Group):
             if advice := OTHER_OPTIONS.get(command, {}).get(error.option_name):
                 message = f"{error.message.removesuffix('.')}. {advice}"
                 raise click.UsageError(message, error.ctx) from error
-            similar = error.possibilities or ()
-            error.possibilities = [name for name in similar if name not in NEVER_SUGGESTED]
-            raise
+            similar = [name for name in error.possibilities or () if name not in NEVER_SUGGESTED]
+            raise click.NoSuchOption(error.option_name, None, similar, error.ctx) from error
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         others = [name for name in COMMANDS if not any(name in each for each in TASKS.values())]

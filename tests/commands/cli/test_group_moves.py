@@ -123,6 +123,13 @@ async def test_misspelt_group_is_reported(log, group) -> None:
     assert "new group i" in (await group("commit", "i", "stock", "latest", "--all")).stderr
 
 
+async def test_commit_reports_that_its_check_timed_out(log, group, monkeypatch) -> None:
+    monkeypatch.setattr("cute_logger.commands.admin.calls.ADVISORY_S", 0)
+    done = await group("commit", "g", "stock", "latest")
+    assert (done.code, "could not check" in done.stderr) == (0, True)
+    assert await offsets(log) == BEFORE | {"stock": 3}
+
+
 async def test_commit_in_the_first_partition_points_to_all(log, group) -> None:
     partitions.told.clear()
     assert "--all" in (await group("commit", "g", "clicks", "0")).stderr
