@@ -27,6 +27,8 @@ _JOBS_PER_ROW: Final = 100
 @dataclass(slots=True)
 class GroupFigures:
     wait_ms: int = 0
+    due_at: int | None = None
+    """Time from which `wait_ms` counts, ms since the epoch; None if no waiting record was read."""
     retention_used: float = 0.0
     is_wait_known: bool = True
     """False if a read is missing for `wait_ms` and `retention_used`."""
@@ -79,6 +81,14 @@ class GroupMeter:
                 figures.is_wait_known = True
             self._add_activity(figures, previous)
             self.figures[pair] = figures
+        self._advance_waits()
+
+    def _advance_waits(self) -> None:
+        """Count on between a pair's turns: alerts know a stuck group by its evenly rising wait."""
+        now_ms = self._clocks.wall_ms()
+        for figures in self.figures.values():
+            if figures.due_at is not None:
+                figures.wait_ms = max(figures.wait_ms, now_ms - figures.due_at)
 
     def _add_activity(self, figures: GroupFigures, previous: GroupFigures | None) -> None:
         now_ms = self._clocks.wall_ms()
@@ -164,6 +174,7 @@ class GroupMeter:
         now_ms = self._clocks.wall_ms()
         if (wait_ms := record.wait_ms(now_ms)) >= figures.wait_ms:
             figures.wait_ms = wait_ms
+            figures.due_at = record.due_at
             figures.first_unprocessed = record.stream, record.offset
         used = retention_used(stream, record.offset, now_ms - record.appended_at)
         figures.retention_used = max(figures.retention_used, used)

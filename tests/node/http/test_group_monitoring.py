@@ -243,9 +243,10 @@ async def test_pairs_beyond_a_refresh_take_turns(node, log, hours, monkeypatch) 
     await log.produce("orders", "a")
     for group in "ab":
         await log.commit_offset(group, "orders", 0)
-    for expected in {"a": 3600}, {"a": 3600, "b": 7200}, {"a": 10800, "b": 7200}:
+    for expected in {"a": 3600}, {"a": 7200, "b": 7200}, {"a": 0, "b": 10800}:
         hours.passed += 1
         assert await series(node, WAIT) == expected
+        await log.commit_offset("a", "orders", 1)
 
 
 async def test_retention_used_is_the_largest_share(node, log, hours) -> None:
