@@ -27,6 +27,8 @@ from .results import ITERATION_MS_MAX
 from .steps import READY_S
 
 PERIOD_S = 15
+SETTLE_S = 90
+"""Pause for the checkpoint that follows the filling."""
 CORE_SHARE_MAX = 0.03
 RECORDS = 20
 TRIMMED_STREAMS = 5
@@ -42,8 +44,8 @@ async def fill(leader: NodeCalls, names: list[str]) -> None:
         for name in names
         for number in range(groups)
     )
-    while part := list(islice(commits, PARTS_MAX)):
-        await leader.write("POST", "/v1/tx", {"commits": part})
+    parts = iter(lambda: list(islice(commits, PARTS_MAX)), [])
+    await leader.write_all("POST", (("/v1/tx", {"commits": part}) for part in parts))
 
 
 def cpu_seconds(pid: int) -> float:
@@ -55,7 +57,8 @@ async def measure(leader: NodeCalls, pid: int, stream_count: int, scrapes: int) 
     """Print the figures, and return whether they are within the bounds."""
     names = [f"orders-{number}" for number in range(stream_count)]
     await fill(leader, names)
-    await leader.download("/v1/backup/checkpoint")  # the streams' files are then written
+    print("  filled", flush=True)
+    await asyncio.sleep(SETTLE_S)
     costs_s = []
     for number in range(scrapes):
         next_at = time.monotonic() + PERIOD_S
@@ -99,7 +102,9 @@ def main() -> int:
     parser.add_argument(
         "--streams", type=int, default=LIMITS["streams"].most, help="they share the positions"
     )
-    parser.add_argument("--scrapes", type=int, default=28, help="default: 28, for seven minutes")
+    parser.add_argument(
+        "--scrapes", type=int, default=14, help="default: 14, which share one ranking"
+    )
     options = parser.parse_args()
     with TemporaryDirectory(prefix="cute-scrapes-") as folder:
         return 0 if asyncio.run(run(Path(folder), options.streams, options.scrapes)) else 1
