@@ -5,16 +5,15 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Set
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, Protocol
 
 from ..engine.clocks import Clocks
 from ..model.open_jobs import JobCounts
 from ..runtime import clock
 from ..runtime.steps import next_step
 from ..state.machine import StateMachine
-from .monitoring.census import Census
 
 STEP_ROWS: Final = 10_000
 """Number of positions and jobs after which a step ends."""
@@ -23,6 +22,14 @@ _TABLE_ROWS: Final = 10
 _UNCACHED_STEPS: Final = 5
 _CACHED_S_PER_STEP: Final = 0.5
 """Time for which totals are reused, for each step beyond `_UNCACHED_STEPS` that they took."""
+
+
+class Census(Protocol):
+    """Further work that shares the pass. Its methods yield their number of rows."""
+
+    def add_groups(self, position_name: str, workers: Mapping[str, Set[str]]) -> Iterator[int]: ...
+
+    def add_streams(self) -> Iterator[int]: ...
 
 
 @dataclass(slots=True)
