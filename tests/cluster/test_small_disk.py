@@ -94,6 +94,7 @@ async def check_values(nodes: ProcessCluster, stream: str, offsets: range) -> No
             assert (record.offset, record.value == VALUE) == (offset, True)
 
 
+@pytest.mark.beyond_sample
 async def test_emptied_node_fits_and_catches_up_without_a_warning(nodes, client) -> None:
     await client.create_stream("keys", SEGMENTS)
     await append(client, "keys", COUNT)
