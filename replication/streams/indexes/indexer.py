@@ -178,8 +178,8 @@ class Indexer:
         if isinstance(content, TreeContent):
             through = content.through if content.tree is not None else start
             is_ready = content.is_ready
-            records = content.records + content.deferred_count
-            lag = end - max(start, through, content.deferred_through)
+            records = content.records + content.deferred.entry_count
+            lag = end - max(start, through, content.deferred.through)
             progress = content.spilled_progress()
         elif isinstance(content, FilterContent):
             is_ready, records, lag = content.is_ready, content.records, content.missing_records()

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import lru_cache, partial
 from heapq import merge
-from typing import Final
+from typing import Final, NamedTuple
 
 from cute_logger.storage.batches.batch import Batch
 from cute_logger.storage.batches.record import StoredRecord
@@ -59,6 +59,13 @@ CHECK_STEP_S: Final = 0.1
 CHECK_PAUSE_S: Final = 86_400.0
 """Time between integrity checks of a tree; the first begins once it has caught up."""
 _SORT_ENTRIES_MAX: Final = 64_000
+
+
+class DeferredCommit(NamedTuple):
+    """A commit that is due but deferred. Searches find its entries in memory."""
+
+    through: int = 0
+    entry_count: int = 0
 
 
 @dataclass(slots=True)
@@ -128,10 +135,7 @@ class TreeContent:
         """The entries above `through`, for searches; None until the tree has caught up once."""
         self.records = 0
         """Entries added since the node started."""
-        self.deferred_through = 0
-        """Offset that a deferred commit would have reached; searches find its entries in memory."""
-        self.deferred_count = 0
-        """Entries of that commit."""
+        self.deferred = DeferredCommit()
         self.is_hurried = False
         """True while a search waits for records that are not in the tree yet."""
         self.pending_bytes = 0
@@ -296,7 +300,7 @@ class TreeContent:
         self._runs, self._sum = [], TreeSum()
         self._spill = self._spilling = self._committing = None
         self._count = self.pending_bytes = 0
-        self.deferred_through = self.deferred_count = 0
+        self.deferred = DeferredCommit()
         self._pending_since = self._check = None
 
     def flush(self) -> None:
@@ -371,8 +375,7 @@ class TreeContent:
         if self._is_commit_due(now, end):
             if not self._may_defer_commit(now):
                 return self._commit_step(end)
-            self.deferred_through = self.reached
-            self.deferred_count = self._count
+            self.deferred = DeferredCommit(self.reached, self._count)
         if self._is_buffer_full():
             return self._commit_step(end) if self.is_ready else self._spill_step(end)
         return None
@@ -406,7 +409,8 @@ class TreeContent:
             if is_last:
                 self.through = self.reached
                 self.records += self._count
-                self._count = self.deferred_count = 0
+                self._count = 0
+                self.deferred = DeferredCommit()
                 self._sum = TreeSum()
                 self._spill = self._committing = None
                 if self.newest is not None:
