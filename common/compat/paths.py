@@ -11,7 +11,6 @@ MOVED: Final = {
     "commands.cli.local_cluster": "commands.local_cluster",
     "commands.cli.transfer.format_detection": "commands.formats.detection",
     "commands.cli.transfer.kcat": "commands.formats.kcat",
-    "node.admin": "commands.admin",  # released tests expect every such package under `node`
     "node.backup": "commands.backup",
     "node.bench": "commands.bench",
     "node.certs": "commands.certs",

@@ -62,8 +62,8 @@ def test_every_module_of_the_commands_is_the_same_under_node() -> None:
     names = [
         each.name for each in pkgutil.walk_packages(commands.__path__, "cute_logger.commands.")
     ]
-    # This package was never part of `node`, which has its own module of that name.
-    names = [name for name in names if not name.startswith("cute_logger.commands.platforms")]
+    never_in_node = ("cute_logger.commands.admin", "cute_logger.commands.platforms")
+    names = [name for name in names if not name.startswith(never_in_node)]
     names.remove("cute_logger.commands.backup.s3_session")  # it needs the extra s3
     assert len(names) > 100
     for name in names:
