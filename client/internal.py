@@ -73,6 +73,19 @@ async def groups_in_streams(client: GroupCalls, streams: list[str]) -> list[Grou
     return await client._list_groups({}, {"streams": ",".join(streams)}, None, None)
 
 
+async def most_lagging_groups(
+    client: GroupCalls, limit: int, *, group: str | None = None, partition: str | None = None
+) -> list[GroupInfo]:
+    """Return the `limit` positions with the largest lag, of one group or in one partition.
+
+    A node before 0.11.0 ignores the limit.
+    """
+    listed = await client._list_groups(
+        {"stream": partition} if partition else {}, {"groups": group, "limit": limit}, None, None
+    )
+    return [each for each in listed if group in (None, each.name)]
+
+
 async def no_record_has_field(
     client: CountCalls, stream: str, name: str, **times: int | None
 ) -> bool:

@@ -13,8 +13,10 @@ T = TypeVar("T")
 R = TypeVar("R")
 
 IN_FLIGHT: Final = 32
-ADVISORY_S: Final = 5.0
-"""Time limit of the requests for a warning."""
+ADVISORY_S: Final = 1.0
+"""Time limit of the requests for a warning, which must not hold up a script."""
+INTERACTIVE_FACTOR: Final = 5
+"""How much longer they may take if a person is about to decide by their result."""
 
 
 async def map_concurrently(call: Callable[[T], Awaitable[R]], items: Iterable[T]) -> list[R]:
@@ -35,13 +37,14 @@ async def map_concurrently(call: Callable[[T], Awaitable[R]], items: Iterable[T]
     return [results[number] for number in range(len(results))]
 
 
-async def advisory(lookup: Awaitable[T]) -> T | None:
+async def advisory(lookup: Awaitable[T], *, is_interactive: bool = False) -> T | None:
     """Return a result that only serves a warning; None if the lookup fails or is slow.
 
     Invalid arguments are left for the change itself to report.
     """
+    limit_s = ADVISORY_S * INTERACTIVE_FACTOR if is_interactive else ADVISORY_S
     try:
-        async with asyncio.timeout(ADVISORY_S):
+        async with asyncio.timeout(limit_s):
             return await lookup
     except (CuteError, TimeoutError, ValueError):
         return None

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from ...client.arguments import checked_stream
 from ...client.errors import BeyondHighWatermark, LeaseLost, UnknownGroup
-from ...client.internal import require_latest_state
+from ...client.internal import most_lagging_groups, require_latest_state
 from ...client.partitions import told
 from ...common.units import count_text
 from ...replication.model.partitions import base_stream_name
@@ -128,12 +128,16 @@ async def apply_move(client: AsyncClient, plan: MovePlan) -> Outcome:
 
 
 async def check_commit(client: AsyncClient, group: str, stream: str) -> tuple[bool, str | None]:
-    """Return whether a commit would create the group, and its `kafka_conflict`."""
+    """Return whether a commit would create the group, and its `kafka_conflict`.
+
+    It does not fetch all of the group's positions, which could use up the token's byte quota.
+    """
     await require_latest_state(client)
-    found = await _find_group(client, group)
-    if found is None or not found.members:
-        return found is None, None
-    return False, await kafka_conflict(client, group, [stream])
+    if not is_global_order(stream):
+        topic = base_stream_name(stream)
+        if found := await client.groups(group, stream=topic):
+            return False, _members_text(found[0], topic)
+    return not await most_lagging_groups(client, 1, group=group), None
 
 
 async def kafka_conflict(client: AsyncClient, group: str, streams: Iterable[str]) -> str | None:
@@ -143,16 +147,20 @@ async def kafka_conflict(client: AsyncClient, group: str, streams: Iterable[str]
     """
     topics = {base_stream_name(name) for name in streams if not is_global_order(name)}
     for topic in sorted(topics):
-        for found in await client.groups(group, stream=topic):
-            if not found.members:
-                return None
-            first = found.members[0]
-            return (
-                f"{group} has {count_text(len(found.members), 'Kafka member')}, such as"
-                f" {first.client!r} at {first.host}. A member that reads {topic} ignores the new"
-                " position, and will overwrite it (a killed one is listed until its session ends)"
-            )
+        if found := await client.groups(group, stream=topic):
+            return _members_text(found[0], topic)
     return None
+
+
+def _members_text(group: GroupInfo, topic: str) -> str | None:
+    if not group.members:
+        return None
+    first = group.members[0]
+    return (
+        f"{group.name} has {count_text(len(group.members), 'Kafka member')}, such as"
+        f" {first.client!r} at {first.host}. A member that reads {topic} ignores the new"
+        " position, and will overwrite it (a killed one is listed until its session ends)"
+    )
 
 
 def has_consumers(group: GroupInfo) -> bool:

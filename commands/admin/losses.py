@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 
-from ...client.internal import groups_in_streams, groups_on_patterns
+from ...client.internal import groups_in_streams, groups_on_patterns, most_lagging_groups
 from ...common.patterns import Patterns
 from ...replication.model.partitions import base_stream_name, split_partition
 from ...replication.model.patterns import is_global_order
@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 
 SUBSCRIBED_STREAMS_MAX: Final = 100
 """Streams that are searched for Kafka groups without a commit, at one request each."""
+BRIEF_POSITIONS: Final = 10
 
 Readers: TypeAlias = "dict[str, dict[str, GroupPosition]]"
 """The groups that read one stream, each with its positions by the name of partition or pattern."""
@@ -73,25 +74,38 @@ async def find_readers(client: GroupCalls, topics: Collection[str]) -> dict[str,
     return readers
 
 
-async def find_losses(client: AsyncClient, removals: Sequence[Removal]) -> dict[str, Loss]:
-    """Return the loss of each stream that has one."""
+async def find_losses(
+    client: AsyncClient, removals: Sequence[Removal], *, is_brief: bool = False
+) -> dict[str, Loss]:
+    """Return the loss of each stream that has one.
+
+    With `is_brief`, consider only the BRIEF_POSITIONS with the largest lag in each partition. That
+    suffices for a warning, whereas a full listing could use up the token's byte quota.
+    """
     by_topic = defaultdict[str, list[Removal]](list)
     for removal in removals:
         if removal.count_from():
             by_topic[base_stream_name(removal.partition.name)].append(removal)
-    readers = await find_readers(client, by_topic)
+    all_readers = {} if is_brief else await find_readers(client, by_topic)
 
     async def loss_of(topic: str) -> tuple[str, Loss]:
         unread = Counter[str]()
-        for group, positions in sorted(readers[topic].items()):
-            for removal in by_topic[topic]:
+        for removal in by_topic[topic]:
+            name = removal.partition.name
+            readers = await _slowest_readers(client, name) if is_brief else all_readers[topic]
+            for group, positions in readers.items():
                 if count := await _count_unread(client, positions, removal):
                     unread[group] += count
         records = sum(removal.count_from() for removal in by_topic[topic])
         is_compacted = "compact" in str(by_topic[topic][0].partition.config.get("cleanup.policy"))
-        return topic, Loss(records, dict(unread), is_exact=not is_compacted)
+        return topic, Loss(records, dict(sorted(unread.items())), is_exact=not is_compacted)
 
     return dict(await map_concurrently(loss_of, by_topic))
+
+
+async def _slowest_readers(client: GroupCalls, partition: str) -> Readers:
+    groups = await most_lagging_groups(client, BRIEF_POSITIONS, partition=partition)
+    return {group.name: {each.stream: each for each in group.streams} for group in groups}
 
 
 async def _count_unread(

@@ -10,12 +10,16 @@ import time
 from typing import TYPE_CHECKING
 
 from ...client.errors import OffsetTrimmed
-from ...replication.state.settings import RETENTION, has_compact_policy, has_delete_policy
+from ...replication.state.settings import POLICY, RETENTION, has_compact_policy, has_delete_policy
 from .losses import Removal
 
 if TYPE_CHECKING:
     from ...client import AsyncClient, StreamInfo
     from ...replication.model.types import StreamConfig
+
+
+def affects_retention(changes: StreamConfig) -> bool:
+    return any(name in changes for name in (POLICY, *RETENTION))
 
 
 async def estimate_removal(

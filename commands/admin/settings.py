@@ -25,7 +25,7 @@ from ...node.stream_settings import (
 from ...replication.state.settings import conflicting_setting, forbidden_change
 from .calls import Outcome, apply_each, map_concurrently
 from .losses import NO_LOSS, Loss, find_losses
-from .retention import estimate_removal
+from .retention import affects_retention, estimate_removal
 from .selection import required_topics
 
 if TYPE_CHECKING:
@@ -102,9 +102,12 @@ def drift(stream: StreamInfo, given: StreamConfig) -> list[Change]:
 
 
 async def plan_alterations(
-    client: AsyncClient, pattern: str, given: StreamConfig
+    client: AsyncClient, pattern: str, given: StreamConfig, *, is_brief: bool = False
 ) -> list[StreamPlan]:
-    """Plan to alter the matching streams. Raises UnknownStream; ValueError for invalid input."""
+    """Plan to alter the matching streams; for `is_brief`, see `find_losses`.
+
+    Raises UnknownStream; ValueError for invalid input.
+    """
     if "@" in pattern:
         raise ValueError(f"{pattern} names partitions: they share the settings of their stream")
     requested = _parse(given)
@@ -118,11 +121,19 @@ async def plan_alterations(
         lambda partition: estimate_removal(client, partition, requested),
         [partition for plan in plans if plan.will_change for partition in plan.partitions],
     )
-    losses = await find_losses(client, removals)
+    losses = await find_losses(client, removals, is_brief=is_brief)
     return [
         replace(plan, loss=replace(losses.get(plan.name, NO_LOSS), is_exact=False))
         for plan in plans
     ]
+
+
+async def check_alteration(client: AsyncClient, name: str, given: StreamConfig) -> Loss:
+    """Return the loss for a warning about the alteration of one stream."""
+    if not affects_retention(given):
+        return NO_LOSS
+    (plan,) = await plan_alterations(client, name, given, is_brief=True)
+    return plan.loss
 
 
 async def apply_alterations(

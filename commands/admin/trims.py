@@ -49,16 +49,23 @@ async def plan_trim_to_time(client: AsyncClient, pattern: str, timestamp: int) -
     return await _plan(client, await map_concurrently(removal_of, chain(*topics.values())))
 
 
-async def plan_trim_to_offset(client: AsyncClient, name: str, before: int) -> TrimPlan:
-    """Plan to trim one partition. Raises UnknownStream, BeyondHighWatermark."""
+async def plan_trim_to_offset(
+    client: AsyncClient, name: str, before: int, *, is_brief: bool = False
+) -> TrimPlan:
+    """Plan to trim one partition; for `is_brief`, see `find_losses`.
+
+    Raises UnknownStream, BeyondHighWatermark.
+    """
     await require_latest_state(client)
     partition = await client.stream(name)
     if before > partition.high_watermark:
         raise BeyondHighWatermark(f"offset {before} does not exist yet")
-    return await _plan(client, [Removal(partition, before)])
+    return await _plan(client, [Removal(partition, before)], is_brief=is_brief)
 
 
-async def _plan(client: AsyncClient, selected: list[Removal]) -> TrimPlan:
+async def _plan(
+    client: AsyncClient, selected: list[Removal], *, is_brief: bool = False
+) -> TrimPlan:
     removals = []
     losses = {}
     immutable = set()
@@ -69,7 +76,8 @@ async def _plan(client: AsyncClient, selected: list[Removal]) -> TrimPlan:
         else:
             removals.append(removal)
             losses[topic] = NO_LOSS
-    return TrimPlan(removals, losses | await find_losses(client, removals), sorted(immutable))
+    losses |= await find_losses(client, removals, is_brief=is_brief)
+    return TrimPlan(removals, losses, sorted(immutable))
 
 
 async def apply_trim(client: AsyncClient, plan: TrimPlan) -> tuple[Outcome, dict[str, int]]:

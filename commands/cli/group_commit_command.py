@@ -143,7 +143,8 @@ async def _commit_one(
     *,
     as_json: bool,
 ) -> None:
-    checked = await advisory(check_commit(client, name, stream))
+    # A lease could expire during the check, and its holder is the group's consumer.
+    checked = await advisory(check_commit(client, name, stream)) if lease is None else (False, None)
     with advice_on_partitions(stream, "to move the group in all partitions, use a time and --all"):
         offset = await _resolve_offset(client, stream, position)
         receipt = await client.commit_offset(name, stream, offset, lease=lease)

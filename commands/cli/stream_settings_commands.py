@@ -39,6 +39,7 @@ from .stream_views import loss_text, print_stream, unread_texts
 if TYPE_CHECKING:
     from ...client import AsyncClient, StreamInfo
     from ...replication.model.types import StreamConfig
+    from ..admin.losses import Loss
     from ..admin.settings import StreamPlan
 
 
@@ -167,7 +168,7 @@ async def alter(
     --dry-run shows the old and new values. For lower retention it also estimates the records that
     would be removed, and names the groups that have not read them.
     """
-    from ..admin.settings import plan_alterations
+    from ..admin.settings import check_alteration, plan_alterations
 
     config = _parse_settings(settings)
     async with connected_client(server) as client:
@@ -176,11 +177,12 @@ async def alter(
             return await _alter_all(
                 client, name, plans, is_sure=is_sure, is_dry=is_dry, as_json=as_json
             )
-        plans = await advisory(plan_alterations(client, name, config)) or []
+        loss = await advisory(check_alteration(client, name, config))
         print_stream(await client.alter_stream(name, config), as_json=as_json)
-    for plan in plans:
-        if plan.loss.records:
-            print_note(f"warning: {'; '.join(_loss_texts(plan))}")
+    if loss is None:
+        print_note("could not check whether the new settings remove unread records")
+    elif loss.records:
+        print_note(f"warning: {'; '.join(_loss_texts(loss))}")
     return 0
 
 
@@ -222,13 +224,13 @@ def _plan_text(plan: StreamPlan) -> str:
     elif plan.new_values.get("immutable"):
         lines.append("this cannot be undone, and the stream can never be deleted")
     if plan.loss.records:
-        lines += _loss_texts(plan)
+        lines += _loss_texts(plan.loss)
     return "\n  ".join(lines)
 
 
-def _loss_texts(plan: StreamPlan) -> list[str]:
-    estimate = f"the new settings remove {loss_text(plan.loss)} (an estimate)"
-    return [estimate, *unread_texts(plan.loss)]
+def _loss_texts(loss: Loss) -> list[str]:
+    estimate = f"the new settings remove {loss_text(loss)} (an estimate)"
+    return [estimate, *unread_texts(loss)]
 
 
 def _plan_fields(plans: list[StreamPlan]) -> dict[str, object]:

@@ -108,10 +108,12 @@ async def trim(
 
 async def _trim_one(client: AsyncClient, name: str, before: int, *, as_json: bool) -> None:
     with advice_on_partitions(name, "to trim all partitions, use --before TIME or latest"):
-        plan = await advisory(plan_trim_to_offset(client, name, before))
+        plan = await advisory(plan_trim_to_offset(client, name, before, is_brief=True))
         start = await client.trim(name, before)
     result = {"name": name, "log_start_offset": start}
     print_result(result, f"{name} begins at offset {start}", as_json=as_json)
+    if plan is None:
+        print_note("could not check whether all groups had read the removed records")
     for loss in plan.losses.values() if plan else ():
         if loss.unread:
             print_note("; ".join([f"warning: removed {loss_text(loss)}", *unread_texts(loss)]))

@@ -171,7 +171,7 @@ async def _remove_all(
 
 async def _print_uses(client: AsyncClient, topics: Topics) -> None:
     """Print each stream's last append and its groups to stderr."""
-    readers = await advisory(find_readers(client, topics))
+    readers = await advisory(find_readers(client, topics), is_interactive=can_prompt())
     for name, partitions in topics.items():
         last = max(partition.last_timestamp or 0 for partition in partitions)
         appended = f"last append at {moment_text(last)}" if last else "never appended to"

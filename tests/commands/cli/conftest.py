@@ -14,6 +14,12 @@ from support.command import Finished, cute_here
 from support.scripted_node import ScriptedNode
 
 
+@pytest.fixture(autouse=True)
+def patient_warnings(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let the lookups for warnings finish on a slow machine."""
+    monkeypatch.setattr("cute_logger.commands.admin.calls.ADVISORY_S", 20.0)
+
+
 @pytest.fixture
 async def node() -> AsyncIterator[ScriptedNode]:
     scripted = ScriptedNode()

@@ -1,0 +1,57 @@
+"""The lookups for a warning must not use up the token's quota, or hold up the change."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from cute_logger.client import AsyncClient
+from cute_logger.commands.admin import calls
+from cute_logger.testing.cluster import ProcessCluster
+from support.command import cute_here
+
+pytestmark = pytest.mark.slow
+
+
+async def test_plain_forms_fit_a_byte_quota_beside_many_positions(tmp_path: Path) -> None:
+    """Each full listing here is the quota of about a minute, which is beyond a client's timeout."""
+    async with (
+        ProcessCluster.running(tmp_path, count=1, root_token="the-root-token") as node,
+        AsyncClient(node.urls, token="the-root-token") as log,
+    ):
+        wide = await log.create_stream("w" * 200, partitions=600)
+        await log.produce("s", [*"abcd"], create=True)
+        await log.commit_offset("slow", "s", 0)
+        await calls.map_concurrently(lambda name: log.commit_offset("g", name, 0), wide.partitions)
+        await calls.map_concurrently(lambda n: log.commit_offset(f"{n:0200}", "s", 4), range(600))
+        for name, line, warning in (
+            ("commit", "group commit g s 4", ""),
+            ("trim", "stream trim s --before 1", "slow has not read 1"),
+            ("alter", "stream alter s --config retention.records=1", "slow has not read 2"),
+            ("harmless", f"stream alter {wide.name} --config segment.ms=1h", ""),
+        ):
+            token = await log.create_token(name, "admin", bytes_per_s=4096)
+            done = await cute_here(*line.split(), "--server", *node.urls, CUTE_TOKEN=token)
+            assert done.code == 0, done.stderr
+            assert warning in done.stderr if warning else not done.stderr, done.stderr
+
+
+@pytest.mark.parametrize("line", ["trim s --before 1", "alter s --config retention.records=1"])
+async def test_unfinished_lookup_is_reported(client, shell, monkeypatch, line: str) -> None:
+    await client.produce("s", [*"ab"], create=True)
+    with monkeypatch.context() as patch:
+        patch.setattr(calls, "ADVISORY_S", 0.1)
+        patch.setattr(AsyncClient, "_list_groups", lambda *_: asyncio.Event().wait())
+        done = await shell(f"stream {line}")
+    assert (done.code, "could not check" in done.stderr) == (0, True)
+
+
+async def test_commit_under_a_lease_has_no_lookup(client, shell, monkeypatch) -> None:
+    await client.produce("s", "a", create=True)
+    lease = await client.lease("g", "s")
+    monkeypatch.setattr(calls, "ADVISORY_S", 0)
+    done = await shell(f"group commit g s 1 --lease {lease.number}")
+    await client.release_lease(lease)
+    assert (done.code, done.stderr) == (0, "")
