@@ -91,19 +91,19 @@ class LocalClients:
     def new_sessions(self, leader_url: str) -> None:
         """Make the cluster's clients forget their session and nodes.
 
-        They try followers first, unless they read from the leader.
+        They try followers first, except the fixture's own clients with `read_from="leader"`.
         """
         leader = address_of(leader_url)
         for caller in [*_callers]:
             if self._is_own(caller) and not caller.lifetime.is_over:
                 endpoints = caller._endpoints
                 urls = [endpoints.with_password(url) for url in endpoints.configured_urls]
-                wants_leader = endpoints.read_from == "leader"
+                wants_leader = endpoints in self._leader_readers
                 urls.sort(key=lambda url: address_of(url) == leader, reverse=wants_leader)
                 new = caller_of(Calls(urls, read_from=endpoints.read_from))
                 new.partitioned = caller.partitioned
                 caller.inherit_from(new)
-                if endpoints.read_from:
+                if wants_leader or endpoints.read_from == "followers":
                     self._identify_node(endpoints, endpoints.urls[0])
 
     def add_leader_reader(self, client: Endpoints) -> None:

@@ -81,6 +81,12 @@ def test_rule(cute_cluster, log):
         cute_cluster.new_sessions()
         assert (count(check), count(application), count(check)) == (2, 1, 2)
 
+def test_application_that_prefers_the_leader(cute_cluster, log):
+    with Client(read_from="leader") as application:
+        helpers.unchanged(application)
+        cute_cluster.new_sessions()
+        assert len(application.read("shipped", after=log.index)) == 2
+
 def test_rule_before_probes_return(cute_cluster, log, monkeypatch):
     assert helpers.read(cute_cluster.client(read_from="followers")) == 1
     monkeypatch.setattr("cute_logger.client.transport.leader_watch.DISCOVERY_S", 0)
@@ -102,6 +108,7 @@ EXPECTED = {
     "failed_assertion": "failed",
     "unchecked": "passed",
     "rule": "passed",
+    "application_that_prefers_the_leader": "passed",
     "rule_before_probes_return": "passed",
 }
 
