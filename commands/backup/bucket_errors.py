@@ -59,7 +59,9 @@ class Cause(Enum):
 
 REJECTED_KEY = frozenset({Cause.UNKNOWN_KEY, Cause.WRONG_SIGNATURE, Cause.EXPIRED_KEY})
 FILE_FAULTS = frozenset({Cause.DENIED, Cause.COLD, Cause.SERVER_ERROR, Cause.OTHER})
-"""Causes of a failed read that may lie in the file. The others say nothing about it."""
+"""Causes of a failed read that may lie in the file."""
+OUTAGES = frozenset({Cause.THROTTLED, Cause.UNAVAILABLE, Cause.NO_CONNECTION})
+"""Causes that lie in the file if they persist while listings work: MinIO reports a lost one so."""
 
 _NAMES = {
     Cause.UNKNOWN_KEY: ("InvalidAccessKeyId", "InvalidSecurity", "Unauthorized"),

@@ -29,7 +29,15 @@ from cute_logger.storage.errors import StorageError
 from cute_logger.storage.filesystem import OS_FILES, inherit_owner
 
 from ..platforms.paths import from_url_path
-from .bucket_errors import FILE_FAULTS, REJECTED_KEY, Cause, cause_of, error_code, error_text
+from .bucket_errors import (
+    FILE_FAULTS,
+    OUTAGES,
+    REJECTED_KEY,
+    Cause,
+    cause_of,
+    error_code,
+    error_text,
+)
 from .deadlines import CALL_S, Connection, Stalled, Watchdog
 
 PARTIAL_SUFFIX = ".partial"
@@ -420,7 +428,8 @@ class ObjectStorage:
             return self._get(name)
         except UnreachableLocation as error:
             failure = error.__cause__ or error
-            if cause_of(failure) not in FILE_FAULTS:
+            cause = cause_of(failure)
+            if cause not in FILE_FAULTS | OUTAGES:
                 raise
             # S3 reports a missing file as access denied, unless the caller may list the bucket.
             listed_at, names = self._listed
@@ -429,7 +438,8 @@ class ObjectStorage:
             if not (is_denied and is_listed):
                 if name not in self._find(name):
                     raise FileNotFoundError(name) from None
-                if is_denied:  # another process may have created it since
+                # Another process may have created the file since, or the outage may have ended.
+                if is_denied or cause in OUTAGES:
                     with suppress(UnreachableLocation):
                         return self._get(name)
             raise UnreadableFile(error_text(failure)) from error

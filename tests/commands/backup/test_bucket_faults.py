@@ -22,6 +22,7 @@ from cute_logger.commands.backup.location import (
     UnreachableLocation,
     parse_location,
 )
+from cute_logger.commands.backup.reuse import is_intact
 from support.bucket_proxy import BucketProxy, Refusal, Stall, moto_bucket
 from support.waiting import until
 
@@ -156,10 +157,22 @@ async def test_error_names_the_remedy(proxy, location) -> None:
 async def test_fault_of_the_bucket_marks_no_file_as_damaged(proxy, location) -> None:
     name = await asyncio.to_thread(write_with_digest, location, "cluster/piece", b"a")
     for refusal in (Refusal(503, "SlowDown"), UNKNOWN_KEY, Refusal(502, "")):
-        proxy.inject("^GET", refusal, 1)
+        proxy.inject("^GET", refusal)
         with pytest.raises(UnreachableLocation):
             await asyncio.to_thread(read_checked, location, name)
+        proxy.faults.clear()
         assert list(await asyncio.to_thread(location.files)) == [name]
+
+
+async def test_file_that_alone_stays_unavailable_is_damaged(proxy, location) -> None:
+    """MinIO responds with 503 for an object that has lost too many of its shards."""
+    name = await asyncio.to_thread(write_with_digest, location, "cluster/piece", b"a")
+    for refusal in (Refusal(503, "SlowDown"), Refusal(503, "SlowDownRead")):
+        proxy.inject(f"^GET .*/{name}", refusal)
+        assert not await asyncio.to_thread(is_intact, location, name)
+        proxy.faults.clear()
+        proxy.inject(f"^GET .*/{name}", refusal, 1)  # an outage that ends before the listing
+        assert await asyncio.to_thread(is_intact, location, name)
 
 
 async def test_credentials_that_appear_later_are_used(location, monkeypatch) -> None:
