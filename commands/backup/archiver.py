@@ -89,7 +89,7 @@ class Archiver:
     ) -> None:
         self._reads = reads
         self._reports = reports
-        self._watchdog = Watchdog(say)
+        self._watchdog = Watchdog(say, caller_retries=True)
         self._location = location.watched_by(self._watchdog)
         self._every_s = every_s
         self._keep_s = keep_s

@@ -67,13 +67,19 @@ current_call = ContextVar[Call]("current_call")
 class Watchdog:
     """Waits for the calls of one user of a location.
 
-    With `is_shutdown`, a call may stall only for about `SHUTDOWN_S`, and is not retried.
+    With `is_shutdown`, a call may stall only for about `SHUTDOWN_S`, and is not retried. With
+    `caller_retries`, a stalled request to S3 fails sooner.
     """
 
     def __init__(
-        self, warn: Callable[[str], None] = logger.warning, *, is_shutdown: bool = False
+        self,
+        warn: Callable[[str], None] = logger.warning,
+        *,
+        is_shutdown: bool = False,
+        caller_retries: bool = False,
     ) -> None:
         self.is_shutdown = is_shutdown
+        self.caller_retries = caller_retries
         self._warn = warn
         self._warn_at = 0.0
         self._is_cancelled = False

@@ -24,8 +24,12 @@ from .deadlines import POLL_S, SLOWEST_BYTES_PER_S, Abandoned, Call, Stalled, cu
 
 IS_SUPPORTED = "http_session_cls" in inspect.signature(AioConfig).parameters
 """False for the oldest versions of aiobotocore that s3fs accepts."""
-TIMEOUTS_MAX = 7
-"""Stalled time after which a request fails, in read timeouts. An upload waits for 1, 2 and 4."""
+TIMEOUTS_MAX = 125
+"""Stalled time after which a request fails, in read timeouts: s3fs tries a download that often."""
+UPLOAD_TIMEOUTS_MAX = 31
+"""The same for an upload, which waits for 1, 2, 4, 8 and 16."""
+RETRIED_TIMEOUTS_MAX = 7
+"""The same if the caller retries. Long limits would delay its recovery after an outage."""
 _DEFAULT_READ_S = 15.0
 _CHUNK_BYTES = 256 << 10
 
@@ -75,6 +79,12 @@ class _WatchedBody(Payload):
             self._transport.abort()
 
 
+def _timeouts_max(call: Call, *, is_upload: bool) -> int:
+    if call.watchdog.caller_retries:
+        return RETRIED_TIMEOUTS_MAX
+    return UPLOAD_TIMEOUTS_MAX if is_upload else TIMEOUTS_MAX
+
+
 class DeadlineSession(AIOHTTPSession):  # type: ignore[misc]
     """The `http_session_cls` of aiobotocore. It serves only calls that a `Watchdog` runs."""
 
@@ -113,8 +123,8 @@ class DeadlineSession(AIOHTTPSession):  # type: ignore[misc]
         except ReadTimeoutError:
             call.stalled_s += limit_s
             may_be_moving = limit_s < call.hidden_bytes / SLOWEST_BYTES_PER_S
-            # The libraries' nested retries would try up to 125 times.
-            if call.stalled_s >= TIMEOUTS_MAX * self._read_s and not may_be_moving:
+            stalled_s_max = _timeouts_max(call, is_upload=is_upload) * self._read_s
+            if call.stalled_s >= stalled_s_max and not may_be_moving:
                 raise Stalled(call.stalled_s) from None
             call.watchdog.report_retry(Stalled(limit_s))
             raise

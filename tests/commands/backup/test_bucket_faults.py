@@ -70,6 +70,7 @@ def impatient(proxy: BucketProxy, monkeypatch: pytest.MonkeyPatch) -> BackupLoca
     monkeypatch.setitem(fsspec_config.conf, "s3", {"config_kwargs": {"read_timeout": 0.25}})
     monkeypatch.setattr(s3fs.S3FileSystem, "retries", 100)
     monkeypatch.setattr(s3_session, "TIMEOUTS_MAX", 1000)
+    monkeypatch.setattr(s3_session, "UPLOAD_TIMEOUTS_MAX", 1000)
     return parse_location(f"s3://bucket/{uuid.uuid4()}")
 
 
@@ -87,6 +88,7 @@ async def test_stalled_requests_are_retried_with_a_warning(proxy, impatient, cap
 
 async def test_silent_bucket_ends_every_call(proxy, impatient, monkeypatch) -> None:
     monkeypatch.setattr(s3_session, "TIMEOUTS_MAX", 3)
+    monkeypatch.setattr(s3_session, "UPLOAD_TIMEOUTS_MAX", 3)
     proxy.inject("", Stall.HEADERS)
     calls = [
         (impatient.write, "written", b"a"),
@@ -104,6 +106,29 @@ async def test_silent_bucket_ends_every_call(proxy, impatient, monkeypatch) -> N
 
     await asyncio.gather(*(fail(*call) for call in calls))
     assert sum("/written" in line for line in proxy.requests) <= 2  # the limit was doubled
+
+
+async def test_commands_outlast_an_outage_that_the_archiver_reports(proxy, monkeypatch) -> None:
+    async def time_out(*_: object) -> None:
+        nonlocal attempts
+        attempts += 1
+        raise s3_session.ReadTimeoutError(endpoint_url="")
+
+    monkeypatch.setattr(s3_session.AIOHTTPSession, "send", time_out)
+    monkeypatch.setenv("AWS_MAX_ATTEMPTS", "200")
+    monkeypatch.setattr("botocore.retryhandler.delay_exponential", lambda **_: 0)
+    command = parse_location("s3://bucket/outage")
+    following = archiver.Archiver(None, None, command, every_s=1, keep_s=1, say=print)._location
+    for expected, *call in [
+        (125, command.read, "a"),
+        (5, command.write, "a", b"a"),
+        (7, following.read, "a"),
+        (3, following.write, "a", b"a"),
+    ]:
+        attempts = 0
+        with pytest.raises(UnreachableLocation, match="without progress"):
+            await asyncio.to_thread(*call)
+        assert attempts == expected
 
 
 async def test_upload_that_progresses_outlasts_its_limit(proxy, monkeypatch) -> None:
