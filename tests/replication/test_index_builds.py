@@ -81,6 +81,10 @@ def stored_bytes(node: Indexed) -> bytes:
     return b"".join(path.read_bytes() for path in Path(node.folder).glob("*/*/*"))
 
 
+def pending_bytes(node: Indexed) -> int:
+    return sum(node.indexer._pending_bytes.values())
+
+
 def turn_until(node: Indexed, condition: Callable[[], object]) -> None:
     for _ in range(500):
         if condition():
@@ -136,6 +140,38 @@ def test_runs_are_merged_although_the_stream_never_stops_growing(node: Indexed) 
         append(node, 1)
         node.turn()
     assert info(node).lag <= 80
+    assert_finishes(node)
+
+
+@pytest.mark.parametrize("is_rebuild", [False, True])
+def test_merge_beyond_the_memory_limit_lets_a_ready_index_keep_up(
+    node: Indexed, is_rebuild: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node.settle()
+    monkeypatch.setattr(indexer, "PENDING_BYTES_MAX", sorted_runs.BLOCK_BYTES)
+    if is_rebuild:
+        node.trim(1)
+        node.pass_time(DAY_MS)
+    else:
+        node.define("second", "btree", "key")
+    turn_until(node, lambda: pending_bytes(node) > indexer.PENDING_BYTES_MAX)
+    append(node, 1)
+    turn_until(node, lambda: not info(node).lag)
+    assert run_files(node)
+    assert_finishes(node)
+
+
+def test_merge_beyond_the_memory_limit_holds_back_other_merges(
+    node: Indexed, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(indexer, "PENDING_BYTES_MAX", sorted_runs.BLOCK_BYTES)
+    node.define("second", "btree", "key")
+    merge_bytes = 6 * 2 * sorted_runs.BLOCK_BYTES
+    merge_counts = set()
+    for _ in range(200):
+        node.turn()
+        merge_counts.add(pending_bytes(node) // merge_bytes)
+    assert merge_counts == {0, 1}
     assert_finishes(node)
 
 

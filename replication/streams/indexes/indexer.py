@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import logging
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from concurrent.futures import Future
 from functools import partial
 from itertools import product
@@ -295,17 +295,29 @@ class Indexer:
     def _next_index(self) -> Content:
         """Return the next index to work on, round-robin.
 
-        Above `PENDING_BYTES_MAX`, flush and return the index that buffers the most instead.
+        Above `PENDING_BYTES_MAX`, flush and return the index that buffers the most instead. A merge
+        frees its memory only after minutes, so it takes only the turns of other builds with runs.
         """
-        pending = self._pending_bytes
-        if sum(pending.values()) > PENDING_BYTES_MAX:
-            able = [ref for ref in pending if not self._is_paused(ref)]
-            if able:
-                content = self._contents[max(able, key=pending.__getitem__)]
-                content.flush()
-                return content
+        merge = None
+        largest = self._largest_above_limit(self._pending_bytes)
+        if _is_merging(largest):
+            merge = largest
+            buffering = [ref for ref in self._pending_bytes if not _is_merging(self._contents[ref])]
+            largest = self._largest_above_limit(buffering)
+        if largest is not None:
+            largest.flush()
+            return largest
         self._order.rotate(-1)
-        return self._order[-1]
+        content = self._order[-1]
+        return merge if merge is not None and _has_runs(content) else content
+
+    def _largest_above_limit(self, refs: Collection[IndexRef]) -> Content | None:
+        """Return the unpaused index that buffers the most, if `refs` together exceed the limit."""
+        size_of = self._pending_bytes.__getitem__
+        if sum(map(size_of, refs)) <= PENDING_BYTES_MAX:
+            return None
+        able = [ref for ref in refs if not self._is_paused(ref)]
+        return self._contents[max(able, key=size_of)] if able else None
 
     def _start_step(self, content: Content, now: float) -> bool:
         try:
@@ -476,6 +488,14 @@ class Indexer:
         if pause_s:
             self._check_at = clock.now() + pause_s
             self._jobs.call_at(self._check_at, lambda: None)
+
+
+def _has_runs(content: Content) -> bool:
+    return isinstance(content, TreeContent | Rebuild) and content.has_runs
+
+
+def _is_merging(content: Content | None) -> bool:
+    return isinstance(content, TreeContent | Rebuild) and content.is_merging
 
 
 def _save_progress(content: Content) -> None:

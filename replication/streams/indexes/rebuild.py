@@ -69,6 +69,14 @@ class Rebuild:
     def pending_bytes(self) -> int:
         return self._new.pending_bytes
 
+    @property
+    def has_runs(self) -> bool:
+        return self._new.has_runs
+
+    @property
+    def is_merging(self) -> bool:
+        return self._new.is_merging
+
     def plan(self, now: float) -> Plan:
         old, new = self._old.tree, self._new.tree
         if old is None:

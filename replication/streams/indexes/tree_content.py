@@ -171,6 +171,15 @@ class TreeContent:
         """True once the tree has caught up."""
         return self.newest is not None
 
+    @property
+    def has_runs(self) -> bool:
+        """True from a build's first sorted run until the end of the merge."""
+        return self._spill is not None
+
+    @property
+    def is_merging(self) -> bool:
+        return self.has_runs and self._committing is not None
+
     def view(self) -> TreeView | None:
         """Return a view of the current entries, committed or not; None without a tree."""
         if self.tree is None:
