@@ -1,4 +1,4 @@
-"""The name by which an application appears in a node's table of clients and in its log."""
+"""The names under which a request appears in a node's table of clients and in its log."""
 
 from __future__ import annotations
 
@@ -8,3 +8,5 @@ APPLICATION_HEADER: Final = "Cute-Application"
 """The HTTP header with the name; without it, a node uses `User-Agent`."""
 NAME_CHARS_MAX: Final = 128
 """Length to which a node cuts the name."""
+APPENDS_TO_HEADER: Final = "Cute-Appends-To"
+"""The HTTP header of a request that prepares an append; a refusal counts for the stream in it."""

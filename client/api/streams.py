@@ -8,6 +8,7 @@ from dataclasses import replace
 from typing import Any, TypeVar
 
 from ...common.attempts import IF_STREAM_ID_HEADER
+from ...common.client_names import APPENDS_TO_HEADER
 from ..arguments import (
     checked_config,
     checked_count,
@@ -70,7 +71,9 @@ class StreamCalls(Calls):
         Failures are raised as Refused, never as OutcomeUnknown, since no record has been sent yet.
         """
         body = wire.json_body({"config": settings} if settings else {})
-        call = Call("PUT", _stream_path(name), body=body, is_numbered=True, hedge="write")
+        path = _stream_path(name)
+        headers = {APPENDS_TO_HEADER: checked_stream(name)}
+        call = Call("PUT", path, headers=headers, body=body, is_numbered=True, hedge="write")
         with suppress(StreamExists):  # with other settings
             await self._caller.call(call, Attempts(deadline), stream_info_from)
 

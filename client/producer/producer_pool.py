@@ -83,14 +83,14 @@ class RegisteredProducer:
 
 
 class ProducerPool:
-    """A client's producers. `register` obtains a new one by a deadline.
+    """A client's producers. `register` obtains a new one, given its first stream and a deadline.
 
     Appends on the event loop share `PRODUCERS_MAX` slots. The one append that may start on a
     calling thread needs none, so an interrupt there can lose a producer, but never a slot.
     """
 
     def __init__(
-        self, register: Callable[[float], Awaitable[RegisteredProducer]], lifetime: Lifetime
+        self, register: Callable[[str, float], Awaitable[RegisteredProducer]], lifetime: Lifetime
     ) -> None:
         self._register = register
         self._lifetime = lifetime
@@ -122,7 +122,9 @@ class ProducerPool:
         try:
             losses = 0
             while True:
-                producer = self._take_idle_producer() or await self._register(attempts.deadline)
+                producer = self._take_idle_producer()
+                if producer is None:
+                    producer = await self._register(stream, attempts.deadline)
                 attempts.cluster = producer.cluster
                 try:
                     receipt = await send(producer.stamp(stream))

@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from aiohttp import hdrs
 
-from ...common.client_names import APPLICATION_HEADER, NAME_CHARS_MAX
+from ...common.client_names import APPENDS_TO_HEADER, APPLICATION_HEADER, NAME_CHARS_MAX
 from ..requests.activity.summary import RequestSummary, Sender
 from .failures import Failure
 from .handlers.tx import appended_streams
 from .request import Request
+
+_STEPS_OF_CREATION: Final = ("stale_ticket", "stream_exists")
+"""Errors after which a client that creates a stream still appends to it."""
 
 
 def summarize(
@@ -38,5 +43,8 @@ def _add_failure(summary: RequestSummary, request: Request, failure: Failure) ->
         summary.streams = appended_streams(request)[failure.part_index :][:1]
     elif failure.part is not None and not summary.streams:
         summary.access = "other"  # a transaction without appends
+    elif APPENDS_TO_HEADER in request.headers and failure.code not in _STEPS_OF_CREATION:
+        summary.access = "write"
+        summary.streams = [request.headers[APPENDS_TO_HEADER]]
     summary.errors = [(stream, failure.code) for stream in summary.streams or [""]]
     summary.precedes_appends = request.traits.precedes_appends

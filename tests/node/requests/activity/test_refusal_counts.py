@@ -68,13 +68,20 @@ async def test_each_route_counts_once_at_the_node_that_the_client_reached(cluste
     assert await refusals(*cluster) - before == {("orders", "record_too_large"): 1}
 
 
-@pytest.mark.slow
-async def test_producers_that_never_get_to_append_are_counted(start_node, tmp_path):
+@pytest.fixture
+async def guarded_node(start_node, tmp_path):
+    """A node that requires tokens, and has the stream `orders`."""
     (file := tmp_path / "root").touch(mode=0o600)
     file.write_text(ROOT)
     node = await start_node(root_token_file=str(file))
     use_root_token([node])
-    await node.create("orders")
+    await node.create("orders", **SMALL)
+    return node
+
+
+@pytest.mark.slow
+async def test_producers_that_never_get_to_append_are_counted(guarded_node):
+    node = guarded_node
     reader = await create_token([node], "reader", "read", "mail")
 
     assert await send(node, encode("json", "orders", ["x"]).with_token("wrong")) == 401
@@ -106,6 +113,34 @@ async def test_producers_that_never_get_to_append_are_counted(start_node, tmp_pa
     assert await asyncio.to_thread(producer.flush, DEADLINE_S) == 0
     assert set(await refusals(node) - before) == {("orders", "forbidden")}
     assert node.context.traffic.requests["kafka", "Metadata", "4xx"]
+
+
+async def test_a_refused_registration_or_creation_counts_for_its_stream(guarded_node):
+    node = guarded_node
+
+    async def send_batch(token: str, *, create: bool) -> None:
+        async with (
+            AsyncClient(node.config.http_url, token=token) as client,
+            client.producer("orders", create=create) as producer,
+        ):
+            await producer.send("x")
+
+    await send_batch(ROOT, create=True)  # `stream_exists` is no refusal
+    reader = await create_token([node], "reader", "read", "orders")
+    async with AsyncClient(node.config.http_url, token=reader) as client:
+        with pytest.raises(CuteError):
+            await client.produce("orders", "x")
+    for create in (False, True):
+        with pytest.raises(CuteError):
+            await send_batch(reader, create=create)
+    assert await refusals(node) == {("orders", "forbidden"): 3}
+    report = await node.call("GET", "/v1/clients?stream=orders&token=reader", status=200)
+    assert [(row["access"], row["errors"]) for row in report["clients"]] == [("write", 3)]
+
+
+async def test_a_framed_append_without_a_token_is_counted(guarded_node):
+    assert await send(guarded_node, encode("frames", "orders", ["x"])) == 401
+    assert await refusals(guarded_node) == {("", "unauthenticated"): 1}
 
 
 async def test_expected_refusals_and_unknown_streams_cause_no_warning(node, caplog):
