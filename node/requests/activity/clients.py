@@ -13,7 +13,7 @@ from cute_logger.replication.model.partitions import base_stream_name
 from .summary import STREAM_CHARS_MAX, UNAVAILABLE, AccessKind, RequestSummary, Sender
 
 ROWS_MAX: Final = 10_000
-_NOT_FAILURES: Final = ("unknown_key", "stale_ticket")
+_NOT_FAILURES: Final = UNAVAILABLE | {"unknown_key", "stale_ticket"}
 """Errors that are an ordinary result, or a step of the protocol."""
 
 RowKey: TypeAlias = tuple[str, Sender, str, AccessKind]
@@ -55,9 +55,10 @@ class ClientTable:
             outcomes: dict[str, str | None] = {"": first_code}
         else:
             outcomes = dict.fromkeys(request.streams) | codes
+        may_have_read = request.access == "read" and request.has_waited
         for stream, code in outcomes.items():
-            if code in UNAVAILABLE:  # the node that serves the retry counts it for the stream
-                self._count(request, "", "other")
+            if code in UNAVAILABLE and not may_have_read:
+                self._count(request, "", "other")  # its retry will count for the stream
                 continue
             usage = self._count(request, stream, request.access)
             if code is not None and code not in _NOT_FAILURES:

@@ -8,6 +8,8 @@ from itertools import chain
 from operator import attrgetter
 from typing import Final
 
+from msgspec.structs import replace
+
 from cute_logger.common.client_report import ClientReport, ClientUse, CountingNode
 from cute_logger.replication.model.partitions import base_stream_name
 from cute_logger.replication.runtime.steps import in_steps
@@ -25,8 +27,7 @@ async def node_report(
 ) -> ClientReport:
     """Return the rows of a stream or pattern and of a token; `merge_reports` sums them."""
 
-    def is_selected(key: RowKey) -> bool:
-        used_token, _, used_stream, _ = key
+    def is_selected(used_token: str, used_stream: str) -> bool:
         return token in (None, used_token) and (stream is None or _overlap(stream, used_stream))
 
     table = activity.clients
@@ -35,25 +36,35 @@ async def node_report(
     rows = list(table.rows.items())
     open_reads = [summary for source in activity.open_reads for summary in source()]
     open_table = ClientTable()
-    async for summaries in in_steps(open_reads, _ROWS_PER_STEP):
-        for summary in summaries:
-            open_table.record(summary)
+    open_uses = ((read, name) for read in open_reads for name in read.streams or [""])
+    async for pairs in in_steps(open_uses, _ROWS_PER_STEP):
+        for read, name in pairs:
+            if is_selected(read.caller.name, name):  # the others could displace it
+                open_table.record(replace(read, streams=[name]))
     uses: list[ClientUse] = []
     async for step in in_steps(chain(rows, open_table.rows.items()), _ROWS_PER_STEP):
-        uses += [_describe(node, key, usage) for key, usage in step if is_selected(key)]
+        for key, usage in step:
+            used_token, _, used_stream, _ = key
+            if is_selected(used_token, used_stream):
+                uses.append(_describe(node, key, usage))
     return ClientReport(uses, open_table.dropped, [counting], [])
 
 
 def _overlap(wanted: str, used: str) -> bool:
-    """Return whether two names are equal, or one is a pattern that selects the other."""
-    wanted = base_stream_name(wanted)
-    return wanted == used or _selects(wanted, used) or _selects(used, wanted)
-
-
-def _selects(pattern: str, name: str) -> bool:
-    if "*" not in pattern or not name:
+    """Return whether two names or patterns can select the same stream."""
+    wanted, used = base_stream_name(wanted), base_stream_name(used)
+    if not used or wanted.startswith("_") != used.startswith("_"):
         return False
-    return pattern.startswith("_") == name.startswith("_") and fnmatchcase(name, pattern)
+    if "*" not in used:
+        return fnmatchcase(used, wanted)
+    if "*" not in wanted:
+        return fnmatchcase(wanted, used)
+    # The wildcards of each pattern can cover the middle of the other.
+    wanted_start, *_, wanted_end = wanted.split("*")
+    used_start, *_, used_end = used.split("*")
+    starts_agree = wanted_start.startswith(used_start) or used_start.startswith(wanted_start)
+    ends_agree = wanted_end.endswith(used_end) or used_end.endswith(wanted_end)
+    return starts_agree and ends_agree
 
 
 def _describe(node: str, key: RowKey, usage: Usage) -> ClientUse:

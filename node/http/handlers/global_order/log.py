@@ -95,7 +95,8 @@ async def read_log(request: Request, query: LogQuery) -> web.StreamResponse:
 
 
 def requested_patterns(request: Request) -> list[str]:
-    return request.parameters.get("streams", "*").replace(", ", ",").split(",", PATTERNS_MAX)
+    parameters = request.parameters or request.rel_url.query  # a refusal may precede the parsing
+    return parameters.get("streams", "*").replace(", ", ",").split(",", PATTERNS_MAX)
 
 
 async def _trimmed_streams(request: Request, query: LogQuery, wanted: Range) -> dict[str, int]:

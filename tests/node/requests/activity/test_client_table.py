@@ -12,6 +12,8 @@ import pytest
 from cute_logger import AsyncClient, Client
 from cute_logger.node.http.handlers import clients as handler
 from cute_logger.node.requests.activity import clients
+from cute_logger.node.requests.activity.summary import RequestSummary, Sender
+from cute_logger.node.requests.admission.access import Caller
 from support import kafka
 from support.activity import ROOT, bearer, create_token, send, use_root_token, with_tokens
 from support.command import cute_here
@@ -102,6 +104,36 @@ async def test_readers_are_listed_while_their_subscriptions_are_open(node):
     await until(lambda: not node.context.readers)
     ended = requests_by(await rows(node, stream="orders"), "client", "protocol")
     assert ended["events", "http"] == ended["tail", "frames"] == 1
+
+
+def subscription(token: str, stream: str) -> RequestSummary:
+    caller, sender = Caller(token, "read"), Sender("frames", "127.0.0.1")
+    return RequestSummary(("door", "FOLLOW"), caller, sender, "read", [stream], 0, has_waited=True)
+
+
+async def test_other_open_subscriptions_do_not_displace_the_requested_one(node, monkeypatch):
+    monkeypatch.setattr(clients, "ROWS_MAX", 2)
+    node.context.activity.open_reads.append(lambda: [subscription(name, name) for name in "abcd"])
+    assert requests_by(await rows(node, token="a"), "stream") == {("a",): 1}
+    assert requests_by(await rows(node, stream="a"), "token") == {("a",): 1}
+
+
+async def test_a_subscription_that_the_node_ends_keeps_its_stream(node):
+    ended = subscription("billing", "orders")
+    ended.errors = [("orders", "shutting_down")]
+    node.context.activity.record(ended)
+    assert requests_by(await rows(node, stream="orders"), "token", "errors") == {("billing", 0): 1}
+
+
+async def test_a_pattern_finds_the_readers_of_overlapping_patterns(node):
+    await node.call("GET", "/v1/log?streams=*-eu,mail-*,o*s-*,_a*", status=200)
+    assert {row["stream"] for row in await rows(node, stream="orders-*")} == {"*-eu", "o*s-*"}
+    assert {row["stream"] for row in await rows(node, stream="*-us")} == {"mail-*", "o*s-*"}
+
+
+async def test_a_refused_read_of_some_streams_is_not_listed_for_all(node):
+    await node.refused("GET", "/v1/log?streams=mail&limit=0", "invalid_request")
+    assert requests_by(await rows(node), "stream") == {("mail",): 1}
 
 
 async def test_a_blocking_client_gives_its_name_on_all_its_connections(node):
