@@ -242,7 +242,7 @@ async def test_a_trim_removes_unfinished_jobs(ward: Ward) -> None:
         after = await scraped(ward, "cute_jobs_removed_total", bool)
         await client.delete_stream("mails")
         assert not (await client.cluster()).removed_jobs
-    check_raised(ward.folder, {"CuteJobsRemoved"}, before, after)
+    check_raised(ward.folder, {"CuteJobsRemoved", "CuteGroupLostRecords"}, before, after)
 
 
 async def test_a_group_on_a_pattern_falls_behind(ward: Ward) -> None:
@@ -270,7 +270,7 @@ async def test_a_group_on_a_pattern_loses_records(ward: Ward) -> None:
         await client.delete_stream("chat-1")
         after = await scraped(ward, "cute_pattern_group_gaps", bool)
         await client.delete_group("archiver")
-    check_raised(ward.folder, {"CutePatternGroupGap"}, before, after)
+    check_raised(ward.folder, {"CutePatternGroupGap", "CuteGroupLostRecords"}, before, after)
 
 
 async def test_redated_log_lines_are_found_by_the_runbook(tmp_path: Path) -> None:

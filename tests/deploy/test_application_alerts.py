@@ -221,7 +221,13 @@ def test_waiting_groups_are_named_on_the_first_day(tmp_path: Path) -> None:
     # A group of the same name in another cluster neither hides the alert nor gets it.
     history.group("hung", namespace="test", wait=constant(0), members=running)
     history.group("hung", namespace="shop", wait=since(start), members=running)
-    history.group("crash-loop", wait=since(start), members=constant(0), idle=lambda now: now % 6)
+
+    def since_known_crash(now: int) -> int:
+        """A leader knows only the crashes of its own term."""
+        age = (now + 2) % 8
+        return age if age <= now % 37 else DAY
+
+    history.group("crash-loop", wait=since(start), members=constant(0), idle=since_known_crash)
     history.group("failing-job", wait=since(start), members=running, backlog=lambda now: now % 4)
     stuck = {"after": start + 15, "at": start + 22, "until": end}
     history.expect("CuteGroupStuck", group="hung", namespace="shop", **stuck)

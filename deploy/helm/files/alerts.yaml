@@ -352,11 +352,15 @@ groups:
         expr: max by (cluster, namespace, group, stream) (last_over_time(cute_group_retention_used{job="cute"}[5m]))
 
       # The next four series exist only while their condition holds.
-      # A consumer has run lately. In a crash loop it may never be a member during a scrape.
+      # A consumer has run lately. In a crash loop it may never be a member during a scrape, and a
+      # new leader does not know of its earlier starts.
       - record: cute:group_active
         expr: >-
-          group by (cluster, namespace, group, stream)
-          (max_over_time(cute_group_members{job="cute"}[10m]) > 0 or cute:group_idle_seconds < 10 * 60)
+          group by (cluster, namespace, group, stream) (
+            max_over_time(cute_group_members{job="cute"}[10m]) > 0
+            or cute:group_idle_seconds < 10 * 60
+            or min_over_time(cute_group_idle_seconds{job="cute"}[9m]) < 1 * 60
+          )
 
       # The group has kept up for two hours, so it is not a nightly job.
       - record: cute:group_continuous

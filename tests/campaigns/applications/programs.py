@@ -138,7 +138,7 @@ class Programs:
                 return
             if group.behavior == "replays":
                 self._replay(group)
-            self._sleep(60 if group.behavior == "hourly" else 5)
+            self._sleep(60 if group.behavior == "hourly" else 2)
 
     def _process(self, group: Group, value: bytes | None) -> None:
         if group.behavior == "slows" and self._has_incidents:
