@@ -289,6 +289,8 @@ def test_refusals_are_named_until_an_append_succeeds(tmp_path: Path) -> None:
     history.expect("CuteStreamRefusals", code="unauthenticated", after=40, at=47, until=2 * HOUR)
     history.stream("broken", since(0, limit=30), record_too_large=repeatedly)
     history.expect("CuteStreamRefusals", stream="broken", after=44, at=47, until=2 * HOUR)
+    history.stream("gap", lambda now: None if 60 <= now < 67 else 100, forbidden=repeatedly)
+    history.expect("CuteStreamRefusals", stream="gap", after=39, at=42, until=2 * HOUR)
     history.stream("nightly", quiet, forbidden=once)
     history.expect("CuteStreamRefusals", stream="nightly", after=39, at=40, until=90, ended=100)
     history.stream("repaired", since(60), forbidden=since(30, limit=30))

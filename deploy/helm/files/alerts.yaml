@@ -460,7 +460,7 @@ groups:
       # The current time, while a stream has had appends lately. The window is longer than that of
       # refusals, so an append in the same minute as a refusal counts as the later one.
       - record: cute:stream_appended_at
-        expr: timestamp(cute:stream_records > 0 unless cute:stream_records == cute:stream_records offset 6m)
+        expr: timestamp(cute:stream_records > 0 unless cute:stream_records == last_over_time(cute:stream_records[1h] offset 6m))
 
       # The current time, while a stream has had refusals lately. Their counters first appear above zero.
       - record: cute:stream_refused_at
