@@ -115,6 +115,10 @@ class BadSnapshot(StorageError):
     """The fetched bytes do not match the checkpoint, or do not continue this node's own."""
 
 
+class _DamagedPieces(BadSnapshot):
+    """Some pieces were invalid by themselves, as after a torn write. The others can be reused."""
+
+
 class Staging:
     """The fetched parts of a snapshot. Everything blocks and runs on the streams thread.
 
@@ -319,11 +323,13 @@ class Staging:
     ) -> DiskSteps[None]:
         """Verify every piece, make all of it durable, and let the next start install it.
 
-        Only the last step commits. Raises OSError, or BadSnapshot after the first step of
-        `discard_steps`.
+        Only the last step commits. Raises OSError or BadSnapshot. Damaged pieces are removed
+        then. If intact ones do not match, any may be wrong: the first of `discard_steps` is done.
         """
         try:
             yield from self._verify(pieces, local)
+        except _DamagedPieces:
+            raise
         except BadSnapshot:
             next(self.discard_steps(), None)  # after a yield, another offer could hide the error
             raise
@@ -360,6 +366,7 @@ class Staging:
 
     def _verify(self, pieces: Sequence[Piece], local: Mapping[int, LocalExtent]) -> DiskSteps[None]:
         """Verify each stream's pieces in order: checksums, offsets, and the chain of digests."""
+        yield from self._remove_damaged(pieces)
         stream_id, due = -1, -1
         chain: bytes | None = None
         step = StepSize()
@@ -367,24 +374,45 @@ class Staging:
             if piece.stream_id != stream_id or piece.start or piece.base_offset != due:
                 stream_id = piece.stream_id
                 chain, due = _expected_link(piece, local.get(stream_id))
-            chain, due = self._verify_piece(piece, chain, due)
-            step.add(piece.size)
+            chain, due = self._verify_links(piece, chain, due)
+            step.add(0)
             yield from step.end_if_full()
 
-    def _verify_piece(self, piece: Piece, chain: bytes | None, due: int) -> tuple[bytes, int]:
-        """Verify a piece, and return the chain digest and offset of the batch after it."""
+    def _remove_damaged(self, pieces: Sequence[Piece]) -> DiskSteps[None]:
+        """Scan all pieces to their ends, and remove the damaged ones. Raises _DamagedPieces."""
+        reason = None
+        step = StepSize()
+        for piece in pieces:
+            if (damage := self._find_damage(piece)) is not None:
+                reason = f"{self._path(piece)}: {damage}"
+                self._remove_piece(self._path(piece))
+            step.add(piece.size)
+            yield from step.end_if_full()
+        if reason is not None:
+            raise _DamagedPieces(reason)
+
+    def _find_damage(self, piece: Piece) -> str | None:
+        """Return why a piece is not a chain of whole, valid batches; None if it is."""
         path = self._path(piece)
         assert path in self._sure, "the piece has not been prepared"
         with closing(self._files.open(path)) as file:
             if file.size() < piece.size:
-                raise BadSnapshot(f"{path}: expected {piece.size} bytes, got {file.size()}")
+                return f"expected {piece.size} bytes, got {file.size()}"
             if file.size() > piece.size:  # fetched for a later snapshot than this one
                 file.truncate(piece.size)
                 file.sync()
         scan = self._scan_up_to(piece, piece.size)
         self._suspend_scan(path, scan)
-        if scan.first is None or scan.following is None or scan.verified_bytes != piece.size:
-            raise BadSnapshot(f"{path}: {scan.error or 'its last batch is incomplete'}")
+        if scan.verified_bytes != piece.size:
+            return scan.error or "its last batch is incomplete"
+        return None
+
+    def _verify_links(self, piece: Piece, chain: bytes | None, due: int) -> tuple[bytes, int]:
+        """Verify an intact piece's ends; return the chain digest and offset of the next batch."""
+        path = self._path(piece)
+        scan = self._scans[path]
+        assert scan.first is not None
+        assert scan.following is not None
         # A log that begins with a trim has no known digest before its first batch.
         if scan.first.offset != due or chain not in (None, scan.first.chain):
             raise BadSnapshot(f"{path}: batch {scan.first.offset} does not follow the previous one")

@@ -14,6 +14,7 @@ from support.installs import (
     fetched,
     grown,
     is_whole,
+    read_all,
     run_steps,
 )
 
@@ -23,12 +24,12 @@ STALE_COUNT = 100
 class Interrupted:
     """A node with a staged snapshot, and more stale pieces than one step removes."""
 
-    def __init__(self, *, is_damaged: bool = False) -> None:
+    def __init__(self, *, has_wrong_piece: bool = False) -> None:
         self.disk, staging, pieces, _ = fetched(0)
         for base_offset in range(STALE_COUNT):
             staging.write_piece(Piece(0, base_offset, 0, 4), 0, b"torn")
-        if is_damaged:
-            staging.write_piece(pieces[-1], pieces[-1].start + 100, b"bad!")
+        if has_wrong_piece:
+            staging.write_piece(pieces[2], 0, read_all(self.disk, staging._path(pieces[1])))
         self.first_piece = staging._path(pieces[0])
         self.disk.end_process()
         self.node = recover(CONFIG, self.disk)
@@ -63,7 +64,7 @@ def test_fetch_gets_the_space_of_a_cancelled_one() -> None:
 
 
 def test_invalid_snapshot_is_reported_and_not_reused_if_the_leader_changes(caplog) -> None:
-    case = Interrupted(is_damaged=True)
+    case = Interrupted(has_wrong_piece=True)
     assert not case.fetching.attempt("n2", until=lambda: case.stale_count() < STALE_COUNT)
     assert "fetched snapshot is invalid" in caplog.text
     assert case.fetching.attempt("n3")
@@ -94,7 +95,7 @@ def test_invalid_snapshot_is_discarded_without_another_offer(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(f"{Staging.__module__}.STEP_FILES", 1)
-    case = Interrupted(is_damaged=True)
+    case = Interrupted(has_wrong_piece=True)
     assert not case.fetching.attempt()
     assert Staging(case.disk, case.node.folder).unsynced_paths() == []
 

@@ -132,7 +132,7 @@ def test_only_missing_data_is_fetched() -> None:
     assert len(pieces) > 2
 
 
-def test_a_flipped_bit_is_noticed_and_nothing_is_kept() -> None:
+def test_a_flipped_bit_is_noticed_and_its_piece_is_removed() -> None:
     for number in range(3):
         disk, staging, pieces, held = fetched(0)
         piece = pieces[number]

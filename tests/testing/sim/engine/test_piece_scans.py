@@ -117,3 +117,17 @@ def test_discarded_pieces_leave_no_offset_indexes(monkeypatch) -> None:
     untouched, node = grown(0, HERE)
     folder = node.folder.stream_folder(1)
     assert disk.listdir(folder) == untouched.listdir(folder)
+
+
+def test_pieces_that_a_power_loss_has_torn_are_fetched_again_alone() -> None:
+    disk, staging, pieces, _ = fetched(0)
+    disk.end_process()
+    torn = pieces[1:3]
+    for piece in torn:
+        disk.find_file(staging._path(piece)).rot(piece.size - 100, b"\xff" * 100)
+    fetching = Fetching(disk, recover(CONFIG, disk))
+    assert not fetching.attempt("n2")
+    assert [piece for piece in pieces if staging.staged_bytes(piece) < piece.size] == torn
+    assert fetching.attempt("n2")
+    disk.lose_power()
+    assert is_whole(recover(CONFIG, disk), THERE)
