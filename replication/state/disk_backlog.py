@@ -65,6 +65,8 @@ class DiskBacklog:
         self.created: list[Stream] = []
         self.deleted: list[int] = []
         """Ids of deleted streams whose files still exist."""
+        self.deleted_by_command: set[int] = set()
+        """Like `deleted`, but without staging streams, and also while a checkpoint removes them."""
         self.dropped = False
         """True if files of trimmed segments or deleted streams still exist."""
         self.compactions: deque[PendingRun] = deque()

@@ -276,7 +276,9 @@ class Persistence:
 
         def on_done() -> None:
             self._checkpointing = False
-            self._machine.backlog.deleted += deleted  # those that were not removed
+            backlog = self._machine.backlog
+            backlog.deleted += deleted  # those that were not removed
+            backlog.deleted_by_command.intersection_update(backlog.deleted)
             then()
             if self._requested and not self._checkpointing:
                 self.checkpoint(self._requested.pop(0))

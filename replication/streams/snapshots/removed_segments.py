@@ -52,9 +52,12 @@ class RemovedSegments:
         `starts` has the `first_stored_offset` of every stream in that snapshot, by id.
         """
         machine = self._machine
+        stream_ids: list[int] = []
         # A stream that the snapshot lacks was deleted only if it is older than the snapshot.
-        streams = machine.streams.values() if machine.applied_index < index else ()
-        ends = {stream.id: starts.get(stream.id, ALL_OFFSETS) for stream in streams}
+        if machine.applied_index < index:
+            stream_ids += (stream.id for stream in machine.streams.values())
+            stream_ids += sorted(machine.backlog.deleted_by_command)  # a fetch delays their removal
+        ends = {stream_id: starts.get(stream_id, ALL_OFFSETS) for stream_id in stream_ids}
         return self._give_up(machine.cluster_id, index, ends)
 
     def _give_up(

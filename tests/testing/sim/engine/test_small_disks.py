@@ -15,7 +15,7 @@ from cute_logger.replication.config import ReplicaConfig
 from cute_logger.replication.engine import forced_recovery, recovery
 from cute_logger.replication.raft.core import RaftCore
 from cute_logger.replication.state import disk_backlog
-from cute_logger.replication.state.commands import CreateStream
+from cute_logger.replication.state.commands import CreateStream, DeleteStream
 from cute_logger.replication.streams.disk import given_up
 from cute_logger.replication.streams.disk.capacity import FLOOR_BYTES, FULL_SHARE
 from cute_logger.replication.streams.disk.given_up import GivenUp
@@ -31,7 +31,7 @@ from cute_logger.storage.segments.names import SegmentName, store_path
 from cute_logger.testing.sim.engine.runner import simulate
 from cute_logger.testing.sim.engine.world.machine import DATA
 from support.extent import extent
-from support.returning import Return, returning
+from support.returning import SPARE_BYTES, Return, returning
 
 RECORD = f"{DATA}/{given_up.FILE_NAME}"
 CHANGES = 220
@@ -183,6 +183,29 @@ def test_disk_that_grows_by_the_reported_size_is_enough() -> None:
         case.run_until(case.is_serving)
         case.run(1.5)
         assert case.missing_bytes() == 0
+
+
+def test_stream_whose_deletion_was_applied_just_before_the_fetch_is_given_up() -> None:
+    with returning() as case:
+        node, network = case.node, case.world.network
+        node.disk.size_bytes = None
+        case.come_back()
+        case.run_until(case.has_caught_up)
+        case.configure(node, checkpoint_s=1e6, checkpoint_after_trim_s=1e6)
+        case.run(2.2)
+        case.commit(DeleteStream("logs", case.world.wall_ms()))
+        case.run_until(lambda: "logs" not in node.process.recovered.machine.streams)
+        for other in (case.first, case.second):
+            network.cut(other.id, node.id, 1e6)
+            network.cut(node.id, other.id, 1e6)
+        case.run(15.0)
+        case.append("mixed", 20)
+        case.run(2.2)
+        node.disk.size_bytes = node.disk.used_bytes() + FLOOR_BYTES + SPARE_BYTES
+        life = node.life
+        network.heal()
+        case.run_until(lambda: node.life > life)
+        case.check_recovery()
 
 
 def test_older_snapshot_of_the_next_leader_brings_back_no_damage() -> None:
