@@ -159,6 +159,7 @@ class Background:
             on_damaged_read=self.repairs.report,
             room_bytes=self.capacity.measure_snapshot_room,
             shortages=self._snapshot_shortages,
+            give_up_indexes=self.indexer.give_up,
         )
 
     def reconfigure(self) -> None:
@@ -210,6 +211,8 @@ class Background:
         self._machine.backlog.runs_wait_for_apply = snapshots.lacks_segments
         if not snapshots.lacks_segments:
             self.compactor.poll(now, is_serving=snapshots.is_serving, is_fetching=is_fetching)
+        if not (is_fetching or snapshots.missing_bytes):
+            self.indexer.resume()
         self.indexer.poll(now, is_synced=core.synced)
         if now >= self._stall_check_at:
             self._publish_stalled_work(now)

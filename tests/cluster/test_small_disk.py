@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import shutil
 import signal
 import subprocess
 from collections.abc import AsyncIterator
@@ -12,7 +13,7 @@ from random import Random
 
 import pytest
 
-from cute_logger.client import AsyncClient
+from cute_logger.client import AsyncClient, Record
 from cute_logger.testing.cluster import ProcessCluster
 from support.builds import RELEASE_0_11, command_of
 from support.command import cute_here
@@ -119,6 +120,31 @@ async def test_emptied_node_fits_and_catches_up_without_a_warning(nodes, client)
     log = nodes.log_of("n3").rpartition("fetching a snapshot")[2]
     about_files = [line for line in log.splitlines() if "segment" in line or "index" in line]
     assert [line for line in about_files if "warning" in line.lower()] == []
+
+
+@pytest.mark.beyond_sample
+async def test_outdated_index_gives_its_space_to_the_snapshot(nodes, client) -> None:
+    rng = Random(1)
+    await client.create_stream("logs", SEGMENTS)
+    await client.create_index("logs", "by-key", "key")
+    for _ in range(10):
+        await client.produce("logs", [Record(b"", key=rng.randbytes(200)) for _ in range(3000)])
+
+    def index_bytes() -> int:
+        return sum(each.stat().st_size for each in nodes.data_of("n3").glob("indexes/*/*/*.mdb"))
+
+    await until(lambda: index_bytes() > 5 << 20)
+    await stop_n3(nodes)
+    await client.trim("logs", 30_000)
+    stream_bytes = sum(each.stat().st_size for each in nodes.data_of("n3").glob("streams/*/*"))
+    ballast_bytes = (nodes.data_of("n3") / "ballast").stat().st_size
+    room_bytes = shutil.disk_usage(nodes.data_of("n3")).free + ballast_bytes + stream_bytes
+    await append(client, "logs", room_bytes // len(VALUE))
+    await until(lambda: len([*nodes.data_of("n1").glob("wal/*.wal")]) <= 2)
+    nodes.start("n3")
+    await until(lambda: "fetched a snapshot" in nodes.log_of("n3"))
+    assert "gave up the secondary indexes" in nodes.log_of("n3")
+    assert "waiting for disk space" not in nodes.log_of("n3")
 
 
 async def test_release_0_11_catches_up_from_a_folder_with_hollow_segments(nodes, client) -> None:

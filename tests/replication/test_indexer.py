@@ -309,3 +309,24 @@ def test_damaged_stream_pauses_only_its_own_index(
     node.now += indexer.AGAIN_S
     node.settle()
     assert node.indexer.describe("damaged", "i", damaged.indexes["i"]).state == "ready"
+
+
+@pytest.mark.parametrize("is_open", [False, True])
+def test_given_up_indexes_take_no_space_until_they_are_resumed(node, is_open: bool) -> None:
+    fill(node, 20)
+    node.define("i", "btree", "key")
+    node.define("b", "bloom", "key")
+    node.settle()
+    if not is_open:
+        node.crash()
+        node.open()
+    removal = node.indexer.give_up()
+    node.indexer.poll(node.now, is_synced=False)
+    assert removal.done()
+    node.settle()
+    assert os.listdir(node.folder) == []
+    assert node.find("i", ONE) == node.find("b", ONE) == [1, 6, 11, 16]
+    node.indexer.resume()
+    node.settle()
+    assert entries(node) == 20
+    assert node.find("i", ONE) == node.find("b", ONE) == [1, 6, 11, 16]

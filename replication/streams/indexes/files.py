@@ -115,6 +115,12 @@ class IndexFiles:
                 shutil.rmtree(stream, ignore_errors=True)
         return found
 
+    def remove_all(self) -> bool:
+        """Remove all folders, none of which may have an open tree; return whether any existed."""
+        has_folders = bool(_list_folder(self._root))
+        self.clean(kept=())
+        return has_folders
+
     def open_tree(self, ref: IndexRef, origin: Origin, is_far: Callable[[int], bool]) -> ValueIndex:
         """Open a btree index's tree. Raises NoRoom, OSError.
 

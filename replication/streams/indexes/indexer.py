@@ -122,6 +122,34 @@ class Indexer:
         """The retry backoff of each index that has failed and not caught up since."""
         self._pending_bytes: dict[IndexRef, int] = {}
         self._rebuild_check_at: dict[IndexRef, float] = {}
+        self._removal: Future[None] | None = None
+        """The removal of all files, from `give_up` until `resume`."""
+
+    # ---- space for a snapshot
+
+    def give_up(self) -> Future[None]:
+        """Remove all index files after the current step, and build nothing until `resume`."""
+        if self._removal is None:
+            self._removal = Future()
+        return self._removal
+
+    def resume(self) -> None:
+        self._removal = None
+
+    def _remove_all_files(self, removal: Future[None]) -> None:
+        def on_removed(done: Future[bool]) -> None:
+            self._is_busy = False
+            self._idle_until = 0.0
+            if (error := done.exception()) is not None:
+                logger.warning("cannot remove the indexes: %s", error, extra={"reason": str(error)})
+            elif done.result() or self._contents:
+                logger.info("gave up the secondary indexes to make room for a snapshot")
+            removal.set_result(None)
+
+        self._is_busy = True
+        for content in self._order:
+            self._discard(content)
+        self._jobs.run(WorkerThread.INDEX, self.files.remove_all, on_removed)
 
     # ---- queries, on the loop
 
@@ -199,6 +227,10 @@ class Indexer:
         Nothing runs until the node has caught up with the log (`is_synced`), because an index
         definition may be missing until then.
         """
+        if self._removal is not None:
+            if not (self._is_busy or self._removal.done()):
+                self._remove_all_files(self._removal)
+            return
         if self._is_busy or now < self._check_at or not is_synced:
             return
         self._now = now

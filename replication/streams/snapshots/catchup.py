@@ -11,6 +11,7 @@ from __future__ import annotations
 import logging
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator
+from concurrent.futures import Future
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, NamedTuple, TypeAlias, TypeVar
@@ -132,6 +133,7 @@ class Catchup:
         neighbours: SourceChooser | None = None,
         room_bytes: Callable[[], float] = lambda: float("inf"),
         removed: RemovedSegments | None = None,
+        give_up_indexes: Callable[[], Future[None]] | None = None,
     ) -> None:
         """Create the fetcher.
 
@@ -140,6 +142,7 @@ class Catchup:
         """
         self._room_bytes = room_bytes
         self._removed = removed
+        self._give_up_indexes = give_up_indexes
         self._staging = staging
         self._stream_files = stream_files
         self._jobs = jobs
@@ -155,7 +158,7 @@ class Catchup:
         self._neighbours = neighbours
         self._keep_alive_at = 0.0
         """Time at which the leader must hear from this fetch; infinite while the disk is full."""
-        self._ways_to_room: Iterator[DiskSteps[None]] = iter(())
+        self._ways_to_room: Iterator[Steps] = iter(())
         """The untried ways to free space. Each runs only if needed: the data may be of use."""
         self._copy_bytes = 0
         """Space for the installation, which copies each piece that continues a segment."""
@@ -281,11 +284,13 @@ class Catchup:
             size = int(missing_bytes) + FILE_OVERHEAD_BYTES
             yield from self._run_steps(self._staging.shorten_steps(size))
 
-    def _find_ways_to_room(self, index: int, plan: _Plan) -> Iterator[DiskSteps[None]]:
-        """Yield the removal of unwanted pieces, and then of what the cluster has removed."""
-        yield self._staging.make_room_steps(plan.pieces)
+    def _find_ways_to_room(self, index: int, plan: _Plan) -> Iterator[Steps]:
+        """Yield the removal of unwanted pieces, of what the cluster has removed, and of indexes."""
+        yield self._run_steps(self._staging.make_room_steps(plan.pieces))
         if self._removed is not None:
-            yield self._removed.give_up_steps(index, plan.starts)
+            yield self._run_steps(self._removed.give_up_steps(index, plan.starts))
+        if self._give_up_indexes is not None:
+            yield _wait_for(self._give_up_indexes())
 
     def _remaining_bytes(self) -> int:
         """Return the space that the rest of the fetch needs; 0 until it is planned."""
@@ -314,7 +319,7 @@ class Catchup:
         needed_bytes = max(size, self._remaining_bytes())
         room_bytes: float = yield self._room_bytes
         while needed_bytes > room_bytes and (steps := next(self._ways_to_room, None)) is not None:
-            yield from self._run_steps(steps)
+            yield from steps
             room_bytes = yield self._room_bytes
         missing_bytes = int(max(0, needed_bytes - room_bytes))
         if self._progress is None:  # only the checkpoint's size is known
@@ -428,6 +433,11 @@ class Catchup:
         if source == self._leader:
             self._keep_alive_at = clock.now() + KEEP_ALIVE_S
         return self._fetcher.ask(source, SnapshotRead, index, *ask)
+
+
+def _wait_for(work: Future[None]) -> Steps:
+    while not work.done():
+        yield Pause(clock.now() + WAIT_S)
 
 
 def _fetch_priority(planned: tuple[Piece, int]) -> tuple[bool, int]:

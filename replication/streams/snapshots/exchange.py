@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from concurrent.futures import Future
 
 from cute_logger.storage.errors import DamagedBatch
 
@@ -27,6 +28,7 @@ class SnapshotExchange:
         on_damaged_read: Callable[[int, DamagedBatch], None],
         room_bytes: Callable[[], float],
         shortages: Callable[[], Mapping[str, int]],
+        give_up_indexes: Callable[[], Future[None]],
     ) -> None:
         """`on_fetched`: a snapshot is complete, so this node must reopen its folder.
 
@@ -34,6 +36,7 @@ class SnapshotExchange:
         `on_damaged_read`: bytes of a segment that another node requested are damaged here.
         `room_bytes`: how much a fetch may write to the disk now; runs on the streams thread.
         `shortages`: the `missing_bytes` that each responsive peer reports.
+        `give_up_indexes`: starts to free the space of the secondary indexes.
         """
         files, folder = context.files, context.folder
         stream_files, jobs = context.stream_files, context.jobs
@@ -58,6 +61,7 @@ class SnapshotExchange:
             neighbours,
             room_bytes,
             RemovedSegments(files, folder, stream_files, context.machine),
+            give_up_indexes,
         )
         self._core.serve_from(stream_files.given_up.index)
 
