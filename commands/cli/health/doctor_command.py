@@ -10,7 +10,7 @@ from cute_logger.common.health import catch_up
 from cute_logger.common.health.status import voters_of
 from cute_logger.common.health.verdict import VERDICTS, Assessment
 
-from ...health.diagnosis import assess_survey, build_report, is_locked_out
+from ...health.diagnosis import assess_survey, build_report, group_gap_findings, is_locked_out
 from ...health.survey import RESPONSE_S, Survey, query_nodes, survey_cluster, tls_context
 from ..connect import async_command, json_option, server_option, server_urls
 from ..output import print_json
@@ -44,11 +44,13 @@ async def doctor(server: str | None, as_json: bool) -> int:
         return found.level
     print(_summary(survey, found))
     site = f"{min(survey.views).rstrip('/')}/" if survey.views else ""  # nodes serve the runbooks
+    # Scripts rely on piped output, which of the notes on groups has only the gaps on patterns.
+    unpiped_notes = set(survey.group_notes) - set(group_gap_findings(survey.groups))
     for finding in [*found.findings, *found.notes]:
         where = f" [{finding.address}]" if finding.address is not None else ""
         text = f"- {finding.reason}{where}\n  see {site}docs/runbooks/{finding.runbook}.md"
-        is_piped_progress = finding.code == catch_up.CODE and not sys.stdout.isatty()
-        print(text, file=sys.stderr if is_piped_progress else sys.stdout)
+        is_unpiped = finding.code == catch_up.CODE or finding in unpiped_notes
+        print(text, file=sys.stderr if is_unpiped and not sys.stdout.isatty() else sys.stdout)
     return found.level
 
 

@@ -115,7 +115,11 @@ async def test_waiting_time_and_losses_are_shown_but_not_piped(url: str, monkeyp
         as_json = await cute_here("group", *words, "--json", *server)
         assert re.search(rb'"wait_ms": [1-9][0-9]*, "has_lost_records": true', as_json.stdout)
     assert "record has been waiting for" in (await cute_here("group", "show", "g", *server)).stderr
+    piped = await cute_here("doctor", *server)
+    assert b"group g" not in piped.stdout
+    assert "group g has lost records of s" in piped.stderr
     monkeypatch.setattr(io, "TextIOWrapper", Terminal)
+    assert b"group g has lost records of s" in (await cute_here("doctor", *server)).stdout
     shown = await cute_here("group", "ls", *server, COLUMNS="120")
     assert re.search(rb"WAITING.*\n.*[0-9] m?s", shown.stdout)
     assert "group g has lost records of s" in shown.stderr
