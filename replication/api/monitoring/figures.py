@@ -11,7 +11,7 @@ from ...model.patterns import is_global_order
 from ...runtime.steps import next_step
 from ..jobs import Jobs
 from ..pattern_groups import REFRESH_CPU_S, REFRESH_S, PatternGroups
-from .extents import retention_used
+from .extents import estimated_age_ms, retention_used
 from .pairs import Pair, position_names
 from .traces import Traces
 from .waits import ReadBudget, WaitingTimes, WaitUnknown
@@ -31,7 +31,7 @@ class GroupFigures:
     """Time from which `wait_ms` counts, ms since the epoch; None if no waiting record was read."""
     retention_used: float = 0.0
     is_wait_known: bool = True
-    """False if a read is missing for `wait_ms` and `retention_used`."""
+    """False if the oldest waiting record could not be read for `wait_ms` and `retention_used`."""
     backlog: int | None = None
     """Lag plus taken jobs; None on a pattern."""
     members: int = 0
@@ -108,13 +108,14 @@ class GroupMeter:
     async def _measure(self, pair: Pair, budget: ReadBudget) -> GroupFigures:
         figures = GroupFigures()
         members: set[str] = set()
-        for name in position_names(self._machine, pair.stream):
+        for name in self._oldest_first(pair):
             await self._charge(self._cost_of(pair.group, name))
             self._add_state(figures, members, pair.group, name)
             try:
                 await self._add_wait(figures, pair.group, name, budget)
             except WaitUnknown:
-                figures.is_wait_known = False
+                if figures.due_at is None:  # else an older partition has been read
+                    figures.is_wait_known = False
         if (kafka := self._machine.group_metadata.by_group.get(pair.group)) is not None:
             await self._charge(len(kafka.members) // _ITEMS_PER_ROW)
             members.update(
@@ -124,6 +125,21 @@ class GroupMeter:
                 figures.traces.empty_generation = kafka.generation
         figures.members = len(members)
         return figures
+
+    def _oldest_first(self, pair: Pair) -> list[str]:
+        """Return the pair's partitions by estimated wait, since the budget may not cover all."""
+        log_ms = self._clocks.log_ms()
+
+        def estimated_wait_ms(name: str) -> int:
+            stream = self._machine.streams.get(name)
+            position = self._machine.groups.find(pair.group, name)
+            if stream is None or position is None:
+                return 0
+            offset = max(position.offset or 0, stream.log_start_offset)
+            return estimated_age_ms(stream, offset, log_ms)
+
+        names = position_names(self._machine, pair.stream)
+        return sorted(names, key=estimated_wait_ms, reverse=True)
 
     def _cost_of(self, group: str, name: str) -> int:
         rows = 1
@@ -141,7 +157,7 @@ class GroupMeter:
             return
         now = groups.now(self._clocks.log_ms())
         figures.committed_at = max(figures.committed_at, position.committed_at or 0)
-        figures.traces.positions.append(position)
+        figures.traces.positions[name] = position
         figures.has_gap |= self.has_gap(group, name)
         if position.lease is not None and position.lease.expires_at > now:
             members.add(position.lease.member)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import operator
 from dataclasses import dataclass, field
 
 from ...state.positions import Position
@@ -15,7 +14,7 @@ class Traces:
     In a crash loop it is a member for milliseconds, so measurements hardly ever see it as one.
     """
 
-    positions: list[Position] = field(default_factory=list)
+    positions: dict[str, Position] = field(default_factory=dict)
     empty_generation: int | None = None
     """Generation of a Kafka group without members. One with members may read other streams."""
 
@@ -23,4 +22,5 @@ class Traces:
         if self.empty_generation not in (None, earlier.empty_generation):
             return True
         # A lease that was acquired and released leaves an equal position, but a new object.
-        return any(map(operator.is_not, self.positions, earlier.positions))
+        shared = self.positions.keys() & earlier.positions.keys()
+        return any(self.positions[name] is not earlier.positions[name] for name in shared)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import time
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -15,7 +16,7 @@ from cute_logger.client import AsyncClient, Record
 from cute_logger.commands.health.diagnosis import assess_survey
 from cute_logger.commands.health.survey import survey_cluster
 from cute_logger.replication import replica
-from cute_logger.replication.api.monitoring import figures, losses, names
+from cute_logger.replication.api.monitoring import figures, losses, names, waits
 from cute_logger.replication.api.monitoring.waits import WaitingTimes
 from cute_logger.replication.engine.clocks import Clocks
 from support.background import until_settled
@@ -247,6 +248,24 @@ async def test_pairs_beyond_a_refresh_take_turns(node, log, hours, monkeypatch) 
         hours.passed += 1
         assert await series(node, WAIT) == expected
         await log.commit_offset("a", "orders", 1)
+
+
+async def test_the_oldest_partition_is_read_if_the_time_is_short(
+    node, log, hours, monkeypatch
+) -> None:
+    await log.create_stream("clicks", partitions=3)
+    partitions = "clicks@2", "clicks@1"
+    for name in partitions * 2:
+        node.replica._engine._refresh_tick()  # ticks follow real time, and estimates need them
+        await node.append(name, "a")
+        await log.commit_offset("statistics", name, 0)
+        hours.passed += 1
+    assert await waited_hours(node) == {"statistics": 4}
+    for name in partitions:
+        await log.commit_offset("statistics", name, 1)
+    monkeypatch.setattr(waits, "thread_time", itertools.count().__next__)
+    monkeypatch.setattr(figures, "REFRESH_CPU_S", 1)  # one read
+    assert await series(node, WAIT) == {"statistics": 2 * 3600}
 
 
 async def test_retention_used_is_the_largest_share(node, log, hours) -> None:
