@@ -20,7 +20,7 @@ from ..groups import Groups
 from ..jobs import Jobs
 from ..reads import Reads
 from ..writes import Writes
-from .census import Census, stream_totals
+from .census import WAITING_MS, Census, stream_totals
 from .figures import GroupFigures, GroupMeter
 from .losses import GroupLosses
 from .names import ExportedNames, choose_pairs, choose_streams
@@ -67,12 +67,14 @@ class Applications:
         self._census: Census | None = None
         self._census_valid_until = -math.inf
         self._waits = WaitingTimes(self._reads, engine)
-        self._series_meter = GroupMeter(engine, self._waits, self._jobs, self._groups.on_patterns)
-        self._notes_meter = GroupMeter(engine, self._waits, self._jobs, self._groups.on_patterns)
+        self._series_meter = self._new_meter()
         self._losses = GroupLosses(self._pairs)
         self._removals = RemovalWatcher(engine.machine, self._reads, self._writes, self._losses)
         engine.machine.before_removal = self._removals.before_removal
         engine.machine.groups.position_table.on_remove = self._losses.forget
+
+    def _new_meter(self) -> GroupMeter:
+        return GroupMeter(self._engine, self._waits, self._jobs, self._groups.on_patterns)
 
     def cancel(self) -> None:
         self._removals.cancel()
@@ -96,7 +98,7 @@ class Applications:
         else:
             wait_ms = 0 if record is None else record.wait_ms(self._engine.clocks.wall_ms())
         has_skipped = self._recently_lost(Pair(group, whole_name(name))) > 0
-        has_lost = has_skipped or self._notes_meter.has_gap(group, name)
+        has_lost = has_skipped or self._series_meter.has_gap(group, name)
         return replace(position, wait_ms=wait_ms, has_lost_records=has_lost)
 
     def _recently_lost(self, pair: Pair) -> int:
@@ -173,9 +175,11 @@ class Applications:
         async with self._measuring:
             _, census = await self._count(names_max)
             ranked = [*census.active.top().items(), *census.inactive.top().items()]
+            ranked.sort(key=lambda entry: entry[1] < WAITING_MS)  # the budget may not cover all
             pairs = dict.fromkeys(pair for pair, score in ranked if score and is_visible(pair))
-            await self._notes_meter.refresh(pairs)
-            figures = self._notes_meter.figures
+            meter = self._new_meter()  # the previous request's figures can be days old
+            await meter.refresh(pairs)
+            figures = meter.figures
         notes = []
         for pair in filter(figures.__contains__, pairs):
             notes.append(loss_note(pair, figures[pair], self._recently_lost(pair)))

@@ -450,3 +450,16 @@ async def test_doctor_has_notes_even_without_the_series(node, log, hours) -> Non
         ("group_waiting", "stuck"),
     ]
     assert "offset 0 of orders unprocessed for 60 min, and has no members" in after.notes[-1].reason
+
+
+async def test_notes_never_use_an_earlier_measurement(node, log, hours, monkeypatch) -> None:
+    await log.produce("orders", "a")
+    for group in "ab":
+        await log.commit_offset(group, "orders", 0)
+    assert (await node.call("GET", "/v1/group-notes", status=200))["notes"] == []
+    hours.passed = 1
+    await log.produce("orders", "b")
+    for group in "ab":
+        await log.commit_offset(group, "orders", 1)
+    monkeypatch.setattr(figures, "REFRESH_ROWS", 1)
+    assert (await node.call("GET", "/v1/group-notes", status=200))["notes"] == []
