@@ -29,10 +29,10 @@ def flush_at(monkeypatch, caplog):
 def test_losses_beyond_the_rate_are_summed_and_logged_later(flush_at, monkeypatch) -> None:
     monkeypatch.setattr(losses, "LINES_MAX", 2)
     table = GroupLosses(())
-    table.add(A, 1, is_leader=True)
+    table.add(*A, 1, is_leader=True)
     assert flush_at(table, 0) == [("a", 1)]
     for pair in A, A, B, C:
-        table.add(pair, 2, is_leader=True)
+        table.add(*pair, 2, is_leader=True)
     assert flush_at(table, 1) == [("b", 2)]
     assert flush_at(table, losses.PERIOD_S) == [("a", 4), ("c", 2)]
 
@@ -41,7 +41,7 @@ def test_a_full_table_still_counts_the_pairs_that_have_a_series(flush_at, monkey
     monkeypatch.setattr(losses, "PAIRS_MAX", 1)
     table = GroupLosses({C})
     for pair in A, B, C:
-        table.add(pair, 1, is_leader=True)
+        table.add(*pair, 1, is_leader=True)
     assert flush_at(table, 0) == [("a", 1), (None, 2)]
     assert table.totals == {A: 1, C: 1}
     flush_at(table, losses.RECENT_S)
@@ -50,6 +50,6 @@ def test_a_full_table_still_counts_the_pairs_that_have_a_series(flush_at, monkey
 
 def test_a_follower_only_remembers_a_loss(flush_at) -> None:
     table = GroupLosses(())
-    table.add(A, 3, is_leader=False)
+    table.add(*A, 3, is_leader=False)
     assert flush_at(table, 0) == []
     assert (table.totals, table.recent[A].records) == ({}, 3)

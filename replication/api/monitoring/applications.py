@@ -97,7 +97,8 @@ class Applications:
             wait_ms = None
         else:
             wait_ms = 0 if record is None else record.wait_ms(self._engine.clocks.wall_ms())
-        has_skipped = self._recently_lost(Pair(group, whole_name(name))) > 0
+        pair = Pair(group, whole_name(name))
+        has_skipped = self._recently_lost(pair) > 0 and name in self._losses.recent[pair].partitions
         has_lost = has_skipped or self._series_meter.has_gap(group, name)
         return replace(position, wait_ms=wait_ms, has_lost_records=has_lost)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections import Counter
 from collections.abc import Container
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
 from cute_logger.common.rate_limit import rate_limited
@@ -27,6 +27,7 @@ LINES_MAX: Final = 20
 @dataclass(slots=True)
 class _RecentLoss:
     records: int = 0
+    partitions: set[str] = field(default_factory=set)
     expires_at: float = 0.0
 
 
@@ -44,12 +45,14 @@ class GroupLosses:
         """The pairs that have had their line in this period."""
         self._period_ends_at = 0.0
 
-    def add(self, pair: Pair, records: int, *, is_leader: bool) -> None:
+    def add(self, group: str, position_name: str, records: int, *, is_leader: bool) -> None:
+        pair = Pair(group, whole_name(position_name))
         if len(self.recent) >= PAIRS_MAX and pair not in self.recent and pair not in self._exported:
             self._unnamed_records += records if is_leader else 0
             return
         loss = self.recent.setdefault(pair, _RecentLoss())
         loss.records += records
+        loss.partitions.add(position_name)
         loss.expires_at = clock.now() + RECENT_S
         if not is_leader:
             return

@@ -32,7 +32,6 @@ from ..reads import Reads
 from ..writes import Writes
 from .extents import records_between
 from .losses import GroupLosses
-from .pairs import Pair, whole_name
 from .waits import READ_ERRORS, cursor_of
 
 logger = logging.getLogger(__name__)
@@ -205,4 +204,4 @@ class RemovalWatcher:
 
     def _report(self, removal: _Removal, group: str, name: str, lost: int) -> None:
         if lost and self._machine.groups.find(group, name) is not None:
-            self._losses.add(Pair(group, whole_name(name)), lost, is_leader=removal.is_leader)
+            self._losses.add(group, name, lost, is_leader=removal.is_leader)

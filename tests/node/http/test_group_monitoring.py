@@ -313,6 +313,18 @@ async def test_a_trim_counts_each_kind_of_loss_once(node, log, caplog) -> None:
     assert await lost_records(node) == {"pattern": 6}
 
 
+async def test_a_loss_is_shown_only_in_its_partition(node, log) -> None:
+    await log.create_stream("clicks", partitions=3)
+    for name in "clicks@1", "clicks@2":
+        await node.append(name, "a")
+        await log.commit_offset("statistics", name, 0)
+    await log.trim("clicks@2", 1)
+    await log.commit_offset("statistics", "clicks@2", 1)
+    assert await lost_records(node) == {"statistics": 1}
+    positions = (await log.group("statistics", waits=True)).streams
+    assert [each.stream for each in positions if each.has_lost_records] == ["clicks@2"]
+
+
 async def test_the_loss_of_a_pattern_is_read_from_the_file(node, log) -> None:
     indexes = [(await log.produce("orders", ["a", "b"])).index for _ in range(10)]
     await log.commit_offset("audit", "@ord*", indexes[2])
