@@ -15,6 +15,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from cute_logger.client import AsyncClient, Record
 from cute_logger.commands.health.diagnosis import assess_survey
 from cute_logger.commands.health.survey import survey_cluster
+from cute_logger.node.http.handlers import groups as group_handlers
 from cute_logger.replication import replica
 from cute_logger.replication.api.monitoring import figures, losses, names, waits
 from cute_logger.replication.api.monitoring.waits import WaitingTimes
@@ -266,6 +267,14 @@ async def test_the_oldest_partition_is_read_if_the_time_is_short(
     monkeypatch.setattr(waits, "thread_time", itertools.count().__next__)
     monkeypatch.setattr(figures, "REFRESH_CPU_S", 1)  # one read
     assert await series(node, WAIT) == {"statistics": 2 * 3600}
+
+
+async def test_a_long_listing_has_waits_for_its_first_positions(log, monkeypatch) -> None:
+    monkeypatch.setattr(group_handlers, "_WAITS_MAX", 2)
+    for group in "abc":
+        await log.commit_offset(group, "orders", 0)
+    assert [group.streams[0].wait_ms for group in await log.groups(waits=True)] == [0, 0, None]
+    assert (await log.groups("c", waits=True))[0].streams[0].wait_ms == 0
 
 
 async def test_retention_used_is_the_largest_share(node, log, hours) -> None:
