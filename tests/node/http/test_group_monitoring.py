@@ -19,6 +19,7 @@ from cute_logger.node.http.handlers import groups as group_handlers
 from cute_logger.replication import replica
 from cute_logger.replication.api.monitoring import figures, losses, names, waits
 from cute_logger.replication.api.monitoring.waits import WaitingTimes
+from cute_logger.replication.engine import engine
 from cute_logger.replication.engine.clocks import Clocks
 from support.background import until_settled
 from support.kafka import join_alone, kafka
@@ -61,6 +62,7 @@ def hours(monkeypatch: pytest.MonkeyPatch) -> Hours:
     monkeypatch.setattr(replica, "CHECK_S", 0.02)
     monkeypatch.setattr(figures, "REFRESH_S", DEADLINE_S)
     monkeypatch.setattr(figures, "REFRESH_CPU_S", DEADLINE_S)
+    monkeypatch.setattr(engine, "TICK_S", 0)  # each write must see the hours that have passed
     return Hours(monkeypatch)
 
 
@@ -257,7 +259,6 @@ async def test_the_oldest_partition_is_read_if_the_time_is_short(
     await log.create_stream("clicks", partitions=3)
     partitions = "clicks@2", "clicks@1"
     for name in partitions * 2:
-        node.replica._engine._refresh_tick()  # ticks follow real time, and estimates need them
         await node.append(name, "a")
         await log.commit_offset("statistics", name, 0)
         hours.passed += 1
