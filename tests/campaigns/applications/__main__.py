@@ -2,7 +2,8 @@
 
     python -m campaigns.applications [--minute 2]
 
-Needs `prometheus`. Prints each alert as it begins and ends; exits with 1 if a check fails.
+Needs `prometheus`. Prints each alert as it begins and ends. If a check fails, it exits with 1, and
+keeps the nodes' logs and Prometheus's data.
 All times are minutes of the rules, each of which lasts `--minute` seconds.
 """
 
@@ -16,12 +17,13 @@ import re
 import secrets
 import shutil
 import sys
+import tempfile
 import time
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 
-from benchmarks.tools.report import BUILD, scratch
+from benchmarks.tools.report import BUILD
 from cute_logger.testing.cluster import ProcessCluster
 from support.alerts import RULES
 from support.processes import PATIENT
@@ -47,6 +49,7 @@ class Watch:
         self._firing: set[tuple[str, str]] = set()
         self._fired: set[tuple[str, str]] = set()
         self._faults: set[str] = set()
+        self._has_gap = False
 
     @property
     def minute(self) -> float:
@@ -77,10 +80,23 @@ class Watch:
         self._firing = firing
         self._fired |= firing
         self._faults |= self._prometheus.rule_errors()
-        if self.minute > 0 and not self._prometheus.query("cute:group_wait_seconds"):
-            self._faults.add(
-                "five scrapes in a row had no groups: on a busy machine, raise --minute"
-            )
+        self._check_series()
+
+    def _check_series(self) -> None:
+        """Report a gap in the groups' series, also an early one: the rules need their history."""
+        has_gap = not self._prometheus.query("cute:group_wait_seconds")
+        if has_gap and not self._has_gap:
+            fault = f"no series of groups for five minutes: {self._cause_of_gap()}"
+            self.report(fault)
+            self._faults.add(fault)
+        self._has_gap = has_gap
+
+    def _cause_of_gap(self) -> str:
+        if self._prometheus.query("last_over_time(cute_group_wait_seconds[5m])"):
+            return "Prometheus did not evaluate the rules; on a busy machine, raise --minute"
+        if self._prometheus.query("sum_over_time(cute_is_leader[5m]) > 1"):
+            return "the leader responded without them"
+        return "no leader responded in time; on a busy machine, raise --minute"
 
     def faults(self) -> list[str]:
         missing = {
@@ -148,10 +164,11 @@ def main() -> None:
     if shutil.which("prometheus") is None:
         sys.exit("prometheus is missing")
     logging.disable(logging.ERROR)  # the clients would log each planned failure
-    with scratch(BUILD, "applications") as folder:
-        faults = asyncio.run(run(folder, minute_s))
-    if faults:
-        sys.exit("\n".join(faults))
+    BUILD.mkdir(parents=True, exist_ok=True)
+    folder = Path(tempfile.mkdtemp(prefix="applications-", dir=BUILD)).resolve()
+    if faults := asyncio.run(run(folder, minute_s)):
+        sys.exit("\n".join([*faults, f"logs and series are kept in {folder}"]))
+    shutil.rmtree(folder)
     print(f"all {len(expected_alerts())} expected alerts fired, and no other")
 
 
