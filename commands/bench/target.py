@@ -55,7 +55,9 @@ class CuteTarget:
     """The `Target` for a Cute Logger cluster, implemented with the public client."""
 
     def __init__(self, servers: Sequence[str], case: Case) -> None:
-        self._client = AsyncClient(servers, ca=os.environ.get("CUTE_CA"))
+        self._client = AsyncClient(
+            servers, ca=os.environ.get("CUTE_CA"), application_name="cute bench"
+        )
         self._case = case
 
     def values_per_send(self, value_bytes: int) -> int:

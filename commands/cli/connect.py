@@ -162,6 +162,16 @@ def server_urls(server: str | None) -> list[str]:
     return split_urls(text)
 
 
+def command_name() -> str:
+    """Return the running command without its arguments, such as `cute backup follow`."""
+    context = click.get_current_context()
+    words = []
+    while context.parent is not None:
+        words.append(context.info_name or "")
+        context = context.parent
+    return " ".join(["cute", *reversed(words)])
+
+
 def create_client(kind: Callable[..., C], server: str | None) -> C:
     """Return a client for the command's nodes. Raises click.UsageError for an invalid URL.
 
@@ -169,7 +179,12 @@ def create_client(kind: Callable[..., C], server: str | None) -> C:
     """
     try:
         strict = click.get_current_context().meta.get("strict", False)
-        return kind(server_urls(server), ca=os.environ.get("CUTE_CA"), strict=strict)
+        return kind(
+            server_urls(server),
+            ca=os.environ.get("CUTE_CA"),
+            strict=strict,
+            application_name=command_name(),
+        )
     except ValueError as error:
         raise click.UsageError(str(error)) from error
 

@@ -32,7 +32,14 @@ from ..ship.pipes import PipeSender, preview
 from ..ship.positions import positions_stream
 from ..ship.sender import Sender
 from ..ship.text_fields import Pattern, compile_pattern, parse_field
-from .connect import FIRST_CONTACT_S, json_option, server_option, server_urls, stream_argument
+from .connect import (
+    FIRST_CONTACT_S,
+    command_name,
+    json_option,
+    server_option,
+    server_urls,
+    stream_argument,
+)
 from .output import ByteBar, byte_progress, escape_controls, print_result
 
 PREVIEW_RECORDS = 10
@@ -178,7 +185,9 @@ def ship(
                 if journal:
                     return _print_journal_preview(Journal(directory, _warn), units, watched)
                 return _print_preview(files, watched)
-        log = Client(server_urls(server), ca=os.environ.get("CUTE_CA"))
+        log = Client(
+            server_urls(server), ca=os.environ.get("CUTE_CA"), application_name=command_name()
+        )
     except ValueError as error:
         raise click.UsageError(str(error)) from error
     sender: FileSender | PipeSender | JournalSender

@@ -31,6 +31,8 @@ T = TypeVar("T")
 
 RESPONSE_S: Final = 2.0
 """Time after which a node counts as unresponsive."""
+_APPLICATION: Final = "cute"
+"""The name in `cute clients` of these requests, which several commands share."""
 
 
 class TlsFailed(CuteError):
@@ -142,7 +144,9 @@ def _with_masked_urls(by_url: dict[str, T]) -> dict[str, T]:
 
 
 async def _status_at(url: str) -> ClusterInfo:
-    async with ClusterCalls(url, ca=os.environ.get("CUTE_CA")) as client:
+    async with ClusterCalls(
+        url, ca=os.environ.get("CUTE_CA"), application_name=_APPLICATION
+    ) as client:
         return await client.cluster(timeout=RESPONSE_S)
 
 
@@ -210,12 +214,12 @@ async def _resolves(host: str) -> bool:
 
 async def _with_replicated_state(survey: Survey, url: str, view: ClusterInfo) -> Survey:
     ca = os.environ.get("CUTE_CA")
-    async with GroupCalls(url, ca=ca) as client:
+    async with GroupCalls(url, ca=ca, application_name=_APPLICATION) as client:
         groups = await groups_on_patterns(client, RESPONSE_S)
         with suppress(CuteError):  # a node before 0.12.0 has no such notes
             survey = replace(survey, group_notes=await group_notes(client, RESPONSE_S))
     sizes = view.stream_usage.without_retention if view.stream_usage else {}
-    async with ReadCalls(url, ca=ca) as reader:
+    async with ReadCalls(url, ca=ca, application_name=_APPLICATION) as reader:
         logs = await find_log_streams(reader, sizes, RESPONSE_S)
     return replace(survey, groups=groups, unbounded_logs=logs)
 
