@@ -40,12 +40,12 @@ async def clients(stream: str | None, token: str | None, server: str | None, as_
     STREAM may be a pattern; without it, all clients are shown. Needs the role admin.
 
     Nodes count in memory, so an empty list proves disuse only since the times that are printed.
-    Exits with 1 if --token finds no client while a node is missed.
+    Exits with 1 if --token finds no client, and the token is unknown or a node is missed.
     """
     async with responding_client(ClientReportCalls, server) as client:
         report = await _fetch_report(client, stream, token)
         if token is not None and not report.clients:
-            await _warn_of_unknown_token(client, token)
+            await _check_token_exists(client, token)
     if as_json:
         print_json(msgspec.to_builtins(report))
     elif report.clients:
@@ -74,12 +74,12 @@ async def _fetch_report(
     raise click.ClickException("no reachable node counts its clients: that needs version 0.12")
 
 
-async def _warn_of_unknown_token(client: ClientReportCalls, name: str) -> None:
-    with suppress(CuteError):
-        known = [token.name for token in await client.tokens(timeout=FIRST_CONTACT_S)]
-        if name not in (*known, "root", "anonymous"):
-            # The argument is not repeated: it may be a secret, given by mistake.
-            print("warning: no token has this name; see `cute token ls`", file=sys.stderr)
+async def _check_token_exists(client: ClientReportCalls, name: str) -> None:
+    if name in ("root", "anonymous"):
+        return
+    if all(token.name != name for token in await client.tokens()):
+        # The argument is not repeated: it may be a secret, given by mistake.
+        raise click.ClickException("no token has this name; see `cute token ls`")
 
 
 def _row_of(use: ClientUse) -> tuple[object, ...]:

@@ -16,7 +16,7 @@ from cute_logger.node.requests.activity.summary import RequestSummary, Sender
 from cute_logger.node.requests.admission.access import Caller
 from support import kafka
 from support.activity import ROOT, bearer, create_token, send, use_root_token, with_tokens
-from support.command import cute_here
+from support.command import cute_here, start_cute
 from support.waiting import DEADLINE_S, until
 from support.write_routes import LEADER_ONLY, ROUTES, encode
 
@@ -66,13 +66,33 @@ async def test_requests_count_once_over_all_nodes_and_missed_nodes_are_named(clu
     assert json.loads((await cute("orders", "--json")).stdout)["clients"] == found
     unused = await cute("--token", "unused")
     assert (unused.code, unused.stdout, unused.stderr.count("has counted since")) == (0, b"", 3)
-    assert "no token has this name" in (await cute("--token", "shpo")).stderr
+    mistyped = await cute("--token", "shpo")
+    assert (mistyped.code, "no token has this name" in mistyped.stderr) == (1, True)
     third.context.stop_accepting()
     used = await cute("--token", "shop")
     assert used.code == 0
     assert b"orders\twrite\tshop\t-\t127.0.0.1\thttp\t10\t" in used.stdout
     assert f"missed the clients of {third.config.id}" in used.stderr
     assert (await cute("--token", "unused")).code == 1
+
+
+@pytest.mark.slow
+async def test_commands_name_themselves(node, tmp_path):
+    server = ("--server", node.config.http_url)
+    for command in ("stream create orders", "produce orders --value x", "read orders", "doctor"):
+        await cute_here(*command.split(), *server)
+    (file := tmp_path / "app.log").write_text("a line\n")
+    shipper = await start_cute("ship", "orders", str(file), *server)
+    try:
+        async with AsyncClient(node.config.http_url, application_name="test") as client:
+            await until(lambda: client.read("orders", 1))
+    finally:
+        shipper.kill()
+        await shipper.communicate()
+    report = await node.call("GET", "/v1/clients", status=200)
+    names = {row["client"] for row in report["clients"]}
+    assert names >= {"cute stream create", "cute produce", "cute ship", "cute read", "cute"}
+    assert "" not in names
 
 
 async def test_readers_are_listed_while_their_subscriptions_are_open(node):
