@@ -61,6 +61,8 @@ class Survey:
     """Advertised addresses that exist only in the cluster's network, which the caller is not in."""
     group_notes: Sequence[Finding] = ()
     """The leader's notes on groups that wait or lose records."""
+    groups_error: CuteError | None = None
+    """The error that kept the leader's groups or notes from being read."""
 
     def best_view(self) -> ClusterInfo:
         """Return the leader's view, or else the most advanced one; replaced clusters rank last."""
@@ -172,8 +174,10 @@ async def survey_cluster(urls: list[str]) -> Survey:
     given = {without_password(url): url for url in urls}
     for url, view in survey.views.items():
         if view.leader == view.node:
-            with suppress(CuteError):
+            try:
                 return await _with_replicated_state(survey, given.get(url, url), view)
+            except CuteError as error:
+                survey = replace(survey, groups_error=error)
     return survey
 
 
@@ -214,14 +218,21 @@ async def _resolves(host: str) -> bool:
 
 async def _with_replicated_state(survey: Survey, url: str, view: ClusterInfo) -> Survey:
     ca = os.environ.get("CUTE_CA")
+    notes: Sequence[Finding] = ()
+    groups_error = None
     async with GroupCalls(url, ca=ca, application_name=_APPLICATION) as client:
         groups = await groups_on_patterns(client, RESPONSE_S)
-        with suppress(CuteError):  # a node before 0.12.0 has no such notes
-            survey = replace(survey, group_notes=await group_notes(client, RESPONSE_S))
+        try:
+            notes = await group_notes(client, RESPONSE_S)
+        except CuteError as error:
+            if error.code != "not_found":  # a node before 0.12.0 has no such notes
+                groups_error = error
     sizes = view.stream_usage.without_retention if view.stream_usage else {}
     async with ReadCalls(url, ca=ca, application_name=_APPLICATION) as reader:
         logs = await find_log_streams(reader, sizes, RESPONSE_S)
-    return replace(survey, groups=groups, unbounded_logs=logs)
+    return replace(
+        survey, groups=groups, unbounded_logs=logs, group_notes=notes, groups_error=groups_error
+    )
 
 
 def tls_context() -> ssl.SSLContext:

@@ -13,7 +13,7 @@ from cute_logger.common.health.verdict import VERDICTS, Assessment
 from ...health.diagnosis import assess_survey, build_report, group_gap_findings, is_locked_out
 from ...health.survey import RESPONSE_S, Survey, query_nodes, survey_cluster, tls_context
 from ..connect import async_command, json_option, server_option, server_urls
-from ..output import print_json
+from ..output import escape_controls, print_json
 
 __all__ = [
     "RESPONSE_S",
@@ -39,6 +39,9 @@ async def doctor(server: str | None, as_json: bool) -> int:
     """
     survey = await survey_of(server)
     found = assess_survey(survey)
+    if survey.groups_error is not None:
+        reason = escape_controls(str(survey.groups_error))
+        print(f"warning: could not check the groups: {reason}", file=sys.stderr)
     if as_json:
         print_json(build_report(survey))
         return found.level

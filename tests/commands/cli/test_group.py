@@ -12,6 +12,8 @@ import pytest
 
 from cute_logger.client import AsyncClient, GroupInfo, Record, partitions
 from cute_logger.client.api.groups import GroupCalls
+from cute_logger.client.errors import Refused, Unavailable
+from cute_logger.commands.health import survey
 from cute_logger.common.health.resources import FILES_MIN
 from support.command import cute_here
 from support.dead_letters import fail_jobs
@@ -165,6 +167,28 @@ async def test_commands_given_the_queue_point_to_its_dead_letters(url: str) -> N
     ):
         done = await cute_here("group", command, "deadlines", *words, "--server", url)
         assert (done.code, "such as deadlines.dead" in done.stderr) == (code, True), (words, done)
+
+
+@pytest.mark.parametrize(
+    ("call", "error", "is_reported"),
+    [
+        ("group_notes", Unavailable("too busy"), True),
+        ("groups_on_patterns", Unavailable("too busy"), True),
+        ("group_notes", Refused("a node before 0.12.0", code="not_found"), False),
+    ],
+)
+async def test_doctor_reports_unchecked_groups(url, monkeypatch, call, error, is_reported) -> None:
+    async def fail(*_: object) -> None:
+        raise error
+
+    usual = await cute_here("doctor", "--server", url)
+    monkeypatch.setattr(survey, call, fail)
+    for options in ([], ["--json"]):
+        done = await cute_here("doctor", *options, "--server", url)
+        assert done.code == usual.code
+        assert ("could not check the groups" in done.stderr) == is_reported
+        assert ("too busy" in done.stderr) == is_reported
+        assert b"too busy" not in done.stdout
 
 
 async def test_missing_or_invalid_arguments_are_usage_errors() -> None:
