@@ -9,7 +9,13 @@ from typing import Final
 from ...common.client_names import NAME_CHARS_MAX
 from ...replication.errors import ReplicationError
 from ...storage.batches.kafka import MESSAGE_TOO_LARGE, BadKafkaBatch
-from ..requests.activity.summary import AccessKind, RequestSummary, Sender, StreamError
+from ..requests.activity.summary import (
+    CREATION_FORBIDDEN,
+    AccessKind,
+    RequestSummary,
+    Sender,
+    StreamError,
+)
 from ..requests.admission.access import Caller
 from ..requests.problems import TABLE, Problem
 from .protocol import errors
@@ -84,13 +90,15 @@ _CODES: Final = {number: code for code, numbers in _NUMBERS_BY_CODE.items() for 
 class Trace:
     """The topics and errors of one request, collected while it is handled."""
 
-    __slots__ = ("errors", "has_waited", "topics")
+    __slots__ = ("errors", "has_waited", "is_fenced", "topics")
 
     def __init__(self) -> None:
         self.topics: set[str] = set()
         self.errors: list[StreamError] = []
         self.has_waited = False
         """Whether the request has waited on purpose: for records, a quota, or after a failover."""
+        self.is_fenced = False
+        """Whether a newer producer has the transactional id; Kafka's code has other causes too."""
 
     @property
     def status(self) -> int:
@@ -137,11 +145,27 @@ class Trace:
             request_id=str(request.correlation),
             errors=self.errors,
         )
-        if name in _BEFORE_PRODUCE:
-            barring = [(topic, code) for topic, code in self.errors if code in _BARRING]
-            summary.errors = barring or self.errors
-            summary.precedes_appends = bool(barring)
+        if self.errors and (barring := self._barring_errors(request, caller)):
+            summary.errors = barring
+            summary.precedes_appends = True
         return summary
+
+    def _barring_errors(self, request: Request, caller: Caller) -> list[StreamError]:
+        """Return the errors that stop a producer outside Produce, once for each topic."""
+        name = request.message.name
+        if self.is_fenced and name != "AddPartitionsToTxn":  # only that names its own topics
+            return [("", "producer_fenced")]
+        if name not in _BEFORE_PRODUCE:
+            return []
+        wants_creation = name == "Metadata" and request.fields.get("may_create")
+        barring = []
+        for topic, code in dict.fromkeys(self.errors):
+            is_uncreated = wants_creation and topic and code == "unknown_stream"
+            if code in _BARRING or self.is_fenced:
+                barring.append((topic, code))
+            elif is_uncreated and not caller.may("write", stream=topic):
+                barring.append((topic, CREATION_FORBIDDEN))
+        return barring
 
 
 def is_forwarded(request: Request) -> bool:

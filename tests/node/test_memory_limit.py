@@ -19,6 +19,7 @@ from cute_logger.replication.engine.engine import TICK_S
 from cute_logger.replication.engine.state_size import StateSize
 from cute_logger.replication.runtime.system_memory import system_memory_limit
 from support import door, kafka, otlp
+from support.activity import refusals
 from support.command import cute
 from support.replicas import append_of
 
@@ -255,6 +256,7 @@ async def test_kafka_clients_keep_their_topics_and_groups(node) -> None:
         names = [{"name": name} for name in ("_new", "orders")]
         listed = await end.ask("Metadata", 8, topics=names, may_create=True)
         assert [topic["error"] for topic in listed["topics"]] == [POLICY_VIOLATION, 0]
+        assert (await refusals(node))["", "limit_reached"] == 1
         topic = {
             "name": "new",
             "partition_count": 1,

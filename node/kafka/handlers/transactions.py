@@ -113,6 +113,7 @@ def _error_code(call: Call, error: Exception, lost: int = INVALID_PRODUCER_ID_MA
     INVALID_PRODUCER_ID_MAPPING is fatal, and only UNKNOWN_PRODUCER_ID makes it register again.
     Kafka Streams ends at that code, and replaces its producer if that is fenced.
     """
+    call.trace.is_fenced = isinstance(error, ProducerFenced)
     is_lost = isinstance(error, TransactionEnded | ProducerExpired)
     if is_lost and call.quirks.expects_fencing:
         error, is_lost = ProducerFenced(str(error)), False

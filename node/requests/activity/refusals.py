@@ -14,7 +14,7 @@ from cute_logger.replication.runtime import clock
 from ..admission.access import STRANGER, Caller
 from ..names import STREAM_NAME
 from .line_limit import LineLimit
-from .summary import STREAM_CHARS_MAX, UNAVAILABLE, RequestSummary, printable
+from .summary import CREATION_FORBIDDEN, STREAM_CHARS_MAX, UNAVAILABLE, RequestSummary, printable
 
 logger = logging.getLogger(__name__)
 
@@ -24,8 +24,8 @@ EXPECTED: Final = frozenset({"condition_failed", "lease_lost", "producer_expired
 """Refusals that working programs handle. They are counted, but not logged."""
 _NOT_COUNTED: Final = UNAVAILABLE | {"outcome_unknown", "stale_ticket"}
 """Errors of an ordinary failover, which say nothing about the append."""
-_OFTEN_TRANSIENT: Final = ("unknown_stream", "out_of_order_sequence")
-"""Refusals that get no warning: the client may create the stream, or resend an earlier batch."""
+_OFTEN_TRANSIENT: Final = (CREATION_FORBIDDEN, "unknown_stream", "out_of_order_sequence")
+"""Refusals that get no warning: the stream may yet be created, or an earlier batch resent."""
 _OF_EXISTING_STREAMS: Final = ("condition_failed", "record_too_large")
 """Refusals by a stream's own state or settings; a follower may not know that stream yet."""
 

@@ -19,6 +19,11 @@ STREAM_CHARS_MAX: Final = 255
 """Length to which a requested stream's name is cut; a valid one is shorter."""
 UNAVAILABLE: Final = frozenset({"no_leader", "not_ready", "not_caught_up", "shutting_down"})
 """Errors that send a client to another node."""
+CREATION_FORBIDDEN: Final = "creation_forbidden"
+"""The code for a missing topic that a Kafka client asks to have created, but may not write to.
+
+It is not in `problems.TABLE`, and alarms nobody: many consumers ask for that while they wait.
+"""
 
 
 class Sender(msgspec.Struct, frozen=True, gc=False):

@@ -138,6 +138,36 @@ async def test_a_refused_registration_or_creation_counts_for_its_stream(guarded_
     assert [(row["access"], row["errors"]) for row in report["clients"]] == [("write", 3)]
 
 
+async def test_a_forbidden_automatic_creation_is_counted_without_a_warning(guarded_node, caplog):
+    caplog.set_level(logging.INFO)
+    reader = await create_token([guarded_node], "reader", "read", "*")
+    topics = [{"name": "orders"}, {"name": "missing"}]
+    async with kafka.kafka(guarded_node.config.http) as end:
+        await end.ask("SaslAuthenticate", data=[b"\0\0" + reader.encode()])
+        await end.ask("Metadata", 4, topics=topics, may_create=False)
+        assert not await refusals(guarded_node)
+        await end.ask("Metadata", 4, topics=topics, may_create=True)
+    assert await refusals(guarded_node) == {("", "creation_forbidden"): 1}
+    (line,) = logged(caplog, REFUSED)
+    assert (line.stream, line.token, line.levelname) == ("missing", "reader", "INFO")
+
+
+@pytest.mark.parametrize("version", [1, 3])
+async def test_fencing_at_the_start_or_end_of_a_transaction_is_counted(node, caplog, version):
+    await node.create("orders")
+    async with kafka.kafka(node.config.http) as end:
+        old = await end.ask("InitProducerId", transactional_id="t", transaction_ms=60_000)
+        await end.ask("InitProducerId", transactional_id="t", transaction_ms=60_000)
+        producer = {name: old[name] for name in ("producer_id", "producer_epoch")}
+        producer["transactional_id"] = "t"
+        topics = [{"name": "orders", "partitions": [0, 1]}]
+        await end.ask("AddPartitionsToTxn", version, topics=topics, **producer)
+        await end.ask("AddOffsetsToTxn", version, group="g", **producer)
+        await end.ask("EndTxn", version, commits=True, **producer)
+    assert await refusals(node) == {("orders", "producer_fenced"): 1, ("", "producer_fenced"): 2}
+    assert [line.stream for line in logged(caplog, REFUSED)] == ["orders", ""]
+
+
 async def test_a_framed_append_without_a_token_is_counted(guarded_node):
     assert await send(guarded_node, encode("frames", "orders", ["x"])) == 401
     assert await refusals(guarded_node) == {("", "unauthenticated"): 1}
