@@ -149,8 +149,10 @@ class SnapshotExchange:
             catchup.cancel()
 
     def _are_pieces_in_the_way(self) -> bool:
-        """Return whether the leader's log can serve this node, and needs the pieces' space."""
-        if not (self._may_have_pieces and self._core.snapshots.is_log_sufficient):
+        """Return whether this node needs no snapshot, and its log needs the pieces' space."""
+        if not self._may_have_pieces:
+            return False
+        if not (self._core.snapshots.is_log_sufficient or self._core.is_leader):
             return False
         return self._core.disk_is_short or self.missing_bytes > 0
 

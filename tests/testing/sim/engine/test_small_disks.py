@@ -185,6 +185,35 @@ def test_disk_that_grows_by_the_reported_size_is_enough() -> None:
         assert case.missing_bytes() == 0
 
 
+@pytest.mark.parametrize("has_fetch_ended", [False, True])
+def test_indexes_are_resumed_when_the_log_replaces_the_snapshot(has_fetch_ended: bool) -> None:
+    with returning(has_long_log=True) as case:
+        case.come_back_without_room()
+        background = case.node.process.engine.background
+        assert background.indexer._removal.done()
+        case.first.kill(power=True)
+        case.run(0.05)
+        if has_fetch_ended:  # as if the leader had responded that its snapshot is gone
+            case.node.enter(background.snapshots._catchup._fetcher.give_up)
+        case.node.disk.size_bytes = None
+        case.run_until(case.has_caught_up)
+        assert case.node.process.engine.background is background
+        assert background.indexer._removal is None
+
+
+def test_leader_forgets_the_shortage_of_its_last_fetch() -> None:
+    """A node whose log has the snapshot's entry uncommitted can fetch it, and win an election."""
+    with returning() as case:
+        background = case.first.process.engine.background
+        case.first.process.core.snapshots.is_log_sufficient = False
+        background.snapshots._may_have_pieces = True
+        background.snapshots._catchup.missing_bytes = 1
+        background.indexer.give_up()
+        case.run(1.0)
+        assert background.snapshots.missing_bytes == 0
+        assert background.indexer._removal is None
+
+
 def test_stream_whose_deletion_was_applied_just_before_the_fetch_is_given_up() -> None:
     with returning() as case:
         node, network = case.node, case.world.network
