@@ -202,6 +202,7 @@ async def _alter_all(
     text = "\n".join(map(_plan_text, plans))
     if is_dry:
         print_result(_plan_fields(plans), f"{text}\n{streams} would be altered", as_json=as_json)
+        _note_if_nothing_is_removed(plans)
         return 0
     print(text, file=sys.stderr)
     recreated = set[str]()
@@ -212,6 +213,18 @@ async def _alter_all(
     result = _plan_fields(plans) | {"altered": outcome.done} | failure_fields(outcome)
     print_result(result, f"{count_text(len(outcome.done), 'stream')} altered", as_json=as_json)
     return report_failures(outcome, "altered")
+
+
+def _note_if_nothing_is_removed(plans: list[StreamPlan]) -> None:
+    from ..admin.retention import affects_retention
+
+    affected = [plan for plan in plans if plan.will_change and affects_retention(plan.new_values)]
+    if not affected or any(plan.loss.records for plan in affected):
+        return
+    note = "the new settings remove no records now (an estimate)"
+    if any("retention.ms" in plan.new_values for plan in affected):
+        note += "; a record's age counts from its append, not from its timestamp"
+    print_note(note)
 
 
 def _plan_text(plan: StreamPlan) -> str:

@@ -110,6 +110,15 @@ async def test_stream_recreated_during_the_prompt_is_kept(
     assert (await starts(log), await retention_ms(log)) == ([0], {"clicks": -1})
 
 
+async def test_preview_of_retention_says_that_nothing_is_removed(log, shell) -> None:
+    async def notes(setting: str) -> str:
+        return (await shell(f"stream alter clicks --config {setting} --dry-run")).stderr
+
+    assert "remove no records now" in await notes("retention.ms=1h")
+    assert "remove no records" not in await notes("retention.records=1")
+    assert "remove no records" not in await notes("max.message.bytes=1000")
+
+
 async def test_pattern_alters_each_stream_once(log, shell) -> None:
     await log.create_stream("clock", {"retention.ms": "1h"})
     await log.create_stream("other")
