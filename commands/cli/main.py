@@ -133,7 +133,10 @@ GROUPS_OF_VERBS = {
 }
 """The command group to suggest when a subcommand is typed without its group."""
 _EMPTY_STREAM = "To remove all records of a stream: cute stream trim NAME --before latest"
-_COPY_STREAM = "To copy a stream: cute export OLD | cute import NEW --create"
+_COPY_STREAM = (
+    "To copy a stream: cute export OLD | cute import NEW --create\n"
+    "To keep its partitions and settings, first create NEW with the same ones."
+)
 OTHER_TASKS = {
     **dict.fromkeys(("purge", "truncate", "empty"), _EMPTY_STREAM),
     **dict.fromkeys(("copy", "cp", "rename"), _COPY_STREAM),
