@@ -108,7 +108,7 @@ function options(width, lines, format, setAt) {
     },
     axes: [
       { ...axis, grid: { show: false }, size: 22, space: 60, incrs: WHOLE_S, values: (_, all) => all.map(minute) },
-      { ...axis, size: 52, space: 34, values: (_, all) => all.map((value) => value && format(value)) },
+      { ...axis, size: 64, space: 34, values: (_, all) => all.map((value) => value && format(value)) },
     ],
     series: [
       {},

@@ -1,7 +1,7 @@
 // The nodes' most recent log lines.
 
 import { hasToken } from "../api.js";
-import { about, capital, count, size } from "../format.js";
+import { about, capital, count, ms, size } from "../format.js";
 import { useMembers } from "../live.js";
 import { Dot, Empty, Long, Runbook, Time } from "../parts.js";
 import { html, useState } from "../vendor/preact.js";
@@ -19,6 +19,8 @@ const UNITS = [
 
 /** A log field in readable form: `for_s: 90` is `["for", "1 minute"]`. */
 export function said(name, value) {
+  if (name === "untold") return ["suppressed lines", count(value)];
+  if (name === "duration_ms") return ["duration", ms(value)];
   const [unit, write] = UNITS.find(([end]) => end.test(name)) ?? [/$/, count];
   const text = (each) => {
     if (typeof each === "number") return write(each);

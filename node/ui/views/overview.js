@@ -52,7 +52,11 @@ function Verdict({ state, members }) {
           <strong>${withCode(sentence(reason, state.cluster))}</strong> <${Runbook} name=${runbook} />
         </li>`,
       )}
-      ${notes.map(({ reason, runbook }) => html`<li>Note: ${withCode(reason)}. <${Runbook} name=${runbook} /></li>`)}
+      ${notes.map(
+        ({ code, reason, runbook }) => html`<li>
+          Note: ${withCode(reason)}. ${code !== "verified" && html`<${Runbook} name=${runbook} />`}
+        </li>`,
+      )}
     </ul>`}
     ${isAdding && html`<${AddNode} onClose=${() => setIsAdding(false)} />`}
   </section>`;

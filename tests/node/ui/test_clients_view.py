@@ -34,3 +34,13 @@ async def test_clients_are_listed_as_text(cluster: ProcessCluster, visit) -> Non
     ]
     await tab.get_by_text(f"The clients of {stopped} are missing").wait_for()
     await tab.get_by_text(f"{leader} since").wait_for()
+
+    # The fields of the request log, as the page of events shows them.
+    fields = await tab.evaluate(
+        """async () => {
+          const main = document.querySelector("script[type=module][src]").src;
+          const { said } = await import(new URL("views/events.js", main));
+          return [said("duration_ms", 1993.5), said("untold", 7)];
+        }"""
+    )
+    assert fields == [["duration", "1,994 ms"], ["suppressed lines", "7"]]
