@@ -8,6 +8,7 @@ import { html, useState } from "../vendor/preact.js";
 
 const OVER = /^over: /;
 const RETENTION = "retention removed records";
+const OF_CLIENTS = ["refused an append", "slow request", "group rebalanced"];
 const NAMED_STREAMS = 5;
 const LEVELS = { info: "wait", warning: "warn", error: "bad", critical: "bad" };
 
@@ -69,6 +70,12 @@ export function summarized(lines) {
     facts: { streams: streams.join(", ") + (rest ? ` and ${count(rest)} more` : ""), times: routine.length },
   };
   return lines.flatMap((line) => (line === routine[0] ? [summary] : line.event === RETENTION ? [] : [line]));
+}
+
+/** Of each event that clients cause, keep only the newest warning: they would fill a short list. */
+export function withFewClientEvents(lines) {
+  const kept = OF_CLIENTS.map((event) => lines.find((line) => line.event === event && line.level !== "info"));
+  return lines.filter((line) => !OF_CLIENTS.includes(line.event) || kept.includes(line));
 }
 
 const FILTERS = {

@@ -8,7 +8,7 @@ import { Dot, Runbook } from "../parts.js";
 import { usePolled, useStore } from "../store.js";
 import { html, useState } from "../vendor/preact.js";
 import { verdict } from "../verdict.js";
-import { Lines, merged, summarized } from "./events.js";
+import { Lines, merged, summarized, withFewClientEvents } from "./events.js";
 import { AddNode } from "./nodes.js";
 import { Picture } from "./picture.js";
 import { Busiest } from "./streams.js";
@@ -30,7 +30,7 @@ export function Overview() {
         </section>
         <section>
           <h2>Recent events <a href="#/events">All events</a></h2>
-          ${members.size > 0 && html`<${Lines} lines=${summarized(merged(members)).slice(0, 7)} />`}
+          ${members.size > 0 && html`<${Lines} lines=${withFewClientEvents(summarized(merged(members))).slice(0, 7)} />`}
         </section>
       </div>`}`;
 }
