@@ -113,6 +113,9 @@ async def show(name: str, count: int | None, server: str | None, as_json: bool) 
             noun = "record" if each.jobs is None else "job"
             waiting = f"has been waiting for {approx_duration(each.wait_ms)}"
             print(f"  the first unprocessed {noun} {waiting}", file=sys.stderr)
+    is_waiting = any(position.wait_ms for position in described.streams)
+    if is_waiting and not has_consumers(described):
+        print_note(f"{name} has no members at this moment; `cute clients STREAM` lists the readers")
     _print_members(described)
     _print_gaps([described])
 

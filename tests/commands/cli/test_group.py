@@ -116,7 +116,9 @@ async def test_waiting_time_and_losses_are_shown_but_not_piped(url: str, monkeyp
         assert (await cute_here("group", *words, *server)).stdout == b"g\ts\t0\t2\t2\t-\t-\n"
         as_json = await cute_here("group", *words, "--json", *server)
         assert re.search(rb'"wait_ms": [1-9][0-9]*, "has_lost_records": true', as_json.stdout)
-    assert "record has been waiting for" in (await cute_here("group", "show", "g", *server)).stderr
+    notes = (await cute_here("group", "show", "g", *server)).stderr
+    assert "record has been waiting for" in notes
+    assert "g has no members at this moment" in notes
     piped = await cute_here("doctor", *server)
     assert b"group g" not in piped.stdout
     assert "group g has lost records of s" in piped.stderr
