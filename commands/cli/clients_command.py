@@ -41,6 +41,8 @@ async def clients(stream: str | None, token: str | None, server: str | None, as_
 
     Nodes count in memory, so an empty list proves disuse only since the times that are printed.
     Exits with 1 if --token finds no client, and the token is unknown or a node is missed.
+
+    The nodes' logs have single requests, as `slow request` and `refused an append`.
     """
     async with responding_client(ClientReportCalls, server) as client:
         report = await _fetch_report(client, stream, token)
