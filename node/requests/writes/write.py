@@ -236,7 +236,7 @@ class Write(msgspec.Struct, kw_only=True, eq=False):
         """
         if error is not None:
             self.count_if_overload(error)
-        if self.caller is not ANYBODY and self.charging == "at_end":
+        if self.charging == "at_end":
             self.caller.charge(self.quota_bytes)
         self.release()
         traffic = self.context.traffic
