@@ -13,6 +13,8 @@ from cute_logger.replication.model.partitions import base_stream_name
 from .summary import STREAM_CHARS_MAX, UNAVAILABLE, AccessKind, RequestSummary, Sender
 
 ROWS_MAX: Final = 10_000
+STREAM_CHARS_TOTAL_MAX: Final = 500_000
+"""Limit on the total length of the rows' stream names; one request can name hundreds."""
 _NOT_FAILURES: Final = UNAVAILABLE | {"unknown_key", "stale_ticket"}
 """Errors that are an ordinary result, or a step of the protocol."""
 
@@ -29,12 +31,13 @@ class Usage(msgspec.Struct, gc=False):
 
 
 class ClientTable:
-    """The `ROWS_MAX` most recently used rows, in memory."""
+    """The most recently used rows, in memory."""
 
     def __init__(self) -> None:
         self.rows: OrderedDict[RowKey, Usage] = OrderedDict()
         """The rows, least recently used first."""
         self.dropped = 0
+        self._stream_chars = 0
         self.complete_since = time.time()
         """Unix time after which every request has its row: the start, or a dropped row's last use.
         """
@@ -78,9 +81,15 @@ class ClientTable:
         return usage
 
     def _add_row(self, key: RowKey) -> Usage:
-        if len(self.rows) >= ROWS_MAX:
-            _, oldest = self.rows.popitem(last=False)
-            self.dropped += 1
-            self.complete_since = oldest.last_at
+        _, _, stream, _ = key
+        self._stream_chars += len(stream)
+        while len(self.rows) >= ROWS_MAX or self._stream_chars > STREAM_CHARS_TOTAL_MAX:
+            self._drop_oldest_row()
         usage = self.rows[key] = Usage()
         return usage
+
+    def _drop_oldest_row(self) -> None:
+        (_, _, stream, _), usage = self.rows.popitem(last=False)
+        self._stream_chars -= len(stream)
+        self.dropped += 1
+        self.complete_since = usage.last_at
