@@ -44,6 +44,11 @@ async def test_progress_is_shown_until_the_catch_up_ends(
             cluster.start("n3")
             await log.add_member("n3", f"127.0.0.1:{cluster.raft['n3']}", "learner")
 
+        async def knows_all_addresses() -> bool:
+            _, status, _ = await http("GET", f"{server}/v1/cluster")
+            return sum(bool(node["http"]) for node in status["nodes"]) == 3
+
+        await until(knows_all_addresses)  # the page may connect only to those known at its load
         tab = await visit(server)
         shown = tab.locator('[data-node="n3"] .catch-up')
         await shown.get_by_text(re.compile(r"of [\d.]+ MiB.* about .+ left")).wait_for()
