@@ -312,9 +312,7 @@ class CuteCluster:
                 raise AssertionError("\n".join(failures))
             if _unfrozen_time() > deadline:
                 message = f"the condition still returned {result!r} after {timeout:g} s"
-                raise TimeoutError(
-                    "\n".join([message, *self._program_failures(), *self._stale_checks.doubts()])
-                )
+                raise TimeoutError("\n".join([message, *self._program_failures()]))
             time.sleep(5 * POLL_S)
 
     def lose_responses(
