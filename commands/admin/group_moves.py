@@ -6,7 +6,6 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from ...client.arguments import checked_stream
 from ...client.errors import BeyondHighWatermark, LeaseLost, UnknownGroup
 from ...client.internal import most_lagging_groups, require_latest_state
 from ...client.partitions import told
@@ -14,6 +13,7 @@ from ...common.units import count_text
 from ...replication.model.partitions import base_stream_name
 from ...replication.model.patterns import is_global_order
 from .calls import Outcome, apply_each, map_concurrently
+from .selection import partition_names
 
 if TYPE_CHECKING:
     from ...client import AsyncClient, GroupInfo, GroupPosition
@@ -64,10 +64,8 @@ async def plan_move_to_time(
             raise UnknownGroup(f"group {group} has no committed offset: name the stream")
     elif is_global_order(stream):
         names = [stream]
-    elif "@" in checked_stream(stream):
-        raise ValueError(f"expected a whole stream, got the partition {stream}")
     else:
-        names = [*(await client.stream(stream)).partitions] or [stream]
+        names = await partition_names(client, stream)
     told.update(names)
     offsets = await map_concurrently(lambda name: offset_at(client, name, timestamp), names)
     return await plan_move(client, group, dict(zip(names, offsets, strict=True)))

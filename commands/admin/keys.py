@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, TypeAlias
 
-from ...client.arguments import checked_stream
 from ...client.errors import UnknownStream
 from ...client.internal import require_latest_state
 from ...client.partitions import partition_of, told
 from ...client.record import Record
+from .selection import partition_names
 
 if TYPE_CHECKING:
     from ...client.api.streams import StreamCalls
@@ -22,11 +22,9 @@ async def partitions_for_keys(client: StreamCalls, stream: str, key: bytes | Non
 
     A missing stream has one, which the append creates or reports.
     """
-    if "@" in checked_stream(stream):
-        raise ValueError(f"expected a whole stream, got the partition {stream}")
     await require_latest_state(client)
     try:
-        names = [*(await client.stream(stream)).partitions] or [stream]
+        names = await partition_names(client, stream)
     except UnknownStream:
         return [stream]
     told.add(stream)

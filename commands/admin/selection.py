@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING, TypeAlias
 
-from ...client.arguments import checked_patterns
+from ...client.arguments import checked_patterns, checked_stream
 from ...client.errors import UnknownStream
 from ...client.partitions import told
 from ...client.protocol.wire import PATTERN
@@ -29,6 +29,13 @@ def fold_partitions(partitions: Iterable[StreamInfo]) -> Topics:
     for partition in sorted(partitions, key=lambda each: split_partition(each.name)):
         topics.setdefault(base_stream_name(partition.name), []).append(partition)
     return topics
+
+
+async def partition_names(client: StreamCalls, stream: str) -> list[str]:
+    """Return the partitions of a whole stream. Raises UnknownStream; ValueError for a partition."""
+    if "@" in checked_stream(stream):
+        raise ValueError(f"expected a whole stream, got the partition {stream}")
+    return [*(await client.stream(stream)).partitions] or [stream]
 
 
 async def matching_topics(client: StreamCalls, pattern: str) -> Topics:

@@ -26,13 +26,17 @@ class ProduceTotals:
     """Outcomes of the records, in the order they were sent."""
 
     stream: str
-    count: int = 0
     partitions: dict[str, Acknowledged] = field(default_factory=dict)
     refused: int = 0
     unknown: int = 0
     failure: CuteError | None = None
     """The first failure; an unknown outcome takes precedence over a refusal."""
     _waiting: deque[tuple[str, int, asyncio.Future[list[int]]]] = field(default_factory=deque)
+
+    @property
+    def count(self) -> int:
+        """Number of acknowledged records in all partitions."""
+        return sum(acknowledged.count for acknowledged in self.partitions.values())
 
     def wait_for(self, partition: str, count: int, future: asyncio.Future[list[int]]) -> None:
         """Register the future of `count` sent records; `collect` tallies them once it is done."""
@@ -59,7 +63,6 @@ class ProduceTotals:
         acknowledged = self.partitions.setdefault(partition, Acknowledged(first_offset=offsets[0]))
         acknowledged.last_offset = offsets[-1]
         acknowledged.count += len(offsets)
-        self.count += len(offsets)
 
     def _add_part(self, partition: str, count: int, outcome: range | CuteError) -> None:
         if isinstance(outcome, range):
