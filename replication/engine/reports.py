@@ -137,7 +137,7 @@ class Reports:
         """Return the health that `node` reports; all fields are None if it is silent."""
         if node == self._core.node_id:
             return bounded(self._health())
-        report = self._heard[node].report if self.is_responsive(node) else None
+        report = self._current_report(node)
         return report.health if report is not None and report.health is not None else Health()
 
     def memory_limits(self) -> dict[str, MemoryLimit]:
@@ -151,8 +151,11 @@ class Reports:
 
     def current_memory_limit(self, peer: str) -> MemoryLimit | None:
         """Return the limit of the process that runs as `peer` now; None if it has reported none."""
-        report = self._heard[peer].report if self.is_responsive(peer) else None
+        report = self._current_report(peer)
         return None if report is None else report.memory
+
+    def _current_report(self, peer: str) -> Report | None:
+        return self._heard[peer].report if self.is_responsive(peer) else None
 
     def set_memory_limit(self, limit: MemoryLimit | None) -> None:
         if limit != self._memory_limits.get(self._core.node_id):
