@@ -3,8 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Container
+from typing import Literal
+from zlib import crc32
 
 from .loggers import get_logger
+
+Partitioner = Literal["murmur2", "crc32"]
+"""The hash of keys: that of the Java client, or that of librdkafka."""
 
 _log = get_logger(__name__)
 _WARNED_MAX = 100
@@ -40,11 +45,16 @@ def warn_of_partitions(about: str, count: int, expected: Container[str] = ()) ->
         )
 
 
-def partition_of(key: bytes, count: int) -> int:
+def partition_of(key: bytes, count: int, partitioner: Partitioner = "murmur2") -> int:
     """Return the partition, of `count`, to which Kafka's clients send a key.
 
-    The hash is murmur2, as in the Java client.
+    librdkafka sends an empty key to a random partition. Here it gets the first, as with
+    librdkafka's `partitioner=consistent`.
     """
+    return (crc32(key) if partitioner == "crc32" else _murmur2(key)) % count
+
+
+def _murmur2(key: bytes) -> int:
     mixed = _SEED ^ len(key)
     end = len(key) & ~3
     for at in range(0, end, 4):
@@ -54,4 +64,4 @@ def partition_of(key: bytes, count: int) -> int:
     if end < len(key):
         mixed = (mixed ^ int.from_bytes(key[end:], "little")) * _FACTOR & _MASK
     mixed = (mixed ^ mixed >> 13) * _FACTOR & _MASK
-    return ((mixed ^ mixed >> 15) & 0x7FFFFFFF) % count
+    return (mixed ^ mixed >> 15) & 0x7FFFFFFF

@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any, TypeVar, get_args
 
 from ...common.attempts import IF_STREAM_ID_HEADER
 from ...common.client_names import APPENDS_TO_HEADER
 from ..arguments import (
+    checked_choice,
     checked_config,
     checked_count,
     checked_key,
@@ -19,7 +20,7 @@ from ..arguments import (
 from ..errors import Refused, StreamExists, UnknownStream
 from ..loggers import get_logger
 from ..models.streams import StreamInfo, log_start_from, stream_info_from
-from ..partitions import EXPECTED_MAX, partition_of
+from ..partitions import EXPECTED_MAX, Partitioner, partition_of
 from ..protocol import wire
 from ..record import utf8
 from ..transport.call import Call
@@ -106,22 +107,28 @@ class StreamCalls(Calls):
         stream: str,
         key: bytes | str,
         *,
+        partitioner: Partitioner = "murmur2",
         after: int | None = None,
         timeout: float | None = None,
     ) -> str:
         """Return the name of the partition of `stream` to which Kafka's clients send `key`.
 
-        Append there to keep the order of that key's records. Java's clients, aiokafka and
-        kafka-python choose this partition, and confluent-kafka does with
-        `partitioner=murmur2_random`. For a stream without partitions the result is `stream`. Raises
+        Append there to keep the order of that key's records. `partitioner` must be that of the
+        other writers: "murmur2" for Java's clients, aiokafka and kafka-python; "crc32" for
+        confluent-kafka, kcat and other users of librdkafka. The latter send an empty key to a
+        random partition; "crc32" returns the first.
+
+        Each call makes a request. For a stream without partitions the result is `stream`. Raises
         UnknownStream.
         """
         if not isinstance(key, bytes | str):
             raise TypeError(f"key: expected bytes or str, got {type(key).__name__}")
+        checked_choice("partitioner", partitioner, get_args(Partitioner))
         names = (await self.stream(stream, after=after, timeout=timeout)).partitions or [stream]
         if len(names) > 1 and len(self._caller.partitioned) < EXPECTED_MAX:
             self._caller.partitioned.add(stream)
-        return names[partition_of(utf8("key", key) if isinstance(key, str) else key, len(names))]
+        encoded = utf8("key", key) if isinstance(key, str) else key
+        return names[partition_of(encoded, len(names), partitioner)]
 
     async def alter_stream(
         self,
