@@ -184,7 +184,7 @@ def test_two_weeks_with_nightly_jobs(tmp_path: Path) -> None:
     )
 
     history.group("weekly", **scheduled([0, WEEK - DAY, 2 * WEEK - DAY]))
-    history.expect("CuteGroupLate", group="weekly", after=DAY, at=2 * DAY, ended=WEEK)
+    history.expect("CuteGroupLate", group="weekly", after=2 * DAY, at=49 * HOUR, ended=WEEK)
 
     stop = 2 * DAY
     history.group(
@@ -241,6 +241,34 @@ def test_waiting_groups_are_named_on_the_first_day(tmp_path: Path) -> None:
     history.group("slow", wait=scaled(since(start), 0.25), members=running, backlog=since(start))
     history.expect("CuteGroupLate", group="slow", after=start + 70, at=start + 82, until=end)
     history.check(tmp_path)
+
+
+def consumer(*outages: range) -> dict[str, Curve]:
+    """Return the curves of a consumer that keeps up, except during `outages`."""
+
+    def wait(now: int) -> int:
+        return sum(now - outage.start for outage in outages if now in outage)
+
+    return {"wait": wait, "idle": wait, "members": lambda now: wait(now) == 0}
+
+
+def test_a_stopped_consumer_is_named_without_history(tmp_path: Path) -> None:
+    history = History(3 * HOUR, scrape_period=1, failover_period=37)
+    history.group("new", **consumer(range(10, DAY)))
+    history.expect("CuteGroupLate", group="new", after=40, at=47)
+    # It commits by HTTP, or with Kafka's `assign`.
+    history.group("without-members", wait=since(130), idle=since(130), members=constant(0))
+    history.expect("CuteGroupLate", group="without-members", after=160, at=167)
+    history.check(tmp_path)
+
+
+def test_a_short_or_bad_history_does_not_set_the_usual_wait(tmp_path: Path) -> None:
+    stop = 58 * HOUR
+    history = History(stop + HOUR, scrape_period=5, failover_period=WEEK)
+    history.group("new-nightly", **scheduled([0, 16 * HOUR, 40 * HOUR]))
+    history.group("after-an-outage", **consumer(range(-DAY, 20 * HOUR), range(stop, WEEK)))
+    history.expect("CuteGroupLate", group="after-an-outage", after=stop, at=stop + 40)
+    history.check(tmp_path, evaluation_period=5)
 
 
 def test_new_losses_are_named_and_old_ones_are_not(tmp_path: Path) -> None:

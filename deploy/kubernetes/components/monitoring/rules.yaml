@@ -367,11 +367,18 @@ spec:
               or min_over_time(cute_group_idle_seconds{job="cute"}[9m]) < 1 * 60
             )
 
-        # The group has kept up for two hours, so it is not a nightly job.
+        # A member has stayed for three minutes without a backlog, which a scheduled job does not do.
+        # A group that commits without members must have kept up for two hours.
         - record: cute:group_continuous
           expr: >-
-            cute:group_active and cute:group_active offset 1h and cute:group_active offset 2h
-            and max_over_time(cute:group_wait_seconds[2h]) < 15 * 60
+            (
+              max by (cluster, namespace, group, stream) (min_over_time(cute_group_members{job="cute"}[3m])) > 0
+              and max_over_time(cute:group_wait_seconds[3m]) < 5 * 60
+              and cute:group_wait_seconds offset 3m
+            ) or (
+              cute:group_active and cute:group_active offset 1h and cute:group_active offset 2h
+              and max_over_time(cute:group_wait_seconds[2h]) < 15 * 60
+            )
 
         # The backlog is shrinking. The waiting time can still rise, if the records arrived together.
         - record: cute:group_catching_up
@@ -398,15 +405,16 @@ spec:
             summary: "Group {{ $labels.group }} is running, but a record of {{ $labels.stream }} has waited {{ $value | humanizeDuration }}. `cute group show` gives its offset."
             runbook: docs/runbooks/group-lag.md
 
-        # The waiting time is rising, and is unusual for the past week, for this time yesterday, and
-        # for this time last week. Without a day of history, only continuous groups are checked.
+        # The waiting time is rising, and is unusual for this time yesterday and last week. Unless the
+        # group is continuous, it must also be unusual for the past week, which needs two days of history.
         - alert: CuteGroupLate
           expr: >-
             cute:group_wait_seconds > 15 * 60
             and cute:group_wait_seconds > cute:group_wait_seconds offset 15m
             and cute:group_wait_seconds > 1.5 * (
-              quantile_over_time(0.9, cute:group_wait_seconds[7d] offset 1d)
-              or 0 * last_over_time(cute:group_continuous[1d])
+              0 * last_over_time(cute:group_continuous[5d])
+              or quantile_over_time(0.9, cute:group_wait_seconds[7d] offset 1d)
+              and last_over_time(cute:group_wait_seconds[1d] offset 2d)
             )
             unless cute:group_wait_seconds < 1.25 * max_over_time(cute:group_wait_seconds[4h] offset 22h)
             unless cute:group_wait_seconds < 1.25 * max_over_time(cute:group_wait_seconds[4h] offset 166h)
