@@ -102,7 +102,7 @@ class Consumer:
         """True once `stop` was called, or a consumer with `until_empty` has reached the end."""
 
     async def __aenter__(self) -> Self:
-        self._lease = lease = await self._held.acquire()
+        self._lease = lease = await self._held.acquire(lambda: self.is_stopped)
         if lease.offset is None and self._find_end is not None:
             self._lease = lease = await self._start_at_end(lease, self._find_end)
         self._done = self._committed = None
@@ -297,7 +297,10 @@ class Consumer:
         return Progress(record.offset + 1)
 
     def stop(self) -> None:
-        """End the loop when it asks for the next record, or while it waits for one."""
+        """End the loop when it asks for the next record, or while it waits for one.
+
+        A standby waits five more seconds for the lease. Entering its block then raises LeaseLost.
+        """
         self.is_stopped = True
         if self._next_page is not None:
             self._next_page.cancel()

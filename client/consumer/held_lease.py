@@ -11,13 +11,18 @@ from __future__ import annotations
 
 import asyncio
 import math
+import re
 import secrets
+from collections.abc import Callable
 from contextlib import suppress
+from os import getpid
+from socket import gethostname
 from typing import Any, NoReturn
 
 from ...common.leases import AWAY_S
 from ..api.groups import GroupCalls
 from ..errors import CuteError, InvalidRequest, LeaseLost, OutcomeUnknown, Throttled, UnknownStream
+from ..iterators import mark_retrieved
 from ..loggers import get_logger
 from ..models.groups import Lease
 from ..uptime import uptime_s
@@ -39,6 +44,12 @@ POLL_S = 0.25
 """Interval of polling for a lease that another member holds, and of retries of a renewal."""
 NOTICE_S = 0.1
 """Time by which the holder may notice a closed connection later than the leader."""
+STOPPING_S = 5.0
+"""Time for which a standby still waits for the lease after it was stopped."""
+STANDBY_WARNING_S = 20.0
+"""Wait after which a standby logs a warning; longer than the lease of a crashed holder."""
+_HOST_CHARS_MAX = 100
+"""Length at which a host name is cut, so that a holder's name fits into 256 characters."""
 _NOTICE_ITERATIONS = 6
 """Iterations of the event loop in which a closed connection, also with TLS, reaches its task."""
 _WATCHED_POLL_S = 0.005
@@ -53,6 +64,49 @@ def _first_ttl_ms() -> int:
     return TTL_MS * 4 // 5
 
 
+def default_member() -> str:
+    """Return a member name that leads to this process: `HOST:PID:RANDOM`.
+
+    Containers can share a host name and a process id, and an equal name would take over the lease.
+    The name has no spaces, because scripts split the columns of `cute group ls`.
+    """
+    host = re.sub(r"[^\w.-]", "_", gethostname())[:_HOST_CHARS_MAX] or "unknown"
+    return f"{host}:{getpid()}:{secrets.token_hex(4)}"
+
+
+class _Standby:
+    """The deadlines of one wait for a lease."""
+
+    def __init__(self, group: str, stream: str, is_stopped: Callable[[], bool]) -> None:
+        self._group = group
+        self._stream = stream
+        self._is_stopped = is_stopped
+        self._warn_at = uptime_s() + STANDBY_WARNING_S
+        self._give_up_at = math.inf
+
+    def check(self, holder: str) -> None:
+        """Warn once of a long wait. Raises LeaseLost `STOPPING_S` after the consumer's stop."""
+        now = uptime_s()
+        if self._is_stopped():
+            # One more poll finds a lease that was released at the last moment.
+            self._give_up_at = min(self._give_up_at, now + STOPPING_S + POLL_S)
+        if now >= self._give_up_at:
+            raise LeaseLost(
+                f"the consumer of group {self._group} on stream {self._stream} was stopped"
+                f" while {holder} held the lease",
+                facts={"member": holder},
+            )
+        if now >= self._warn_at:
+            self._warn_at = math.inf
+            _log.warning(
+                "consumer of group %s on stream %s is a standby: %s holds the lease",
+                self._group,
+                self._stream,
+                holder,
+                extra={"member": holder},
+            )
+
+
 class HeldLease:
     """One consumer's lease on a group's offset in a stream: acquiring it, and renewing it.
 
@@ -64,8 +118,10 @@ class HeldLease:
         self._log = log
         self._group = group
         self._stream = stream
-        self._name = member or secrets.token_hex(4)
+        self._name = member or default_member()
         self._holder = f"{self._name}#{secrets.token_hex(4)}"
+        self._seen_holder = ""
+        """The lease's holder according to the latest response."""
         self._ends_at = 0.0
         self._renewed = asyncio.Event()
         self._unnoticed_since = math.inf
@@ -114,11 +170,13 @@ class HeldLease:
                 async with asyncio.timeout(POLL_S):
                     await self._renewed.wait()
 
-    async def acquire(self) -> Lease:
+    async def acquire(self, is_stopped: Callable[[], bool] = lambda: False) -> Lease:
         """Wait until no other member holds the lease, then acquire it.
 
-        Errors of the `lease` call other than LeaseLost are raised.
+        Raises LeaseLost if it is still taken `STOPPING_S` after `is_stopped` became true, and the
+        other errors of the `lease` call.
         """
+        standby = _Standby(self._group, self._stream, is_stopped)
         while True:
             asked_at = uptime_s()
             try:
@@ -131,14 +189,31 @@ class HeldLease:
                 # If an attempt got no response, the refusal is an OutcomeUnknown's `last_code`.
                 if LeaseLost.code not in (failure.code, failure.facts.get("last_code")):
                     raise
-                older = str(failure.facts.get("member"))
+                older = self._seen_holder = str(failure.facts.get("member") or "another member")
+            standby.check(older)
             if older.rpartition("#")[0] == self._name:
                 with suppress(CuteError):  # the next attempt reports a failure
                     # Renewing the older process's lease for 1 ms ends it.
                     await self._log.lease(self._group, self._stream, member=older, ttl_ms=1)
             else:
-                while await self._is_taken():
-                    await asyncio.sleep(POLL_S)
+                await self._wait_until_free(standby)
+
+    async def _wait_until_free(self, standby: _Standby) -> None:
+        """Poll in a separate task, so that an unreachable cluster does not delay a stop."""
+
+        async def poll() -> None:
+            while await self._is_taken():
+                await asyncio.sleep(POLL_S)
+
+        polling = asyncio.create_task(poll())
+        polling.add_done_callback(mark_retrieved)
+        try:
+            while not polling.done():
+                standby.check(self._seen_holder)
+                await asyncio.wait({polling}, timeout=POLL_S)
+            polling.result()
+        finally:
+            polling.cancel()
 
     async def wait_for_renewal(self, keeping: asyncio.Task[Any]) -> None:
         """Wait, for at most `TRY_S`, until the first lease renewal is in its long poll at the
@@ -180,7 +255,10 @@ class HeldLease:
     async def _expires_in_ms(self) -> int:
         """Return the time left on the lease, whoever holds it, else 0. Raises UnknownStream."""
         position = await self._log._fetch_position(self._group, self._stream, "local")
-        return 0 if position is None or position.lease is None else position.lease.expires_in_ms
+        if position is None or position.lease is None:
+            return 0
+        self._seen_holder = position.lease.member
+        return position.lease.expires_in_ms
 
     async def keep_renewing(self, lease: Lease) -> NoReturn:
         """Renew the lease forever. Raises LeaseLost, UnknownStream if the stream was replaced, and
