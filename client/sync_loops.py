@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Iterator
 from contextlib import suppress
+from datetime import timedelta
 from operator import attrgetter, length_hint
 from types import TracebackType
 from typing import Any, Generic, NamedTuple, Self, TypeVar
@@ -17,6 +18,7 @@ from .models.groups import TxReceipt
 from .record import Record
 from .signatures import same_parameters_as
 from .work.job import Job
+from .work.runner import Runner
 from .work.worker import Worker
 
 T = TypeVar("T")
@@ -151,7 +153,8 @@ class _SyncLoop(Generic[T]):
     def stop(self) -> None:
         """End every loop over this object when it asks for its next item, or while it waits.
 
-        Safe to call from any thread, and from a signal handler.
+        Safe to call from any thread, and from a signal handler. A standby consumer waits five more
+        seconds for the lease; entering its block then raises LeaseLost.
         """
         self._source.is_stopped = True
         with suppress(ClientUnusable):  # the loops have ended with the client
@@ -192,6 +195,29 @@ class SyncWorker(_SyncLoop[Job]):
     def __init__(self, thread: LoopThread, worker: Worker) -> None:
         super().__init__(thread, worker, worker.take)
         self._worker = worker
+
+    def run(
+        self,
+        handler: Callable[[Job], object],
+        *,
+        threads: int = 1,
+        time_limit: float | timedelta | None = None,
+        grace: float | timedelta = 25.0,
+    ) -> None:
+        """Call `handler(job)` inside `with job` on `threads` new threads, until the worker stops.
+
+        `stop` and `until_empty` stop it. So do SIGTERM and Ctrl-C if this is the main thread; their
+        previous handlers are restored afterwards. Running jobs then get `grace` seconds, or until
+        the next Ctrl-C. Those that take longer are released, and keep their attempts.
+
+        A job that exceeds `time_limit` seconds fails, and stops the worker in the same way. The
+        call then raises TimeoutError, with the stack of the job's thread. It also raises the errors
+        of the loop, and a handler's SystemExit.
+
+        Afterwards leave the worker's block and end the process: Python cannot end a thread, so a
+        handler may still be running when its job is redelivered.
+        """
+        Runner(self, handler, threads, time_limit, grace).run()
 
     @same_parameters_as(Worker.transact)
     def transact(self, *args: Any, **options: Any) -> TxReceipt:

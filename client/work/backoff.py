@@ -14,14 +14,19 @@ Pause: TypeAlias = float | timedelta
 BackoffOption: TypeAlias = Pause | Sequence[Pause] | Callable[[int], Pause]
 
 
-def checked_pause(name: str, pause: object) -> float:
-    """Return a pause in seconds, limited to `[0, PAUSE_S_MAX]`. Raises TypeError, ValueError."""
-    seconds = pause.total_seconds() if isinstance(pause, timedelta) else pause
+def checked_seconds(name: str, value: object) -> float:
+    """Return a number or a timedelta as seconds. Raises TypeError, ValueError."""
+    seconds = value.total_seconds() if isinstance(value, timedelta) else value
     if not isinstance(seconds, int | float) or isinstance(seconds, bool):
-        raise TypeError(f"{name}: expected seconds or a timedelta, got {type(pause).__name__}")
+        raise TypeError(f"{name}: expected seconds or a timedelta, got {type(value).__name__}")
     if isinstance(seconds, float) and isnan(seconds):
         raise ValueError(f"{name}: expected seconds or a timedelta, got nan")
-    return min(max(seconds, 0), PAUSE_S_MAX)
+    return seconds
+
+
+def checked_pause(name: str, pause: object) -> float:
+    """Return a pause in seconds, limited to `[0, PAUSE_S_MAX]`. Raises TypeError, ValueError."""
+    return min(max(checked_seconds(name, pause), 0), PAUSE_S_MAX)
 
 
 def checked_backoff(backoff: BackoffOption | None) -> Callable[[int], float] | None:

@@ -10,6 +10,7 @@ from datetime import timedelta
 from math import ceil
 from os import getpid
 from time import monotonic
+from traceback import format_exception
 from types import TracebackType
 from typing import Any, Self, TypeVar, overload
 
@@ -21,6 +22,7 @@ from ..record import Record
 from ..uptime import uptime_s
 from .backoff import checked_pause
 from .exchange import Report
+from .nesting import JobStack, current_stack
 from .shutdown import is_cancellation, is_from_stop_signal
 
 T = TypeVar("T")
@@ -40,18 +42,24 @@ class Job:
     `sys.exit` and a cancellation, as by a timeout, are not suppressed, but count as failures too.
     If the worker itself is being stopped, as by Ctrl-C, others get the record at once, and the
     attempt does not count.
+
+    Jobs of one `work` call that are nested in one thread or task, as in an `ExitStack`, fail
+    together: only the outermost block suppresses the exception.
     """
 
     __slots__ = (
         "_backoff",
         "_cancelled",
         "_chosen",
+        "_chosen_for",
         "_end",
         "_exit_guard",
         "_has_dead_letters",
         "_has_ended",
         "_is_first_rerun",
+        "_is_last_attempt",
         "_pid",
+        "_stack",
         "_stream",
         "_taker",
         "admitted_at",
@@ -111,7 +119,12 @@ class Job:
         self._has_dead_letters = has_dead_letters
         self._chosen: Report | None = None
         """The outcome that `retry` or `reject` has set."""
+        self._chosen_for: BaseException | None = None
+        """The reason for that outcome, if it is an exception."""
         self._has_ended = False
+        self._is_last_attempt = False
+        self._stack: JobStack | None = None
+        """The stack of the thread or task that is inside this job's block."""
 
     @overload
     def json(self, kind: type[T]) -> T: ...
@@ -131,7 +144,7 @@ class Job:
         """
         pause_s = self._pause_s() if after is None else checked_pause("after", after)
         error = "the job asked for a retry" if reason is None else _describe_reason(reason)
-        self._choose(self.said("failed", pause_s, error))
+        self._choose(self.said("failed", pause_s, error), reason)
 
     def reject(self, reason: object) -> None:
         """Make the job a dead letter without further attempts; `reason` is a text or an exception.
@@ -141,7 +154,7 @@ class Job:
         error = _describe_reason(reason)
         if not self._has_dead_letters:
             raise ValueError(f"reject({error!r}) requires work(attempts=…, dead_letters=…)")
-        self._choose(replace(self.said("failed", 0, error), attempts=self.attempt))
+        self._choose(replace(self.said("failed", 0, error), attempts=self.attempt), reason)
         _log.warning(
             "job at offset %s of stream %s was rejected: %s",
             self.record.offset,
@@ -158,9 +171,10 @@ class Job:
                 _log.exception("backoff(%d) failed; using the default pause", self.attempt)
         return min(1 << min(self.attempt - 1, 16), LONGEST_PAUSE_S)
 
-    def _choose(self, outcome: Report) -> None:
+    def _choose(self, outcome: Report, reason: object) -> None:
         if self._has_ended or self.is_noted:
             raise ClientUnusable(f"the job at offset {self.record.offset} has already ended")
+        self._chosen_for = reason if isinstance(reason, BaseException) else None
         if self.is_begun:
             self._chosen = outcome
         else:
@@ -181,6 +195,10 @@ class Job:
             raise LeaseLost(f"the lease of the job at offset {self.record.offset} has expired")
         self._check_undecided()
         self.is_begun = True
+        self._has_ended = False
+        if self._stack is None:
+            self._stack = current_stack()
+            self._stack.add(self, owner=self._end)
         return self
 
     @guarded_exit
@@ -190,15 +208,22 @@ class Job:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> bool:
-        self._has_ended = True
+        return self._exit(error)
+
+    def _exit(self, error: BaseException | None) -> bool:
+        """End the job's block, from any thread; return whether to suppress `error`."""
+        is_suppressed = isinstance(error, Exception) and self._suppresses(error)
+        had_ended = self._has_ended
+        self._leave_block()
         if error is None:
-            self._end(self, self._chosen or self.said("done"))
+            if not had_ended:  # else a second `with job` inside this one has reported it
+                self._end(self, self._chosen_report() or self.said("done"))
         elif self._pid != getpid():
             pass  # the child of a fork is ending; the job belongs to its parent
         elif isinstance(error, Exception):
             self._end(self, self._failure_report(error))
-        elif self._chosen is not None:
-            self._end(self, self._chosen)
+        elif chosen := self._chosen_report():
+            self._end(self, chosen)
         elif is_from_stop_signal(error):
             self._end(self, self.said("returned"))
         elif is_cancellation(error) and self._cancelled is not None:
@@ -206,7 +231,24 @@ class Job:
         else:
             self._end(self, self._failure_report(error))
         self._exit_guard = None
-        return isinstance(error, Exception) and self._pid == getpid()
+        return is_suppressed
+
+    def _suppresses(self, error: Exception) -> bool:
+        stack = self._stack
+        is_passed_on = stack is not None and stack.pass_on(self, error)
+        return not is_passed_on and self._pid == getpid()
+
+    def _leave_block(self) -> None:
+        self._has_ended = True
+        if (stack := self._stack) is not None:
+            stack.remove(self)
+            self._stack = None
+
+    def _release(self) -> None:
+        """Give the job back, so that this attempt does not count."""
+        self._leave_block()
+        with suppress(ClientUnusable):
+            self._end(self, self.said("returned"))
 
     @property
     def _is_entered(self) -> bool:
@@ -216,8 +258,7 @@ class Job:
         """Return a job whose outcome an interrupt has cost; its lease would be renewed for ever."""
         self._exit_guard = None
         if self.is_begun and self._pid == getpid():
-            with suppress(ClientUnusable):
-                self._end(self, self.said("returned"))
+            self._release()
 
     def _failure_report(self, error: BaseException) -> Report:
         """Log the failure of this attempt, and return its report."""
@@ -231,7 +272,29 @@ class Job:
             extra={"offset": self.record.offset, "attempt": self.attempt},
             exc_info=error,
         )
-        return self._chosen or self.said("failed", self._pause_s(), reason)
+        report = self._chosen or self.said("failed", self._pause_s(), reason)
+        self._log_if_dead_letter(report, error)
+        return report
+
+    def _chosen_report(self) -> Report | None:
+        """Return the outcome that `retry` or `reject` has set, and log it if it is final."""
+        if self._chosen is not None:
+            self._log_if_dead_letter(self._chosen, self._chosen_for)
+        return self._chosen
+
+    def _log_if_dead_letter(self, report: Report, cause: BaseException | None) -> None:
+        is_rejected = report.attempts is not None
+        is_final = is_rejected or self._is_last_attempt
+        if is_final and not self.is_noted:  # `transact` may have marked it as done
+            _log.error(
+                "job at offset %s of stream %s becomes a dead letter after attempt %d: %s",
+                self.record.offset,
+                self._stream,
+                self.attempt,
+                report.error,
+                extra={"offset": self.record.offset, "attempt": self.attempt},
+                exc_info=cause if cause is not None and _is_encodable(cause) else None,
+            )
 
     async def __aenter__(self) -> Self:
         return self.__enter__()
@@ -256,6 +319,15 @@ def _describe_error(error: BaseException) -> str:
     except Exception:
         text = type(error).__name__
     return _storable(text)
+
+
+def _is_encodable(error: BaseException) -> bool:
+    """Return whether a traceback is valid Unicode; otherwise a log file drops the whole line."""
+    try:
+        "".join(format_exception(error)).encode()
+    except UnicodeEncodeError:
+        return False
+    return True
 
 
 def _describe_reason(reason: object) -> str:

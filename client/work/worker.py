@@ -408,6 +408,7 @@ class Worker:
             ]
             for job in jobs:
                 job.is_suspect = job.record.offset in taken.suspects
+                job._is_last_attempt = self._attempts is not None and job.attempt >= self._attempts
             self._held.update(dict.fromkeys(jobs))
             self._may_be_more = len(jobs) == count
             if jobs and not was_shared and self._suspects.shares_process():
@@ -485,7 +486,9 @@ class Worker:
             self._has_warned = True
             _log.warning(
                 "job at offset %s of stream %s was taken but never entered, so it is not done and"
-                " will be redelivered: process each job inside `with job:` or `async with job:`",
+                " will be redelivered: process each job inside `with job:` or `async with job:`."
+                " A job that waits for a thread pool or a task expires after `ttl`, which can cost"
+                " an attempt: use `jobs.run(handler, threads=N)`, or a loop in each task",
                 job.record.offset,
                 self._stream,
                 extra={"offset": job.record.offset},
