@@ -103,6 +103,10 @@ class GroupPosition:
     """Whether the position is before records that were removed, or the group has lost records of
     this stream in the last hour. None without `waits=True`, or from a node before 0.12.0.
     """
+    unread_partitions: list[str] | None = field(default=None, hash=False)
+    """In a topic's first partition: the other partitions that have had records and that the group
+    does not read. None if there are none, without `waits=True`, or from a node before 0.13.0.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,6 +121,8 @@ class KafkaMember:
     """The consumer's `client.id`."""
     host: str
     """The address from which it connected."""
+    partitions: list[str] | None = field(default=None, compare=False)
+    """The member's partitions. None without `waits=True`, or from a node before 0.13.0."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,7 +11,7 @@ import click
 from ...client import partitions
 from ...client.api.jobs import JobCalls
 from ...client.errors import InvalidRequest, LeaseLost, UnknownGroup
-from ...common.health.groups import gap_note
+from ...common.health.groups import gap_note, unread_note
 from ...common.units import approx_duration, count_text
 from ..admin.group_moves import has_consumers
 from ..admin.selection import matching_groups
@@ -37,7 +37,7 @@ from .output import (
 )
 
 if TYPE_CHECKING:
-    from ...client import GroupInfo, GroupPosition, JobCounts, JobInfo
+    from ...client import GroupInfo, GroupPosition, JobCounts, JobInfo, KafkaMember
 
 
 @click.group(epilog="Example: cute group ls")
@@ -53,7 +53,8 @@ def group() -> None:
 async def ls(pattern: str | None, server: str | None, as_json: bool) -> None:
     """List all groups, or those that match PATTERN, with their position in each stream.
 
-    A terminal and --json also show how long the first unprocessed record has been waiting.
+    A terminal and --json also show how long the first unprocessed record has been waiting, and
+    the partitions that a group leaves unread.
     """
     waits = as_json or sys.stdout.isatty()
     async with responding_client(JobCalls, server) as client:
@@ -107,8 +108,10 @@ async def show(name: str, count: int | None, server: str | None, as_json: bool) 
     ]
     if shared:
         print_table(("STREAM", "OFFSET", "STATE", "ATTEMPTS", "MEMBER", "FREE IN MS"), rows)
+    owners = {stream: member for member in described.members for stream in member.partitions or ()}
     for each in described.streams:
-        print(human_readable(f"{each.stream}: {_progress_text(each)}"), file=sys.stderr)
+        progress = _progress_text(each, owners.get(each.stream))
+        print(human_readable(f"{each.stream}: {progress}"), file=sys.stderr)
         if each.wait_ms:
             noun = "record" if each.jobs is None else "job"
             waiting = f"has been waiting for {approx_duration(each.wait_ms)}"
@@ -117,7 +120,7 @@ async def show(name: str, count: int | None, server: str | None, as_json: bool) 
     if is_waiting and not has_consumers(described):
         print_note(f"{name} has no members at this moment; `cute clients STREAM` lists the readers")
     _print_members(described)
-    _print_gaps([described])
+    _print_missed_records([described])
 
 
 group.add_command(commit)
@@ -192,7 +195,7 @@ async def _remove_all(
     return 1 if kept else 0
 
 
-def _progress_text(position: GroupPosition) -> str:
+def _progress_text(position: GroupPosition, owner: KafkaMember | None) -> str:
     offset = position.offset
     is_trimmed = offset is not None and offset < position.log_start_offset
     if position.jobs is not None:
@@ -204,6 +207,8 @@ def _progress_text(position: GroupPosition) -> str:
         parts = [at, f"{position.lag:,} behind"]
     if position.lease is not None and position.lease.expires_in_ms:
         parts.append(f"leased by {position.lease.member}")
+    if owner is not None:
+        parts.append(f"assigned to client {owner.client} at {owner.host}")
     if is_trimmed and position.has_lost_records is not False:  # False after a compaction
         lost = "unread records" if position.jobs is None else "unfinished jobs"
         parts.append(f"{lost} below offset {position.log_start_offset} were removed")
@@ -212,17 +217,21 @@ def _progress_text(position: GroupPosition) -> str:
 
 def _print_members(group: GroupInfo) -> None:
     for each in group.members:
-        print(
-            human_readable(f"member {each.id}: client {each.client} at {each.host}"),
-            file=sys.stderr,
-        )
+        line = f"member {each.id}: client {each.client} at {each.host}"
+        if each.partitions is not None:
+            line += f"; assigned {', '.join(each.partitions) or 'nothing'}"
+        print(human_readable(line), file=sys.stderr)
 
 
-def _print_gaps(groups: list[GroupInfo]) -> None:
+def _print_missed_records(groups: list[GroupInfo]) -> None:
     for each in groups:
         with_losses = [position.stream for position in each.streams if position.has_lost_records]
         for stream in dict.fromkeys(each.gaps + with_losses):
             print(gap_note(each.name, stream).reason, file=sys.stderr)
+        for position in each.streams:
+            if position.unread_partitions:
+                note = unread_note(each.name, position.stream, position.unread_partitions)
+                print(human_readable(note.reason), file=sys.stderr)
 
 
 def _holder_text(position: GroupPosition) -> str | None:
@@ -275,4 +284,4 @@ def _print_positions(groups: list[GroupInfo]) -> None:
     print_table(columns, (row for each in groups for row in rows_of(each)))
     if any(position.stream.startswith("@") for each in groups for position in each.streams):
         print("a position on a pattern (@) counts Raft entries, not records", file=sys.stderr)
-    _print_gaps(groups)
+    _print_missed_records(groups)

@@ -2,18 +2,23 @@
 
 from __future__ import annotations
 
+import struct
 from collections.abc import Mapping
-from typing import Final
+from io import BytesIO
+from typing import Any, Final
 
 import msgspec
 
 from ...common.units import KiB
+from .partitions import split_partition
 
 MEMBER_BYTES: Final = 3 * KiB
 """Bytes counted for each member beside its metadata: its ids, its address and its timers."""
 TOPIC_BYTES: Final = 128
 _PARTITION_BYTES: Final = 256
 """Bytes counted beside the name, for each topic and partition of a `ConsumerState`."""
+_ASSIGNED_MAX: Final = 50_000
+"""Number of topics and partitions above which a classic assignment counts as malformed."""
 
 
 class Claim(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -118,6 +123,39 @@ class GroupMetadata(msgspec.Struct, frozen=True, array_like=True):
     """The members by id. Never changed in place, so that a snapshot may share it."""
     is_incremental: bool = False
     """True for the consumer protocol: `generation` is the group epoch, `protocol` the assignor."""
+
+    def partitions_of(self, member: str) -> list[tuple[str, int]] | None:
+        """Return the topics and numbers of a member's partitions; None unless it is a consumer."""
+        row = self.members.get(member)
+        if row is None:
+            return None
+        if row.consumer is not None:
+            return sorted(map(split_partition, {*row.consumer.assigned, *row.consumer.revoking}))
+        return sorted(partitions_in(row.assignment)) if self.protocol_type == "consumer" else None
+
+
+def partitions_in(assignment: bytes) -> set[tuple[str, int]]:
+    """Return the topics and partitions of a classic assignment; none if it is malformed."""
+    source = BytesIO(assignment)
+
+    def read(form: str) -> tuple[Any, ...]:
+        return struct.unpack(form, source.read(struct.calcsize(form)))
+
+    partitions: set[tuple[str, int]] = set()
+    try:
+        _version, topic_count = read(">hi")  # every version begins like this
+        item_count = topic_count
+        for _ in range(topic_count):
+            (name_size,) = read(">h")
+            name, count = read(f">{name_size}si")
+            item_count += count
+            if item_count > _ASSIGNED_MAX:
+                return set()
+            topic = name.decode()
+            partitions.update((topic, number) for number in read(f">{count}i"))
+    except (struct.error, UnicodeDecodeError):
+        return set()
+    return partitions
 
 
 class Committer(msgspec.Struct, frozen=True, array_like=True):

@@ -230,6 +230,10 @@ class GroupPosition:
     """With `waits=1`: whether the position is before records that were removed, or the group has
     lost records of this stream in the last hour.
     """
+    unread_partitions: list[str] | msgspec.UnsetType = msgspec.UNSET
+    """With `waits=1`, in a topic's first partition: the other partitions that have had records and
+    that the group does not read. Absent if there are none, or the group has chosen its partitions.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -244,6 +248,10 @@ class KafkaMember:
     """The consumer's `client.id`."""
     host: str
     """The address from which it connected."""
+    partitions: list[str] | msgspec.UnsetType = msgspec.UNSET
+    """With `waits=1`: the member's partitions, of the streams that the caller may read. Absent for
+    a member that is no consumer, such as a worker of Kafka Connect.
+    """
 
 
 @dataclass(frozen=True, slots=True)

@@ -153,6 +153,10 @@ class GroupTable:
             offset, commit.timestamp, lease, commit.metadata, commit.leader_epoch, negative
         )
         self.position_table.put(commit.group, stream.name, position)
+        if commit.may_be_ahead:
+            self.position_table.kafka_committers.add(commit.group)
+        else:
+            self.position_table.kafka_committers.discard(commit.group)
         return commit_receipt(commit, stream.next_offset, index, term)
 
     # ---- leases

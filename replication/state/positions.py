@@ -100,6 +100,10 @@ class PositionTable:
         """Group and stream of the positions that have only a lease, and no offset."""
         self.patterns: dict[str, None] = {}
         """The names in `streams` that are patterns."""
+        self.kafka_committers: set[str] = set()
+        """The groups whose last commit since this node started came from a Kafka client. It is for
+        monitoring only: without a leader epoch, a stored position does not show this.
+        """
         self.count = 0
         self.text_length = 0
         """Total length of the positions' group names and metadata."""
@@ -184,6 +188,7 @@ class PositionTable:
         self._counts[group] -= 1
         if not self._counts[group]:
             del self._counts[group]
+            self.kafka_committers.discard(group)
 
     def groups_in(self, stream: str) -> list[str]:
         found = self._streams.get(stream)

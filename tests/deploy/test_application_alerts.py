@@ -325,3 +325,17 @@ def test_refusals_are_named_until_an_append_succeeds(tmp_path: Path) -> None:
     history.stream("repaired", since(60), forbidden=since(30, limit=30))
     history.expect("CuteStreamRefusals", stream="repaired", after=39, at=42, until=60, ended=62)
     history.check(tmp_path)
+
+
+def test_unread_partitions_are_named_while_the_group_is_in_use(tmp_path: Path) -> None:
+    history = History(DAY + 2 * HOUR, scrape_period=1, failover_period=37)
+    alert, running = "CuteGroupUnreadPartitions", constant(1)
+    history.group("starting", unread_partitions=step(3, 5, None), members=running)
+    history.group("abandoned", unread_partitions=constant(5), idle=since(-2 * DAY))
+    history.group("corrected", unread_partitions=step(HOUR, 5, None), members=running)
+    history.expect(alert, group="corrected", after=14, at=15, until=HOUR, ended=HOUR + 10)
+    history.group("stopped", unread_partitions=constant(5), idle=since(0))
+    history.expect(alert, group="stopped", after=14, at=DAY, ended=DAY + 30)
+    history.group("ran-last-night", unread_partitions=constant(5), idle=since(-8 * HOUR))
+    history.expect(alert, group="ran-last-night", after=14, at=15, ended=17 * HOUR)
+    history.check(tmp_path, evaluation_period=5)

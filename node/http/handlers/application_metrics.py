@@ -76,6 +76,12 @@ def _group_metrics(series: NamedSeries, caller: Caller) -> Iterator[Metric]:
         " leader only; a new leader starts at 0.",
         labels=("group", "stream"),
     )
+    unread = GaugeMetricFamily(
+        "cute_group_unread_partitions",
+        "Partitions that have had records and that the group does not read, although it reads the"
+        " topic's first; absent if there are none. On the leader only.",
+        labels=("group", "stream"),
+    )
     for pair, figures in sorted(series.groups.items()):
         if not caller.may("read", stream=pair.stream, group=pair.group):
             continue
@@ -88,7 +94,9 @@ def _group_metrics(series: NamedSeries, caller: Caller) -> Iterator[Metric]:
         if figures.active_at:
             idle.add_metric(pair, figures.idle_ms / 1000)
         lost.add_metric(pair, series.lost_records[pair])
-    yield from (wait, backlog, members, idle, retention, lost)
+        if figures.unread_partitions:
+            unread.add_metric(pair, len(figures.unread_partitions))
+    yield from (wait, backlog, members, idle, retention, lost, unread)
 
 
 def _stream_metrics(series: NamedSeries, caller: Caller) -> Iterator[Metric]:

@@ -84,17 +84,6 @@ def topics_of(row: MemberRow, protocol: str | None) -> set[str] | None:
         return None
 
 
-def partitions_in(assignment: bytes) -> set[tuple[str, int]]:
-    """Return the topics and partitions of a consumer's assignment; none if it is malformed."""
-    reader = Reader(assignment)
-    try:
-        reader.number(_VERSION)  # in every version the partitions come next
-        topics = _PARTITIONS.read(reader) or ()
-    except MalformedRequest:
-        return set()
-    return {(topic["name"], index) for topic in topics for index in topic["partitions"]}
-
-
 def classic_metadata(topics: list[str], partitions: list[Values]) -> Values:
     """Encode a subscription and an assignment as a consumer of the classic protocol does."""
     encoded = {}

@@ -21,10 +21,11 @@ from ..jobs import Jobs
 from ..reads import Reads
 from ..writes import Writes
 from .census import WAITING_MS, Census, stream_totals
+from .coverage import Coverage
 from .figures import GroupFigures, GroupMeter
 from .losses import GroupLosses
 from .names import ExportedNames, choose_pairs, choose_streams
-from .notes import loss_note, shortened, wait_note
+from .notes import coverage_note, loss_note, shortened, wait_note
 from .pairs import Pair, has_position, whole_name
 from .removals import RemovalWatcher
 from .waits import ReadBudget, WaitingTimes, WaitUnknown
@@ -88,6 +89,9 @@ class Applications:
 
     # ---- listings
 
+    def new_coverage(self) -> Coverage:
+        return Coverage(self._engine.machine)
+
     async def with_wait(self, position: GroupPosition, budget: ReadBudget) -> GroupPosition:
         """Return `position` with `wait_ms` and `has_lost_records`. Raises NotReady."""
         group, name = position.group, position.stream
@@ -146,7 +150,7 @@ class Applications:
         )
         now_ms = self._engine.clocks.wall_ms()
         choose_pairs(self._pairs, census, names_max, existing.__contains__, meter.figures, now_ms)
-        await meter.refresh(self._pairs)
+        await meter.refresh(self._pairs, census.coverage)
         series.groups = dict(meter.figures)
         series.lost_records = {pair: self._losses.totals[pair] for pair in series.groups}
         series.omitted["groups"] = max(0, census.pair_count - len(series.groups))
@@ -179,10 +183,11 @@ class Applications:
             ranked.sort(key=lambda entry: entry[1] < WAITING_MS)  # the budget may not cover all
             pairs = dict.fromkeys(pair for pair, score in ranked if score and is_visible(pair))
             meter = self._new_meter()  # the previous request's figures can be days old
-            await meter.refresh(pairs)
+            await meter.refresh(pairs, census.coverage)
             figures = meter.figures
         notes = []
         for pair in filter(figures.__contains__, pairs):
             notes.append(loss_note(pair, figures[pair], self._recently_lost(pair)))
+            notes.append(coverage_note(pair, figures[pair]))
             notes.append(wait_note(pair, figures[pair], is_leader=self._writes.knows_all()))
         return shortened([note for note in notes if note is not None])

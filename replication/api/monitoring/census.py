@@ -17,6 +17,7 @@ from ...model.patterns import is_global_order
 from ...state.positions import Position
 from ...state.stream import Stream
 from ..pattern_groups import PatternGroups
+from .coverage import Coverage
 from .extents import estimated_age_ms
 from .pairs import Pair, position_names, whole_name
 
@@ -26,6 +27,8 @@ ACTIVE_MS: Final = 86_400_000
 """Time for which a group counts as active after it committed, or was caught up."""
 WAITING_MS: Final = 60_000
 """Waiting time from which a group competes for a series; a busy group always waits a little."""
+UNREAD_SCORE: Final = WAITING_MS - 1
+"""Lowest score of a group with unread partitions, which must not displace one that waits."""
 _CHUNK: Final = 1_000
 
 
@@ -71,6 +74,7 @@ class Census:
         """The streams by the records appended since the previous census."""
         self.records: dict[str, int] = {}
         """Number of records ever appended to each stream."""
+        self.coverage = Coverage(engine.machine)
         self._earlier_records = earlier_records
         self._machine = engine.machine
         self._on_patterns = on_patterns
@@ -106,6 +110,7 @@ class Census:
         names = position_names(self._machine, whole)
         if len(names) > 1:
             self._visited.add(whole)
+            yield from self.coverage.load(whole)
         groups: set[str] = set()
         for name in names:
             positions = self._machine.groups.position_table.copy_of(name)
@@ -124,6 +129,7 @@ class Census:
     ) -> Iterator[int]:
         start = stream.log_start_offset
         with_losses = self._with_losses.get(whole, ())
+        is_first_of_several = stream.name in self._visited
         for group, position in rows:
             offset = start if position.offset is None else position.offset
             has_lost = offset < start or group in with_losses
@@ -131,7 +137,12 @@ class Census:
                 offset = queue.first_waiting(self._lease_ms, start)
                 yield len(queue.open)
             wait_ms = estimated_age_ms(stream, max(offset, start), self._log_ms)
-            self._rank(group, whole, position, wait_ms, has_lost=has_lost)
+            has_unread = False
+            if is_first_of_several and wait_ms < UNREAD_SCORE:
+                has_unread = self.coverage.has_unread(group, whole)
+                if pattern_rows := self.coverage.pattern_rows(group):
+                    yield pattern_rows
+            self._rank(group, whole, position, wait_ms, has_lost=has_lost, has_unread=has_unread)
 
     def _rank_on_pattern(self, name: str, rows: list[tuple[str, Position]]) -> None:
         with_losses = self._with_losses.get(name, ())
@@ -143,12 +154,21 @@ class Census:
             self._rank(group, name, position, wait_ms, has_lost=has_lost)
 
     def _rank(
-        self, group: str, whole: str, position: Position, wait_ms: int, *, has_lost: bool
+        self,
+        group: str,
+        whole: str,
+        position: Position,
+        wait_ms: int,
+        *,
+        has_lost: bool,
+        has_unread: bool = False,
     ) -> None:
         # With a short retention, even an abandoned group never waits long.
         was_caught_up = 0 < wait_ms < ACTIVE_MS and not has_lost
         ranking = self.active if was_caught_up or self._is_used(group, position) else self.inactive
         score = max(wait_ms, WAITING_MS) if has_lost else wait_ms
+        if has_unread:
+            score = max(score, UNREAD_SCORE)
         if score > ranking.floor:
             ranking.add(Pair(group, whole), score)
 

@@ -11,6 +11,7 @@ from ...model.patterns import is_global_order
 from ...runtime.steps import next_step
 from ..jobs import Jobs
 from ..pattern_groups import REFRESH_CPU_S, REFRESH_S, PatternGroups
+from .coverage import Coverage
 from .extents import estimated_age_ms, retention_used
 from .pairs import Pair, position_names
 from .traces import Traces
@@ -37,6 +38,8 @@ class GroupFigures:
     members: int = 0
     has_gap: bool = False
     """True if the group would resume at records that were removed."""
+    unread_partitions: list[str] = field(default_factory=list)
+    """The partitions that the group leaves out; no other figure counts their records."""
     committed_at: int = 0
     active_at: int = 0
     """Time of the last known commit or member, ms since the Unix epoch; 0 if there is none."""
@@ -61,7 +64,7 @@ class GroupMeter:
         """The latest figures, in the order of the pairs' next turns."""
         self._rows = self._paused_at_rows = 0
 
-    async def refresh(self, pairs: Collection[Pair]) -> None:
+    async def refresh(self, pairs: Collection[Pair], coverage: Coverage) -> None:
         """Measure `pairs` and forget all others; for one caller at a time. Raises NotReady."""
         self.figures = {pair: known for pair, known in self.figures.items() if pair in pairs}
         new = [pair for pair in pairs if pair not in self.figures]
@@ -72,6 +75,7 @@ class GroupMeter:
                 break
             could_read = not budget.is_spent
             figures = await self._measure(pair, budget)
+            figures.unread_partitions = coverage.unread(*pair)
             previous = self.figures.get(pair)
             if could_read or figures.is_wait_known:
                 self.figures.pop(pair, None)  # it has had its turn

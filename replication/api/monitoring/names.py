@@ -7,7 +7,7 @@ from itertools import chain, islice, zip_longest
 from typing import Final, Generic, TypeVar
 
 from ...runtime import clock
-from .census import ACTIVE_MS, WAITING_MS, Census
+from .census import ACTIVE_MS, UNREAD_SCORE, WAITING_MS, Census
 from .figures import GroupFigures
 from .pairs import Pair
 
@@ -100,6 +100,8 @@ def choose_pairs(
     room = max(0, half - len(waiting_unused(ACTIVE_MS)))
     newcomers = [pair for pair in inactive if pair not in names and waits(pair)]
     names.admit(newcomers[:room], bound, caught_up())
+    with_unread = dict.fromkeys(pair for pair in active if active[pair] == UNREAD_SCORE)
+    names.admit(with_unread, bound, [pair for pair in caught_up() if pair not in with_unread])
     names.admit((pair for pair in scores if not waits(pair)), bound)
 
 

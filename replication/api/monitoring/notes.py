@@ -1,10 +1,10 @@
-"""The notes of `cute doctor` and the web UI on groups that wait, or lose records."""
+"""The notes of `cute doctor` and the web UI on groups that wait, or miss records."""
 
 from __future__ import annotations
 
 from typing import Final
 
-from cute_logger.common.health.groups import RUNBOOK, gap_note
+from cute_logger.common.health.groups import RUNBOOK, gap_note, unread_note
 from cute_logger.common.health.model import Finding
 from cute_logger.common.units import approx_duration, count_text
 
@@ -26,6 +26,10 @@ def loss_note(pair: Pair, figures: GroupFigures, recently_lost: int) -> Finding 
         " they were removed before it read them"
     )
     return Finding("group_gap", reason, RUNBOOK)
+
+
+def coverage_note(pair: Pair, figures: GroupFigures) -> Finding | None:
+    return unread_note(*pair, figures.unread_partitions) if figures.unread_partitions else None
 
 
 def wait_note(pair: Pair, figures: GroupFigures, *, is_leader: bool) -> Finding | None:
@@ -52,6 +56,7 @@ def shortened(notes: list[Finding]) -> list[Finding]:
     kept = []
     for code, state in (
         ("group_gap", "with lost records"),
+        ("group_partitions", "with unread partitions"),
         ("group_retention", "near the end of the retention"),
         ("group_waiting", "with a long wait"),
     ):
