@@ -6,14 +6,17 @@ import errno
 import ntpath
 import os
 import socket
+import struct
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from datetime import datetime
-from typing import Final
+from typing import Final, NamedTuple
 
 _F_GETPATH: Final = 50
 _MAC_PATH_BYTES: Final = 1024
+_TCP_INFO: Final = struct.Struct("=24xI16xI8xI60xQ16xI")
+"""Linux's tcpi_unacked, _last_data_sent, _last_ack_recv, _bytes_acked and _notsent_bytes."""
 
 
 class UnsupportedPlatform(RuntimeError):
@@ -106,6 +109,31 @@ def enable_keepalive(connection: socket.socket, **options: int) -> None:
     with suppress(OSError):
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     set_tcp_options(connection, **options)
+
+
+class TcpSendState(NamedTuple):
+    """The kernel's account of the data that was written to a connection."""
+
+    acked_bytes: int
+    unsent_bytes: int
+    unacked_packets: int
+    since_ack_s: float
+    idle_s: float
+    """Time for which no data was sent, or nothing was acknowledged."""
+
+
+def tcp_send_state(connection: socket.socket | None) -> TcpSendState | None:
+    """Return the state of an open connection; None if the system does not report it."""
+    if sys.platform != "linux" or connection is None:
+        return None
+    try:
+        info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
+        packets, sent_ms, ack_ms, acked, unsent = _TCP_INFO.unpack(info)
+    except (OSError, struct.error):
+        return None
+    if not (acked or packets):  # an emulated kernel may leave the fields empty
+        return None
+    return TcpSendState(acked, unsent, packets, ack_ms / 1000, max(sent_ms, ack_ms) / 1000)
 
 
 def to_local_time(moment: datetime) -> datetime:

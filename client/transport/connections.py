@@ -30,13 +30,16 @@ from .hedging import SCAN_EXTRA_S, HedgedRead, Hedging
 from .http import HttpPool, HttpResponse, build_response, parse_destination
 from .leader_watch import LAG_S, WAITED_S, LeaderWatch, Waiting
 from .lifetime import Lifetime
+from .overtime import Overtime, OvertimeRules
+from .progress import Progress
 from .retry import Attempts, is_conclusive
 from .session import Session
 from .write_hedging import HedgedWrite, WritePacing
 
 ATTEMPT_S = 10.0
 """Longest wait for a response, besides the time to send the body and a long poll's wait. An
-idempotent call is abandoned sooner if probes show that waiting is pointless (`leader_watch.py`).
+idempotent call is abandoned sooner if probes show that waiting is pointless (`leader_watch.py`),
+and a transfer in progress gets more time (`overtime.py`).
 """
 BODY_BYTES_PER_S = 2 * 1024 * 1024
 SERVER_SHARE = 0.8
@@ -77,7 +80,9 @@ class Connections:
         self._direct_reads = DirectReads(trust)
         self._hedging = Hedging(self._responds)
         self._diagnosis = Diagnosis(self._fetch_view)
-        self._pacing = WritePacing(self._diagnosis, partial(selection.may_be_balancer, endpoints))
+        may_be_balancer = partial(selection.may_be_balancer, endpoints)
+        self._pacing = WritePacing(self._diagnosis, may_be_balancer)
+        self.overtime = OvertimeRules(self._diagnosis, may_be_balancer)
         self._has_appended = False
 
     def send(self, call: Call, node: str, attempts: Attempts) -> Awaitable[Response]:
@@ -121,7 +126,10 @@ class Connections:
                 task.cancel()
 
         is_held = call.wait_s > 0 and not call.writes
+        progress = direct.progress if direct else partial(self.progress, call, node, attempts)
         waiting = Waiting(node, began + call.wait_s, term, call.writes, abandon, is_held)
+        waiting.progress = progress
+        waiting.is_bound = call.affinity is not None
         if self._endpoints.read_from and call.freshness is not None:
             waiting.is_held = True
             waiting.needs_leader_index = call.is_linearizable
@@ -185,6 +193,11 @@ class Connections:
     def is_receiving(self, attempts: Attempts) -> bool:
         """Return whether a response to one of a call's HTTP requests has begun to arrive."""
         return self._http.is_receiving(attempts)
+
+    def progress(self, call: Call, node: str, attempts: Attempts) -> Progress | None:
+        """Return the progress of a call's transfer on the event loop's connections."""
+        found = self._http.progress(attempts)
+        return self.framed.progress(node) if found is None and call.framed else found
 
     async def _responds(self, node: str, timeout_s: float) -> bool:
         return await self._send_copy(_PROBE, node, Attempts(monotonic() + timeout_s)) is not None
@@ -252,7 +265,8 @@ class Connections:
                 return None  # the node may have closed it while it was idle
             if received is None:
                 await self._lifetime.switch_to_loop()
-                late = connection.response(timeout_s)
+                overtime = Overtime(self.overtime, node, attempts, timeout_s)
+                late = connection.response(timeout_s, overtime.extra_s)
                 outcome = await self._watched(
                     late, call, node, attempts, sent=(began, term), direct=connection
                 )
@@ -300,7 +314,8 @@ class Connections:
                 except ClientUnusable as error:
                     raise NoResponse(error.detail) from None
                 try:
-                    late = connection.response(timeout_s)
+                    overtime = Overtime(self.overtime, node, attempts, timeout_s)
+                    late = connection.response(timeout_s, overtime.extra_s)
                     outcome = await self._watched(late, call, node, attempts, sent=(began, term))
                     assert not isinstance(outcome, HttpResponse)  # frames are not hedged
                     response = outcome
@@ -346,6 +361,7 @@ class Connections:
             cluster=attempts.cluster or self._session.cluster,
             timeout_s=timeout_s,
             timeout_ms=_server_timeout_ms(timeout_s),
+            extra_time=Overtime(self.overtime, node, attempts, timeout_s).extra_s,
         )
         if response is not None and not self._must_forward(response.failure()):
             return response
@@ -410,6 +426,7 @@ class Connections:
             timeout_s=timeout_s,
             reuses_connection=reuses_connection,
             owner=attempts,
+            extra_time=Overtime(self.overtime, node, attempts, timeout_s).extra_s,
         )
         self._endpoints.record_fitness(node, response.headers.get(wire.UNFIT_HEADER))
         return response

@@ -21,6 +21,7 @@ from weakref import WeakSet, finalize
 
 import msgspec
 
+from ...common.platforms import tcp_send_state
 from ..loggers import get_logger
 from ..platforms import has_poll
 from ..protocol import frames
@@ -29,6 +30,7 @@ from . import http
 from .connecting import CONNECT_TIMEOUT_S, connected_socket
 from .failures import NoResponse
 from .framed import IDLE_S, SILENT_S
+from .progress import UPLOAD_BYTES_MIN, ExtraTime, Progress, Upload, no_extra_time
 from .response_parser import ResponseParser
 from .trust import current_tls_context
 
@@ -76,6 +78,10 @@ class DirectSocket(ABC, Generic[R]):
     def is_usable(self, now: float) -> bool:
         """Return whether a request may be sent."""
 
+    @abstractmethod
+    def progress(self) -> Progress | None:
+        """Return the progress of the transfer in flight, if it can explain a late response."""
+
     # ---- on the calling thread
 
     def _start_request(self, request: bytes) -> bool:
@@ -99,15 +105,18 @@ class DirectSocket(ABC, Generic[R]):
 
     # ---- on the event loop
 
-    async def response(self, timeout_s: float) -> R:
+    async def response(self, timeout_s: float, extra_time: ExtraTime = no_extra_time) -> R:
         """Finish a request for which the calling thread got no response. Raises NoResponse."""
-        try:
-            async with asyncio.timeout(self._used_at + timeout_s - monotonic()):
-                return await self._send_and_receive(self._receive_response)
-        except TimeoutError as error:
-            raise NoResponse(str(error) or f"no response within {timeout_s:.1f} s") from error
-        except (OSError, MalformedFrame, msgspec.MsgspecError) as error:
-            raise NoResponse(str(error)) from error
+        wait_s = self._used_at + timeout_s - monotonic()
+        while True:
+            try:
+                async with asyncio.timeout(wait_s) as limit:
+                    return await self._send_and_receive(self._receive_response)
+            except (OSError, MalformedFrame, msgspec.MsgspecError) as error:
+                if not limit.expired():
+                    raise NoResponse(str(error)) from error
+            if not (wait_s := extra_time(self.progress())):
+                raise NoResponse(f"no response within {timeout_s:.1f} s")
 
     async def handshake(self, token: str | None, application_name: str | None) -> None:
         """Complete the handshakes. Raises NoResponse, OSError, MalformedFrame, MsgspecError."""
@@ -163,6 +172,14 @@ class DirectConnection(DirectSocket[ReceiptResponse | ProblemResponse]):
         self._received = b""
         self._last_id = 0
         self._frame_bytes_max = 0
+        self._batch_bytes = 0
+
+    def progress(self) -> Progress | None:
+        if self._batch_bytes < UPLOAD_BYTES_MIN:
+            return None
+        if state := tcp_send_state(self._socket):
+            return Upload(None, self._batch_bytes, monotonic() - state.idle_s)
+        return Upload(None, self._batch_bytes)
 
     def is_usable(self, now: float) -> bool:
         """Return whether an append may be sent. Anything to read means that the node has closed."""
@@ -178,6 +195,7 @@ class DirectConnection(DirectSocket[ReceiptResponse | ProblemResponse]):
         socket is full. Raises NoResponse.
         """
         self._last_id = self._last_id % 0xFFFF_FFFF + 1
+        self._batch_bytes = len(batch)
         is_sent = self._start_request(frames.append_frame(self._last_id, head, batch))
         if is_sent and self._poll.poll(wait_s * 1000):
             return self._try_step(self._receive_response)
@@ -232,6 +250,10 @@ class DirectHttp(DirectSocket[ResponseParser]):
         # It has room for a whole TLS record, so that no decrypted bytes are hidden from `poll`.
         self._buffer = memoryview(bytearray(http.RECEIVED_BYTES_MAX))
         self._response: ResponseParser | None = None
+        self._received_at = 0.0
+
+    def progress(self) -> Progress | None:
+        return None if self._response is None else self._response.progress(self._received_at)
 
     async def handshake(self, token: str | None, application_name: str | None) -> None:
         await super().handshake(token, application_name)
@@ -273,6 +295,7 @@ class DirectHttp(DirectSocket[ResponseParser]):
         else:
             raise NoResponse("the connection was closed")
         if not response.is_complete:
+            self._received_at = monotonic()
             raise BlockingIOError
         has_excess = isinstance(self._socket, ssl.SSLSocket) and self._socket.pending() > 0
         self._response = None

@@ -22,6 +22,7 @@ from ..protocol.frames import AppendHead, ProblemResponse, ReceiptResponse
 from .connecting import CONNECT_TIMEOUT_S, connect_protocol
 from .failures import NotSent
 from .framed import SILENT_S, FramedConnection, FramesUnsupported, error_from_frame
+from .progress import ExtraTime, Progress, no_extra_time
 from .trust import current_tls_context, failure_reason
 
 _log = get_logger(__name__)
@@ -107,6 +108,7 @@ class FramedPool:
         cluster: str | None,
         timeout_s: float,
         timeout_ms: int,
+        extra_time: ExtraTime = no_extra_time,
     ) -> FramedResponse | None:
         """Send one append to `node` and return its response; None if it lacks the framed protocol,
         or does not belong to `cluster`.
@@ -128,7 +130,7 @@ class FramedPool:
             connection = await self._wait_for_connection(node, timeout_s)
             if connection is None or not connection.belongs_to(cluster):
                 return None
-        answer = await connection.append(head, batch, timeout_s)
+        answer = await connection.append(head, batch, timeout_s, extra_time)
         return FramedResponse.from_frame(node, answer, connection.cluster)
 
     async def connection_to(
@@ -214,6 +216,11 @@ class FramedPool:
         if connection is None:
             return False
         return connection.cluster == cluster and connection.is_usable(monotonic())
+
+    def progress(self, node: str) -> Progress | None:
+        """Return the progress of the transfer on the connection to `node`, if there is one."""
+        connection = self._connections.get(node)
+        return None if connection is None else connection.progress()
 
     def drop_if_silent(self, node: str, since: float) -> None:
         """Close the connection to `node` if nothing was received after the time `since`, so that

@@ -13,13 +13,18 @@ attempt is abandoned, and retried elsewhere, when
   that is still the leader: any other node would forward it there;
 - a page or a long poll is overdue, and the leader has lost contact with that node too;
 - with `read_from`, a read waits for a Raft index that was committed `LAG_S` ago, and that the node
-  has not applied.
+  has not applied;
+- a download is slow because of its node's own link (`slow_links.py`).
+
+A node whose bytes are moving is not silent, and a response that has begun outlasts a change of
+leader. Neither holds once the leader has lost the node too: a frozen node's kernel keeps sending.
 
 The client keeps waiting for a leader that responds to other requests: a retry would only add to its
 load. A subscriber waits for its next page in the same way.
 
 Probes add to that load too, so a node is probed only every `STEADY_PERIOD_S` while the awaited
-nodes respond, and its own view shows no sign of a change of leader.
+nodes respond, and its own view shows no sign of a change of leader. Over a slow link, the
+other nodes are then probed even less often.
 """
 
 from __future__ import annotations
@@ -34,9 +39,10 @@ from time import monotonic
 from ..errors import CuteError, NotCaughtUp, ShuttingDown
 from ..loggers import get_logger
 from ..models.cluster import ClusterInfo
-from . import selection
+from . import selection, slow_links
 from .endpoints import Endpoints, Probe
 from .lifetime import BackgroundLoop, Lifetime
+from .progress import STALL_S, Download, Progress
 from .session import Session
 from .urls import base_url
 
@@ -49,6 +55,13 @@ PERIOD_S = 0.1
 STEADY_PERIOD_S = 0.4
 """Shortest time between two probes of a node while the leader is stable. It is below the default
 election timeout.
+"""
+SPARED_LATENCIES = 20
+"""Multiple of its latency for which a node is not probed, while the awaited ones are steady."""
+OVERDUE_S = 0.65
+"""Time without a steady view from an awaited node after which that no longer applies."""
+STALL_LATENCIES = 10
+"""Multiple of another node's latency for which a transfer may pause, since full links drop packets.
 """
 DOUBT_MS = 150
 """Time without a heartbeat, or a response of the leader's disk, that may precede an election."""
@@ -102,6 +115,11 @@ class Waiting:
     needs_leader_index: bool = False
     """True for a linearizable read under `read_from`, until a probe of the leader sets `index`."""
     lag_timer: asyncio.TimerHandle | None = None
+    progress: Callable[[], Progress | None] | None = None
+    """A function that returns the progress of the attempt's transfer."""
+    is_bound: bool = False
+    """True if the attempt belongs to a series that one node should serve."""
+    rate: slow_links.DownloadRate | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,6 +132,12 @@ class View:
     """Base URL of the leader, as far as that node knows."""
     unheard: Collection[str | None] = ()
     """Base URLs of the nodes from which this node has not heard for `NO_CONTACT_MS`."""
+    latency_s: float = 0.0
+    """Duration of the probe."""
+
+    def has_lost(self, node: str) -> bool:
+        """Return whether this is the leader's view, and it has no contact with `node`."""
+        return self.node == self.leader and node in self.unheard
 
 
 def reason_to_abandon(waiting: Waiting, view: View, heard_at: float, now: float) -> str | None:
@@ -126,11 +150,25 @@ def reason_to_abandon(waiting: Waiting, view: View, heard_at: float, now: float)
     other_leads = view.leader is not None and view.leader != waiting.node
     if other_leads and view.term > waiting.term > 0:
         return f"{view.leader} is now the leader"
-    if waiting.is_held and view.node == view.leader and waiting.node in view.unheard:
+    if waiting.is_held and view.has_lost(waiting.node):
         return "the leader has lost contact with it too"
     silent_s = now - max(waiting.since, heard_at)
     patience_s = SILENT_S if other_leads or not waiting.writes else LEADER_SILENT_S
     return f"no response for {silent_s:.1f} s" if silent_s >= patience_s else None
+
+
+def is_saved_by(
+    progress: Progress, waiting: Waiting, view: View, heard_at: float, now: float
+) -> bool:
+    """Return whether the attempt's progress overrules a reason to abandon it."""
+    is_download = isinstance(progress, Download)
+    has_new_leader = view.leader not in (None, waiting.node) and view.term > waiting.term > 0
+    if has_new_leader and (waiting.writes or not is_download):
+        return False
+    paused_s = now - progress.moved_at
+    if view.has_lost(waiting.node):
+        return is_download and now - heard_at < SILENT_S and paused_s < NO_CONTACT_MS / 1000
+    return paused_s < max(SILENT_S, min(STALL_S, STALL_LATENCIES * view.latency_s))
 
 
 class LeaderWatch:
@@ -160,6 +198,9 @@ class LeaderWatch:
         self._heard_at: dict[str, float] = {}
         self._steady_at: dict[str, float] = {}
         """Start of each node's latest probe, if that showed a steady leader."""
+        self._steady_views: dict[str, tuple[float, float]] = {}
+        """End and duration of each node's latest finished probe, if that showed a steady leader."""
+        self._slow_nodes = slow_links.SlowNodes()
         self._timer: asyncio.TimerHandle | None = None
         self._looks_at = 0.0
         """Time at which `_timer` fires."""
@@ -332,7 +373,13 @@ class LeaderWatch:
         """Return the nodes that need no probe in this round."""
         steady = {node for node, at in self._steady_at.items() if now - at < STEADY_PERIOD_S}
         awaited = {each.node for each in self._waiting if now >= each.since + WAITED_S}
-        return steady if awaited <= steady else set()
+        spared = steady if awaited <= steady else set()
+        views = self._steady_views.items()
+        responsive = {node for node, (at, _) in views if now - at < OVERDUE_S}
+        if awaited <= responsive and not any(each.needs_leader_index for each in self._waiting):
+            rested = {node for node, (at, took_s) in views if now - at < SPARED_LATENCIES * took_s}
+            spared |= rested - awaited
+        return spared
 
     def _start_probe(self, node: str, timeout_s: float) -> None:
         if node not in self._asking and not self._lifetime.is_over:
@@ -356,6 +403,7 @@ class LeaderWatch:
             return
         finally:
             del self._asking[node]
+            self._steady_views.pop(node, None)
             self._doubted.discard(node)
         now = self._heard_at[node] = monotonic()
         probe = probe_from(info, now - began, committed_index if is_excluded else None)
@@ -366,18 +414,45 @@ class LeaderWatch:
         self._abandon_lagging(node, info, began)
         if _is_steady(info):
             self._steady_at[node] = began
+            self._steady_views[node] = now, now - began
         gone = [member.id for member in info.nodes if (member.last_seen_ms or 0) >= NO_CONTACT_MS]
         unheard = [_url_in(info, name) for name in gone]
-        self._abandon_stalled(View(node, info.term, _url_in(info, info.leader), unheard), now)
+        view = View(node, info.term, _url_in(info, info.leader), unheard, now - began)
+        self._abandon_stalled(view, now)
         self._probe_due_nodes(now)  # the view may list new nodes
 
     def _abandon_stalled(self, view: View, now: float) -> None:
         for waiting in list(self._waiting):
-            heard_at = self._heard_at.get(waiting.node, 0.0)
-            reason = reason_to_abandon(waiting, view, heard_at, now)
-            if reason is not None:
+            if reason := self._reason_to_leave(waiting, view, now):
                 del self._waiting[waiting]
                 waiting.give_up(reason)
+
+    def _reason_to_leave(self, waiting: Waiting, view: View, now: float) -> str | None:
+        if view.node == waiting.node or now < waiting.since:
+            return None
+        heard_at = self._heard_at.get(waiting.node, 0.0)
+        reason = reason_to_abandon(waiting, view, heard_at, now)
+        may_move = not (waiting.writes or waiting.is_bound)
+        progress = waiting.progress() if waiting.progress and (reason or may_move) else None
+        if progress is None or (reason and not is_saved_by(progress, waiting, view, heard_at, now)):
+            return reason
+        if may_move and self._is_outpaced(waiting, progress, view, now):
+            return str(progress) if self._slow_nodes.add(waiting.node, now) else None
+        return None
+
+    def _is_outpaced(self, waiting: Waiting, progress: Progress, view: View, now: float) -> bool:
+        """Return whether the attempt's download is slow, and the node of `view` seems faster."""
+        if not isinstance(progress, Download) or view.node not in self._steady_at:
+            return False
+        unanswered_s = now - max(waiting.since, self._heard_at.get(waiting.node, 0.0))
+        if unanswered_s >= max(SILENT_S, slow_links.SLOWER_FACTOR * view.latency_s):
+            return True
+        waiting.rate = waiting.rate or slow_links.DownloadRate(now, progress.arrived_bytes)
+        waiting.rate.update(progress, now)
+        far = self._endpoints.far
+        is_nearer = waiting.node in far and view.node not in far
+        seems_faster = is_nearer or view.latency_s < slow_links.PROMPT_S
+        return seems_faster and waiting.rate.is_worth_restarting(now - waiting.since)
 
     async def close(self) -> None:
         if self._timer is not None:

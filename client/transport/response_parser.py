@@ -12,6 +12,7 @@ from typing import Final
 from httptools import HttpParserError, HttpParserUpgrade, HttpResponseParser
 
 from .failures import NoResponse
+from .progress import Download
 
 _HEAD_END: Final = re.compile(rb"\n\r?\n")
 _FOLD: Final = re.compile(rb"\r?\n[ \t]+")
@@ -49,6 +50,7 @@ class ResponseParser:
         self._head_bytes_max = head_bytes_max
         self._reserved_bytes_max = reserved_bytes_max
         self._head = bytearray()
+        self._length: int | None = None
         self._parser: HttpResponseParser
         self._events: list[bytes | None] = []
         """The output of `_parser`: parts of the body, and None where a message begins or ends."""
@@ -73,6 +75,17 @@ class ResponseParser:
             raise InvalidResponse(error) from None
         except HttpParserUpgrade:
             raise InvalidResponse("unexpected switch of protocols") from None
+
+    def progress(self, received_at: float) -> Download | None:
+        """Return the progress of the body, given the time of its latest bytes; None before it."""
+        if not self.status:
+            return None
+        total = self._length
+        if total is not None and self.is_complete:
+            return Download(total, total, received_at)
+        if total is not None and self.missing is not None:
+            return Download(total - len(self.missing), total, received_at)
+        return Download(self.body.tell(), total, received_at)
 
     def feed_eof(self) -> None:
         """End a body that lasts until the connection closes. Raises InvalidResponse for others."""
@@ -128,7 +141,7 @@ class ResponseParser:
         self.is_persistent = head.startswith(b"HTTP/1.1") and "close" not in options
 
     def _begin_body(self, arrived: bytearray) -> None:
-        length = self._body_length()
+        length = self._length = self._body_length()
         if length is None and "Transfer-Encoding" in self.headers:
             self._chunks = _ChunkFilter()
         if length is None or length > self._reserved_bytes_max:

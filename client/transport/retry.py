@@ -30,6 +30,7 @@ from ..errors import (
 )
 from .call import Call
 from .freshness import Preference
+from .progress import Progress
 from .proxies import is_from_proxy
 from .trust import join_reasons
 
@@ -77,6 +78,10 @@ class Attempts:
     preference: Preference | None = None
     abandoned: int = 0
     """Number of consecutive attempts that were given up early at a load balancer."""
+    is_patient: bool = False
+    """True if the deadline is not the user's, so that a transfer in progress may outlast it."""
+    slow_transfer: Progress | None = None
+    """The transfer that was still in progress at the deadline."""
 
     def remaining_s(self, now: float) -> float:
         return max(0.0, self.deadline - now)
@@ -253,6 +258,11 @@ def deadline_error(
 
     `failure` is the last error, and `errors_by_node` has the last error message of each node.
     """
+    if (slow := attempts.slow_transfer) is not None:
+        kind = OutcomeUnknown if writes and attempts.unanswered else ClusterUnreachable
+        facts = {"arrived_bytes": slow.arrived_bytes, "total_bytes": slow.total_bytes}
+        detail = f"{slow} before the timeout ({join_reasons(errors_by_node.values())})"
+        return kind(detail, facts={"tried": [*errors_by_node], **facts})
     if writes and attempts.unanswered:
         return outcome_unknown(failure)
     if errors_by_node and isinstance(failure, ClusterUnreachable | OutcomeUnknown):

@@ -24,6 +24,8 @@ from .diagnosis import Cause, Diagnosis
 from .failures import NoResponse, NotSent
 from .hedging import CHECK_S, HEDGE_S, HedgeBudget
 from .http import HttpResponse
+from .overtime import SLOW_LINK_BYTES_PER_S
+from .progress import UPLOAD_BYTES_MIN, Progress
 from .retry import Attempts
 from .shared_timer import SharedTimer
 
@@ -33,8 +35,8 @@ UNEXPLAINED_BYTES_MAX = 256 * 1024
 """Largest body of such an attempt. A larger one may still be on its way over a slow link."""
 UPLOAD_BYTES_PER_S = 1024 * 1024
 """Assumed rate at which a body is sent, before its response is due."""
-SLOW_LINK_BYTES_PER_S = 32 * 1024
-"""Rate that the link may have until a write has proved a higher one."""
+DIAGNOSED_S = 7.0
+"""Silence after which an upload's cause is probed, so that `overtime.py` has it at the timeout."""
 LATENCY_FACTOR = 1.5
 """Multiple of the recent latency after which a write counts as silent."""
 DEADLINE_SHARE = 0.15
@@ -53,6 +55,8 @@ class Sender(Protocol):
     def is_final(self, response: HttpResponse) -> bool: ...
 
     def is_receiving(self, attempts: Attempts) -> bool: ...
+
+    def progress(self, call: Call, node: str, attempts: Attempts) -> Progress | None: ...
 
     def send_http(
         self, call: Call, node: str, attempts: Attempts, *, reuses_connection: bool = True
@@ -84,7 +88,7 @@ class WritePacing:
         self.budget = HedgeBudget()
         self.timer = SharedTimer()
         self.uploads = Uploads()
-        self._diagnosis = diagnosis
+        self.diagnosis = diagnosis
         self._may_be_balancer = may_be_balancer
         self._overdrawn_at = float("-inf")
         self._latency_s = 0.0
@@ -106,7 +110,7 @@ class WritePacing:
         """
         while True:
             if self._may_be_balancer(node) and not is_in_transit():
-                cause = self._diagnosis.poll(node)
+                cause = self.diagnosis.poll(node)
                 now = monotonic()
                 is_paid = self.budget.take(now)  # first, since it may forget a silent node
                 is_due = now - since >= self._patience_s(call, cause, copies, deadline - since)
@@ -226,6 +230,12 @@ class HedgedWrite:
         """Return whether a slow link can explain the wait."""
         if self._sender.is_receiving(self._attempts):
             return True
+        if len(self._call.body or b"") >= UPLOAD_BYTES_MIN:
+            progress = self._sender.progress(self._call, self._node, self._attempts)
+            if progress is not None and monotonic() - progress.moved_at < HEDGE_S:
+                return True
+            if monotonic() - self._due_at >= DIAGNOSED_S:
+                self._pacing.diagnosis.poll(self._node)
         if self._attempts.unanswered:
             return False  # the write has had its chance to succeed alone
         return monotonic() - self._began < self._pacing.uploads.needed_s

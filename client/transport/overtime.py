@@ -1,0 +1,90 @@
+"""The extension of an attempt's timeout while its request or response is on its way.
+
+A download shows its progress. An upload may not: a tunnel or a local proxy acknowledges megabytes
+at once, and only Linux reports acknowledgments. So an upload also gets time by its size, unless a
+load balancer may have passed it to a node that has failed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from math import inf
+from time import monotonic
+from typing import Final
+
+import msgspec
+
+from .diagnosis import Cause, Diagnosis
+from .progress import STALL_S, Progress, Upload
+from .retry import Attempts
+
+SLOW_LINK_BYTES_PER_S: Final = 32 * 1024
+"""Rate that is assumed for an upload without visible progress."""
+RESENT_BYTES_PER_S: Final = 4 * 1024
+"""The same for a patient call, once an attempt has had no response."""
+CHECK_S: Final = 1.0
+"""Interval at which an attempt in overtime is checked."""
+RETRIES_S: Final = 30.0
+"""Time that a patient call keeps for retries, however long its first transfer takes."""
+BRIEF_S: Final = 10.0
+"""Timeout below which an attempt is meant to be brief, even in a patient client."""
+_SLACK_S: Final = 0.002
+"""Time by which a timer may fire early."""
+
+
+@dataclass(slots=True)
+class OvertimeRules:
+    """The facts that all attempts of one client share."""
+
+    diagnosis: Diagnosis
+    may_be_balancer: Callable[[str], bool]
+    is_patient: bool = False
+    """True to treat all calls as `Attempts.is_patient` does, except brief ones."""
+
+
+class Overtime(msgspec.Struct):
+    """The extra time of one attempt. Its connection asks for it when the timeout has passed."""
+
+    rules: OvertimeRules
+    node: str
+    attempts: Attempts
+    timeout_s: float
+    began: float = inf
+    """Time at which the regular timeout passed."""
+    moved_at: float = -inf
+
+    def extra_s(self, progress: Progress | None) -> float:
+        """Return the time after which to ask again, or 0 to end the attempt."""
+        if progress is None:
+            return 0.0
+        now, attempts = monotonic(), self.attempts
+        self.began = min(self.began, now)
+        self.moved_at = max(self.moved_at, progress.moved_at)
+        attempts.is_patient |= self.rules.is_patient and self.timeout_s >= BRIEF_S
+        until = self.moved_at + min(STALL_S, self.timeout_s / 2)
+        is_alive = now < until
+        if not is_alive and isinstance(progress, Upload):
+            cause = self.rules.diagnosis.poll(self.node)
+            is_alive = cause is not None
+            until = self._upload_due_at(progress, cause)
+        if until - now < _SLACK_S:
+            return 0.0
+        if attempts.is_patient and is_alive:
+            if not attempts.unanswered:
+                attempts.deadline = max(attempts.deadline, now + RETRIES_S)
+        elif attempts.deadline - now < _SLACK_S:
+            attempts.slow_transfer = progress
+            return 0.0
+        else:
+            until = min(until, attempts.deadline)
+        return min(until - now, CHECK_S)
+
+    def _upload_due_at(self, upload: Upload, cause: Cause | None) -> float:
+        """Return the time by which an upload without visible progress should have its response."""
+        has_fault = cause in (Cause.SILENT_FOLLOWER, Cause.SLOW_CLUSTER)
+        if has_fault and self.rules.may_be_balancer(self.node):
+            return -inf
+        is_resent = self.attempts.is_patient and self.attempts.unanswered
+        bytes_per_s = RESENT_BYTES_PER_S if is_resent else SLOW_LINK_BYTES_PER_S
+        return max(self.began, self.moved_at) + upload.total_bytes / bytes_per_s
