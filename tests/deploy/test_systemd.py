@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 import pytest
 
+from support.extent import extent
 from support.machines import ROOT, Machine
 from support.waiting import until
 
@@ -147,6 +150,44 @@ async def test_service_starts_on_data_recovered_or_restored_by_root(machine: Mac
         machine.run("systemctl", "start", "cute")
         await until(lambda: service(machine).get("StatusText") == "leader", "it leads", START_S)
         machine.run("systemctl", "stop", "cute")
+
+
+async def test_service_returns_after_every_kill(machine: Machine) -> None:
+    def leads_after(restarts: int) -> bool:
+        now = service(machine)
+        return (now["NRestarts"], now["StatusText"]) == (str(restarts), "leader")
+
+    assert not machine.run("systemctl", "start", "cute")
+    for kills in range(1, extent(5, 10) + 1):
+        machine.run("systemctl", "kill", "--signal=KILL", "cute")
+        await until(partial(leads_after, kills), "the node to return", START_S)
+    machine.run("systemctl", "stop", "cute")
+
+
+@pytest.mark.parametrize(
+    ("mount_point", "data"), [("/var/lib/cute", "/var/lib/cute"), ("/mnt/data", "/mnt/data/cute")]
+)
+async def test_service_starts_only_with_its_data_disk(
+    machine: Machine, mount_point: str, data: str
+) -> None:
+    blocks = re.findall(r"```ini\n(.*?)```", (ROOT / "deploy/README.md").read_text(), re.DOTALL)
+    drop_in = machine.root / "etc/systemd/system/cute.service.d/disk.conf"
+    drop_in.parent.mkdir(exist_ok=True)
+    drop_in.write_text(next(block for block in blocks if data in block))
+    (machine.root / "etc/cute/node.toml").write_text(SETTINGS.replace("/var/lib/cute", data))
+    machine.run("systemctl", "daemon-reload")
+    machine.run("mkdir", "--parents", mount_point)
+    assert "Assertion failed" in machine.run("systemctl", "start", "cute")
+
+    assert not machine.run("mount", "-t", "tmpfs", "disk", mount_point)
+    assert not machine.run("systemctl", "start", "cute")
+    await until(lambda: service(machine)["StatusText"] == "leader", "the node to lead", START_S)
+    assert "wal" in machine.run("ls", data)
+
+    machine.run("systemctl", "stop", "cute")
+    machine.run("umount", mount_point)
+    drop_in.unlink()
+    machine.run("systemctl", "daemon-reload")
 
 
 async def test_service_is_not_restarted_on_invalid_settings(machine: Machine) -> None:
