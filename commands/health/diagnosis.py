@@ -184,7 +184,7 @@ def _internal_address_notes(survey: Survey, info: ClusterInfo) -> Iterator[Findi
         return
     reason = (
         f"the advertised addresses, such as {min(survey.internal_urls)}, do not resolve on this"
-        " machine, and were not checked; Kafka clients here need `kafka_advertise`"
+        " machine, and were not checked; nor was `kafka_advertise`, which Kafka clients here use"
     )
     queried = {view.node for view in survey.views.values()}
     if others := [node.id for node in info.nodes if node.id not in queried]:

@@ -77,7 +77,8 @@ services:
         fi
         (umask 077; head -c 32 /dev/urandom | base64 > /secrets/root-token)
     working_dir: /var/lib/cute
-    volumes: ["ca:/var/lib/cute", "secrets:/secrets"]
+    # A new volume takes its owner from the image's folder, so this gives `metrics` to user 10001.
+    volumes: ["ca:/var/lib/cute", "secrets:/secrets", "metrics:/backups"]
 
   n1:
     <<: *node
@@ -217,10 +218,16 @@ services:
       secrets: { condition: service_completed_successfully }
     restart: unless-stopped
     deploy: { resources: { limits: { memory: 1g } } }
-    command: [--config.file=/etc/prometheus/prometheus.yaml, --storage.tsdb.path=/prometheus]
-    # Figures are kept in memory: give it a volume of its own where they matter.
+    command:
+      - --config.file=/etc/prometheus/prometheus.yaml
+      - --storage.tsdb.path=/metrics
+      - --storage.tsdb.retention.time=15d
+      - --storage.tsdb.retention.size=${METRICS_SIZE:-2GB}
+    # The image declares this folder as a volume, so each container would leave an unnamed one.
     tmpfs: ["/prometheus:uid=10001,gid=10001"]
     volumes:
+      # At /prometheus, a new volume would belong to that image's user.
+      - metrics:/metrics
       # The whole folder: a mounted file keeps its old content when git or an editor replaces it.
       - ../monitoring:/etc/prometheus:ro
       - secrets:/secrets:ro
@@ -237,4 +244,4 @@ services:
       - ../monitoring/grafana.yaml:/etc/grafana/provisioning/dashboards/cute.yaml:ro
       - ../monitoring/dashboard.json:/dashboards/cute.json:ro
 
-volumes: { n1: {}, n2: {}, n3: {}, backups: {}, history: {}, secrets: {}, ca: {}, tmp: {} }
+volumes: { n1: {}, n2: {}, n3: {}, backups: {}, history: {}, metrics: {}, secrets: {}, ca: {}, tmp: {} }

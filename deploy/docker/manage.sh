@@ -85,7 +85,7 @@ wait_until_can_stop() {
 update_other_services() {
     local others service
     others=$(docker compose config --services | grep -Fvx "$(nodes)")
-    # A restart would lose the metrics, which are in memory.
+    # Compose does not notice a change of the mounted targets and alerts.
     if is_running prometheus; then
         docker compose exec -T prometheus kill -HUP 1 </dev/null ||
             warn "Prometheus has not reloaded its targets and alerts"

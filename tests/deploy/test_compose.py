@@ -128,3 +128,17 @@ def test_the_manual_changes_the_ca(folder: Path) -> None:
     (ca,) = x509.load_pem_x509_certificates(after["ca"])
     for node in NODES:
         x509.load_pem_x509_certificate(after[node]).verify_directly_issued_by(ca)
+
+
+def test_prometheus_has_a_bounded_volume_that_it_can_write() -> None:
+    compose = yaml.safe_load((ROOT / "deploy/docker/compose.yaml").read_text())
+    prometheus, secrets = compose["services"]["prometheus"], compose["services"]["secrets"]
+    options = dict(option.split("=") for option in prometheus["command"])
+    assert f"metrics:{options['--storage.tsdb.path']}" in prometheus["volumes"]
+    assert "metrics" in compose["volumes"]
+    assert "--storage.tsdb.retention.size" in options
+    assert int(options["--storage.tsdb.retention.time"].removesuffix("d")) > 8
+
+    first_mount = dict(volume.split(":") for volume in secrets["volumes"])["metrics"]
+    image = (ROOT / "deploy/docker/Dockerfile").read_text().splitlines()
+    assert first_mount in next(line for line in image if "--owner=10001" in line).split()
