@@ -145,3 +145,5 @@ monitoring:
   secretName: cute-metrics
   # The labels by which your Prometheus selects both objects.
   labels: {}
+  # Alerts to leave out, such as [CuteGroupLate].
+  disabledAlerts: []

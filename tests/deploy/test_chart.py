@@ -103,6 +103,18 @@ def test_objects_equal_those_of_kustomize(tmp_path: Path, has_options: bool) -> 
     assert without_known_differences(rendered) == without_known_differences(build(folder))
 
 
+def test_single_alerts_can_be_switched_off() -> None:
+    disabled = ["CuteGroupLate", "CuteNoBackup"]
+    expected = yaml.safe_load(CHART_ALERTS.read_text())
+    for group in expected["groups"]:
+        group["rules"] = [rule for rule in group["rules"] if rule.get("alert") not in disabled]
+    rendered = render(monitoring={"enabled": True, "disabledAlerts": disabled})
+    assert rendered["PrometheusRule/cute"]["spec"] == expected
+
+    misspelt = {"monitoring": {"enabled": True, "disabledAlerts": [*disabled, "GroupStuck"]}}
+    assert "alerts, got GroupStuck" in helm("template cute", misspelt).stderr
+
+
 def test_every_component_is_compared() -> None:
     components = {path.name for path in (ROOT / "deploy/kubernetes/components").iterdir()}
     assert components <= {*INSTALL_OPTIONS, *VALUES_OF_OPTIONS, "separate-claims"}

@@ -422,6 +422,16 @@ groups:
           summary: "Group {{ $labels.group }} has stopped or is too slow: a record of {{ $labels.stream }} has waited {{ $value | humanizeDuration }}. `cute group show` lists its members."
           runbook: docs/runbooks/group-lag.md
 
+      - alert: CuteGroupUnreadPartitions
+        expr: >-
+          max by (cluster, namespace, group, stream) (last_over_time(cute_group_unread_partitions{job="cute"}[5m])) > 0
+          and (last_over_time(cute:group_active[1d]) or cute:group_idle_seconds < 1 * 86400)
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "Group {{ $labels.group }} does not read {{ $value }} of the partitions of {{ $labels.stream }}. `cute group show` names them."
+          runbook: docs/runbooks/group-partitions.md
+
       # The share falls during a replay, and that of a nightly job was as high yesterday.
       - alert: CuteGroupNearRetention
         expr: >-

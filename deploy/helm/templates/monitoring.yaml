@@ -29,5 +29,22 @@ metadata:
   name: cute
   {{- toYaml $metadata | nindent 2 }}
 spec:
-  {{- .Files.Get "files/alerts.yaml" | nindent 2 }}
+  {{- $disabled := .Values.monitoring.disabledAlerts | default list }}
+  {{- $unknown := $disabled }}
+  {{- $alerts := .Files.Get "files/alerts.yaml" | fromYaml }}
+  {{- range $group := $alerts.groups }}
+  {{- $kept := list }}
+  {{- range $group.rules }}
+  {{- if has .alert $disabled }}
+  {{- $unknown = without $unknown .alert }}
+  {{- else }}
+  {{- $kept = append $kept . }}
+  {{- end }}
+  {{- end }}
+  {{- $_ := set $group "rules" $kept }}
+  {{- end }}
+  {{- if $unknown }}
+  {{- fail (printf "monitoring.disabledAlerts: expected names of the chart's alerts, got %s" (join ", " $unknown)) }}
+  {{- end }}
+  {{- toYaml $alerts | nindent 2 }}
 {{- end }}
