@@ -112,7 +112,6 @@ def dashboard_faults(prometheus: Prometheus) -> Iterator[str]:
         for target in panel.get("targets", ()):
             query = re.sub(r"\$(group|stream)", ".*", target["expr"])
             query = query.replace("offset 1d", "offset 2h")  # before the incidents
-            query = query.replace("[1m]", "[4m]")  # a rate needs several scrapes
             results = prometheus.query(f"last_over_time(({query})[10m:1m])")
             if not results:
                 yield f"no data in the panel {panel['title']}"
