@@ -20,7 +20,7 @@ VERDICTS: Final = ("fine", "attention", "down")
 CODES: Final = (
     *("unreachable", "token_refused", "two_clusters", "fenced", "other_cluster"),
     *("not_founded", "no_leader", "voters_gone", "appends_refused", "appends_stalled"),
-    *("not_a_member", "catch_up_no_space"),
+    *("not_a_member", "catch_up_no_space", "catch_up_blocked"),
     *("disk_short", "node_down", "joining", "catching_up", "wrong_address"),
     *("clients_cut_off", "cannot_forward", "address_failed", "link_down"),
     *("certificate_files", "certificate", "certificate_chain", "token_expires"),
@@ -71,6 +71,7 @@ def assess(status: ClusterInfo, now_ms: int, peers: Sequence[ClusterInfo] = ()) 
     spare = availability.tolerable_failures(status)
     findings = [
         *availability.findings(status, views, spare),
+        *catch_up.findings(status, views),
         *resources.findings(status, views),
         *maintenance.findings(status, views, now_ms),
     ]

@@ -392,6 +392,7 @@ async def test_permanent_majority_loss_is_diagnosed(ward: Ward) -> None:
     book = Runbook("majority-gone", ward, {"CLUSTER_ID": cluster_id} | backups)
     assert "last index" in await book.do()
     assert cluster_id in await book.do()
+    assert "damaged" not in await book.do()
     assert "n1 is the new cluster" in await book.do()
     ward.start()
     await ward.leader()

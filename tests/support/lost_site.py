@@ -140,6 +140,7 @@ class Story:
         self.book.here["CLUSTER_ID"] = rows["cluster"]
         newest = datetime.strptime(rows["newest record"][:19] + "Z", "%Y-%m-%d %H:%M:%S%z")
         self.newest_record_at = int(newest.timestamp())
+        assert "damaged" not in await self.book.do()
         assert "are fenced once they reach" in await self.book.do()
         cluster.start(FAR)
         await self._appends()
