@@ -188,6 +188,43 @@ async def test_limit_keeps_the_first_the_most_recent_or_the_most_lagging(shop):
     await shop.refused("GET", "/v1/streams?contains=a", "invalid_request")
 
 
+async def test_totals_give_a_topic_one_row_among_streams(shop, tiny_steps):
+    for stream in "orders", "orders@2", "stock", "orders@1":
+        await asyncio.sleep(0.002)  # append times are in whole ms
+        await shop.append(stream, "a", "b")
+    await shop.call("POST", "/v1/streams/orders@2/trim", status=200, json={"before": 1})
+    partitions = (await shop.call("GET", "/v1/streams?streams=orders", status=200))["streams"]
+    totals = {
+        "records": 5,
+        "appended": 6,
+        "bytes": sum(each["bytes"] for each in partitions),
+        "last_timestamp": max(each["last_timestamp"] for each in partitions),
+    }
+    for query, names in {
+        "": ["orders", "orders-eu", "stock"],
+        "&limit=2": ["orders", "orders-eu"],
+        "&limit=1&prefer=recent": ["orders"],
+    }.items():
+        listed = await shop.call("GET", f"/v1/streams?totals=1{query}", status=200)
+        assert [stream["name"] for stream in listed["streams"]] == names
+        assert listed["totals"] == {"orders": totals}
+        assert listed.get("total") == (3 if query else None)
+
+
+async def test_totals_give_a_topic_one_row_among_groups_and_keep_the_longest_wait(shop):
+    await shop.append("orders@2", "oldest")
+    await asyncio.sleep(0.5)  # waits are measured at slightly different times
+    await shop.append("orders@1", "a", "b")
+    await shop.append("stock", *"abcdef")
+    listed = await shop.call("GET", "/v1/groups?totals=1", status=200)
+    assert positions_of(listed) == POSITIONS | {"billing": ["orders", "orders-eu", "stock"]}
+    listed = await shop.call("GET", "/v1/groups?totals=1&waits=1&limit=1&contains=bill", status=200)
+    assert (positions_of(listed), listed["total"]) == ({"billing": ["orders"]}, 3)
+    totals = listed["totals"]["billing/orders"]
+    assert (totals["partitions"], totals["lag"]) == (3, 3)
+    assert totals["wait_ms"] > listed["groups"][0]["streams"][0]["wait_ms"] == 0
+
+
 @pytest.mark.parametrize("is_old", [False, True])
 async def test_client_filters_only_if_the_node_refuses_to(shop, monkeypatch, is_old):
     read_query = routes.read_query
