@@ -31,7 +31,7 @@ export PYTHONDONTWRITEBYTECODE =
 # Loads that compare with other systems, and so run in an environment that has their clients.
 PEER_LOADS := figures deployed paths calls peers small many
 
-.PHONY: help up test test-core test-slow test-fast test-all lint shellcheck docs site dist load figures \
+.PHONY: help up test test-core test-slow test-fast test-all lint shellcheck docs site dist record-release load figures \
 	peers-installed screenshots alerts buckets hosts hours model chaos mutations languages generated-clients \
 	contract fuzz kafka takeover linearizability properties memory-limit replacement saturation overload limits senders deployment constraints clean
 
@@ -103,6 +103,9 @@ site: $(STAMP)  ## build the manual in build/site, and check its links
 dist:  ## build the packages in dist/, then install and test the wheel in a new environment
 	rm -rf dist
 	$(PYTHON) -m tools.dist
+
+record-release: $(STAMP)  ## record the surface and data of the last release in tests/support/releases.py
+	$(MODULE) data_folders
 
 ifeq ($(filter $(NAME),$(PEER_LOADS)),)
 load: $(STAMP)

@@ -1,14 +1,9 @@
 """The client, HTTP, Kafka and command-line tests of the newest release pass on this build.
 
-`tests/builds/tests-0.11.0.tar.xz` has them, with their fixtures, made by
-
-    git archive 454040ab tests/{conftest.py,client,commands,common,data_folders,node,support} \
-        tests/cluster/{conftest,test_archive,test_backups,test_crashes,test_restore_drill}.py \
-        ':!tests/support/mutations' ':!tests/support/surface' | xz -9e
-
-`tests-0.11.0.toml` lists what they need to know about later changes. If one fails, a program
-written for the release may fail, too: restore the behaviour. Only if the test touches an internal,
-quotes a message or expects a wrong result, add a line there.
+They are unpacked from Git, with their fixtures. `tests/builds/tests-VERSION.toml` lists what they
+need to know about later changes. If one fails, a program written for the release may fail, too:
+restore the behaviour. Only if the test touches an internal, quotes a message or expects a wrong
+result, add a line there.
 
 `make test-slow` runs a fixed sample across the files, and `make test-all` all. The variable
 `RELEASED` selects files or folders, and runs all of their tests:
@@ -21,9 +16,9 @@ from __future__ import annotations
 import ast
 import os
 import re
+import shutil
 import subprocess
 import sys
-import tarfile
 import tomllib
 from collections.abc import Collection, Iterator
 from itertools import count
@@ -32,14 +27,29 @@ from pathlib import Path
 import pytest
 
 from support.extent import extent
-from support.tar import extract
+from support.released_changes import changes_of
+from support.releases import BY_VERSION, NEWEST, unpack
 
 pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).parents[1]
 BUILDS = ROOT / "tests/builds"
-ARCHIVE = BUILDS / "tests-0.11.0.tar.xz"
-CHANGES = BUILDS / "tests-0.11.0.toml"
+PATHS = (
+    "tests/conftest.py",
+    *(
+        f"tests/{name}"
+        for name in ("client", "commands", "common", "data_folders", "node", "support")
+    ),
+    "tests/cluster/conftest.py",
+    *(
+        f"tests/cluster/test_{name}.py"
+        for name in ("archive", "backups", "crashes", "restore_drill")
+    ),
+    ":!tests/support/mutations",
+    ":!tests/support/surface",
+)
+"""The release's tests and fixtures, as pathspecs for Git."""
+CHANGES = changes_of(BY_VERSION[NEWEST])
 TABLES = tomllib.loads(CHANGES.read_text())
 SELECTED = os.environ.get("RELEASED", "").split()
 EVERY = 1 if SELECTED else extent(24, 1)
@@ -110,7 +120,10 @@ def sampled(source: str, numbers: Iterator[int]) -> str:
 def release(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A checkout with the release's tests, and this build's manual and settings."""
     folder = tmp_path_factory.mktemp("release")
-    extract(ARCHIVE, folder)
+    unpack(BY_VERSION[NEWEST], folder, *PATHS)
+    if NEWEST == "0.12.0":  # its own helper reads earlier releases from archives, not from Git
+        for name in ("builds.py", "releases.py"):
+            shutil.copy(ROOT / "tests/support" / name, folder / "tests/support")
     counter = count()
     for path in sorted(folder.rglob("*.py")):
         source = path.read_text()
@@ -133,12 +146,11 @@ def release(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
-def test_exclusions_name_a_released_test_and_a_reason() -> None:
-    with tarfile.open(ARCHIVE) as archive:
-        sources = {each.name: archive.extractfile(each).read() for each in archive if each.isfile()}
+def test_exclusions_name_a_released_test_and_a_reason(tmp_path: Path) -> None:
+    unpack(BY_VERSION[NEWEST], tmp_path, *PATHS)
     for name, reason in TABLES["excluded"].items():
         file, _, function = name.partition("[")[0].partition("::")
-        assert f"def {function}".encode() in sources[f"tests/{file}"], name
+        assert f"def {function}" in (tmp_path / "tests" / file).read_text(), name
         assert reason.startswith(("internal: ", "corrected: ")), name
 
 

@@ -13,6 +13,7 @@ from urllib.parse import unquote, urlsplit
 import pytest
 from markdown_it import MarkdownIt
 
+from support.releases import NO_HISTORY
 from tools import site
 from tools.reference.pages import PAGES
 
@@ -25,6 +26,8 @@ VERSION = re.compile(
 
 @pytest.fixture(scope="module")
 def built() -> None:
+    if not (site.ROOT / ".git").exists():  # the site has the files that Git lists
+        pytest.skip(NO_HISTORY)
     site.main()
 
 

@@ -22,8 +22,12 @@ jobs:
       options: --init --privileged  # the fault tests create network namespaces and file systems
     steps:
       - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0  # tests unpack earlier releases
       - uses: mamba-org/setup-micromamba@v2
       - run: git config --global --add safe.directory "$PWD"
+      - name: Check that the history is whole, because .ci/run skips the tests of releases without it
+        run: git cat-file -e 'c6088e5^{commit}'  # 0.1.0
       - run: .ci/run ${{ matrix.part }}
 
   containers:

@@ -13,17 +13,13 @@ from cute_logger.client import AsyncClient
 from cute_logger.replication.levels import NEWEST_LEVEL
 from cute_logger.testing.cluster import ProcessCluster, Site
 from support.builds import (
-    RELEASE_0_7,
-    RELEASE_0_8,
-    RELEASE_0_9,
-    RELEASE_0_10,
-    RELEASE_0_11,
     command_of,
     held_at_level,
 )
 from support.data_folders import copied, facts_of
-from support.extent import IS_WHOLE, beyond_sample, sampled_without
+from support.extent import IS_WHOLE, sampled
 from support.kafka import kafka
+from support.releases import NEWEST, Release, release_cases
 
 
 @pytest.mark.parametrize(("name", "facts"), [("level-1", busy.facts), ("level-5", level_5.facts)])
@@ -45,8 +41,16 @@ async def test_earlier_data_folder_keeps_all_its_data(
 
 @pytest.mark.parametrize(
     "name",
-    sampled_without(
-        ["level-6", *level_7.BUILDS], "release-0.5.0", "release-0.9.0", "release-0.10.0"
+    sampled(
+        ["level-6", *level_7.NAMES],
+        [
+            "level-6",
+            "level-7",
+            "release-0.6.0",
+            "release-0.7.0",
+            "release-0.8.0",
+            f"release-{NEWEST}",
+        ],
     ),
 )
 async def test_earlier_data_folder_keeps_its_indexes_kafka_groups_and_open_transaction(
@@ -58,20 +62,11 @@ async def test_earlier_data_folder_keeps_its_indexes_kafka_groups_and_open_trans
     await check_continues(node, facts_of(name), facts)
 
 
-@pytest.mark.parametrize(
-    ("release", "level"),
-    [
-        beyond_sample(RELEASE_0_7, 8),
-        beyond_sample(RELEASE_0_8, 9),
-        beyond_sample(RELEASE_0_9, 9),
-        beyond_sample(RELEASE_0_10, 9),
-        (RELEASE_0_11, 9),
-    ],
-)
+@pytest.mark.parametrize("release", release_cases(since="0.7.0", sample=[NEWEST]))
 async def test_release_opens_the_folder_of_a_killed_node_of_this_build(
-    tmp_path: Path, release: Path, level: int
+    tmp_path: Path, release: Release
 ) -> None:
-    held = held_at_level(level, tmp_path / "held")
+    held = held_at_level(release.level, tmp_path / "held")
     folder, kept = await level_7.make(tmp_path, held, deletes_many=IS_WHOLE)
     site = Site("127.0.0.1", folder.parent, command_of(release))
     await check_continues(ProcessCluster(tmp_path, 1, sites={"n1": site}), kept, level_7.facts)

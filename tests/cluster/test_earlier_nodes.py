@@ -13,23 +13,14 @@ from cute_logger import Client, ConditionFailed, NoMatch, Record, Refused, TxApp
 from cute_logger.testing.cluster import ProcessCluster, Site
 from support.builds import (
     LEVEL_1,
-    LEVEL_5,
     LEVEL_6,
-    LEVEL_7,
-    RELEASE_0_5,
-    RELEASE_0_6,
-    RELEASE_0_7,
-    RELEASE_0_8,
-    RELEASE_0_9,
-    RELEASE_0_10,
-    RELEASE_0_11,
     command_of,
 )
-from support.extent import beyond_sample
+from support.releases import NEWEST, Release, release_cases, releases
 
 
 @pytest.fixture
-def log(build: Path, tmp_path: Path) -> Iterator[Client]:
+def log(build: Release, tmp_path: Path) -> Iterator[Client]:
     site = Site("127.0.0.1", tmp_path, command_of(build))
     cluster = ProcessCluster(tmp_path, 1, sites={"n1": site})
     cluster.start()
@@ -41,36 +32,8 @@ def log(build: Path, tmp_path: Path) -> Iterator[Client]:
         cluster.stop()
 
 
-@pytest.mark.parametrize(
-    "build",
-    [
-        LEVEL_1,
-        beyond_sample(LEVEL_5),
-        LEVEL_6,
-        LEVEL_7,
-        beyond_sample(RELEASE_0_5),
-        beyond_sample(RELEASE_0_6),
-        beyond_sample(RELEASE_0_7),
-        beyond_sample(RELEASE_0_8),
-        beyond_sample(RELEASE_0_9),
-        beyond_sample(RELEASE_0_10),
-        RELEASE_0_11,
-    ],
-    ids=[
-        "0.1.0",
-        "0.2.0",
-        "0.3.0",
-        "0.4.0",
-        "0.5.0",
-        "0.6.0",
-        "0.7.0",
-        "0.8.0",
-        "0.9.0",
-        "0.10.0",
-        "0.11.0",
-    ],
-)
-def test_client_decodes_responses_of_released_nodes(log: Client, build: Path) -> None:
+@pytest.mark.parametrize("build", release_cases(sample=["0.1.0", "0.3.0", "0.4.0", NEWEST]))
+def test_client_decodes_responses_of_released_nodes(log: Client, build: Release) -> None:
     assert [node.id for node in log.cluster().nodes] == ["n1"]
     assert log.create_stream("s").name == "s"
     assert log.produce("s", b"a", key="k").first_offset == 0
@@ -85,15 +48,7 @@ def test_client_decodes_responses_of_released_nodes(log: Client, build: Path) ->
 
     for call in (log.read, log.query, log.count, partial(log.search_page, index="keys", eq="k")):
         for filters in ({"where": "a=b"}, {"level": "error", "contains": "a"}):
-            if build in (
-                RELEASE_0_5,
-                RELEASE_0_6,
-                RELEASE_0_7,
-                RELEASE_0_8,
-                RELEASE_0_9,
-                RELEASE_0_10,
-                RELEASE_0_11,
-            ):
+            if build in releases(since="0.5.0"):
                 found = call("s", **filters)
                 assert not (found.total if call == log.count else getattr(found, "records", found))
                 continue

@@ -17,6 +17,7 @@ from support.builds import RELEASE_0_8, command_of
 from support.extent import beyond_sample
 from support.nginx import documented, nginx
 from support.processes import PATIENT
+from support.releases import Release
 from support.served_reads import served_reads
 from support.waiting import until
 
@@ -89,7 +90,7 @@ async def test_child_of_a_fork(shared_cluster) -> None:
 
 
 @pytest.mark.parametrize("release", [beyond_sample(RELEASE_0_8)])
-async def test_released_nodes_and_a_new_learner(release: Path, tmp_path: Path) -> None:
+async def test_released_nodes_and_a_new_learner(release: Release, tmp_path: Path) -> None:
     voters = ["n1", "n2", "n3"]
     sites = {name: Site("127.0.0.1", tmp_path, command_of(release)) for name in voters}
     cluster = ProcessCluster(tmp_path, 4, PATIENT, sites)

@@ -15,6 +15,7 @@ from support.archives import following, until_archived
 from support.builds import RELEASE_0_7, RELEASE_0_8, command_of, variables_of
 from support.command import Finished, cute, cute_here
 from support.processes import PATIENT
+from support.releases import Release
 from support.waiting import DEADLINE_S
 
 from .test_rolling_upgrade import until_level, until_versions
@@ -22,7 +23,7 @@ from .test_rolling_upgrade import until_level, until_versions
 PRODUCERS_MAX = 10
 
 
-def with_few_producers(release: Path | None, folder: Path) -> tuple[str, ...]:
+def with_few_producers(release: Release | None, folder: Path) -> tuple[str, ...]:
     """Return a command prefix for a release or this build, with a lower bound on producers."""
     folder.mkdir()
     (folder / "sitecustomize.py").write_text(

@@ -19,6 +19,7 @@ from support.builds import RELEASE_0_10, command_of, variables_of
 from support.command import cute, cute_here
 from support.extent import extent
 from support.processes import PATIENT
+from support.releases import Release
 from support.runbooks import Runbook
 from support.waiting import DEADLINE_S, until
 
@@ -38,7 +39,7 @@ SETTINGS = (*PATIENT, "--compaction-period=100ms", "--compaction-bytes-per-s=1Gi
 COMPACT_NOW = {"cleanup.policy": "compact", "max.compaction.lag.ms": 1}
 
 
-def with_limits(release: Path | None, folder: Path) -> tuple[str, ...]:
+def with_limits(release: Release | None, folder: Path) -> tuple[str, ...]:
     """Return a command prefix for a release or this build, with the limits of this test."""
     folder.mkdir()
     (folder / "sitecustomize.py").write_text(LIMITS if release else LIMITS + SEGMENT_LIMIT)

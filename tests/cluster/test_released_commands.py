@@ -26,19 +26,13 @@ from cute_logger.replication.model.raft_entries import RaftEntries
 from cute_logger.testing.cluster import CUTE, ProcessCluster, Site
 from support.archives import following, until_archived
 from support.builds import (
-    RELEASE_0_6,
-    RELEASE_0_7,
-    RELEASE_0_8,
-    RELEASE_0_9,
-    RELEASE_0_10,
-    RELEASE_0_11,
     command_of,
     variables_of,
 )
 from support.command import Finished, cute, cute_here
-from support.extent import beyond_sample
 from support.log_files import numbered, write
 from support.parquet import rows_in
+from support.releases import Release, release_cases
 from support.waiting import DEADLINE_S, until
 
 from .test_rolling_upgrade import SMALL_LOG
@@ -49,7 +43,7 @@ ROOT_TOKEN = "r" * 40
 class Operations:
     """The commands of one release, around a cluster with TLS and tokens."""
 
-    def __init__(self, nodes: ProcessCluster, client: AsyncClient, release: Path) -> None:
+    def __init__(self, nodes: ProcessCluster, client: AsyncClient, release: Release) -> None:
         self.nodes, self.client, self.folder = nodes, client, nodes.folder
         self.backups, self.history = self.folder / "backups", self.folder / "history"
         self.access = nodes.variables | {"CUTE_SERVER": ",".join(nodes.urls)}
@@ -115,20 +109,9 @@ def connect(nodes: ProcessCluster, *urls: str) -> AsyncClient:
     return AsyncClient([*urls], ca=ca, token=ROOT_TOKEN, timeout=DEADLINE_S)
 
 
-@pytest.mark.parametrize(
-    "release",
-    [
-        beyond_sample(RELEASE_0_6),
-        RELEASE_0_7,
-        beyond_sample(RELEASE_0_8),
-        beyond_sample(RELEASE_0_9),
-        beyond_sample(RELEASE_0_10),
-        beyond_sample(RELEASE_0_11),
-    ],
-    ids=["0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0", "0.11.0"],
-)
+@pytest.mark.parametrize("release", release_cases(since="0.6.0", sample=["0.7.0"]))
 async def test_backups_archive_history_and_shipper_outlive_the_upgrade(
-    tmp_path: Path, release: Path
+    tmp_path: Path, release: Release
 ) -> None:
     class ReleasedCluster(ProcessCluster):
         def __init__(self, folder: Path, *arguments: Any, **options: Any) -> None:
@@ -166,7 +149,7 @@ async def test_backups_archive_history_and_shipper_outlive_the_upgrade(
         copied = await site.run("history", "copy", "logs", site.history)
         assert copied.code == 0, copied.stderr
         verified = await site.run("backup", "verify", site.backups)
-        knows_level = release in (RELEASE_0_8, RELEASE_0_9, RELEASE_0_10, RELEASE_0_11)
+        knows_level = release.level == NEWEST_LEVEL
         expected = (0, []) if knows_level else (1, ["verification_unconfirmed"])
         assert (verified.code, await site.findings()) == expected
         verified = await cute_here("backup", "verify", str(site.backups), **site.access)

@@ -7,15 +7,15 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from data_folders.backups import BUILDS
 from data_folders.histories import GROUP, STREAMS, VERSIONS, make, records_of, run_cute
 
 from cute_logger.client import AsyncClient, Record
 from cute_logger.testing.cluster import ProcessCluster, Site
 from support.builds import command_of
 from support.data_folders import contents, copied, facts_of
-from support.extent import sampled, sampled_without
+from support.extent import sampled
 from support.parquet import rows_in
+from support.releases import BY_VERSION, NEWEST
 
 
 async def check_continues(kept: Path, facts: Any, prefix: tuple[str, ...]) -> None:
@@ -49,7 +49,7 @@ async def check_continues(kept: Path, facts: Any, prefix: tuple[str, ...]) -> No
         node.stop()
 
 
-@pytest.mark.parametrize("version", sampled_without(VERSIONS, "0.8.0", "0.9.0", "0.10.0"))
+@pytest.mark.parametrize("version", sampled(VERSIONS, ["0.5.0", "0.6.0", "0.7.0", NEWEST]))
 async def test_this_build_continues_the_history_of_a_release(version: str, tmp_path: Path) -> None:
     name = f"history-{version}"
     await check_continues(copied(name, tmp_path), facts_of(name), ())
@@ -57,15 +57,15 @@ async def test_this_build_continues_the_history_of_a_release(version: str, tmp_p
 
 async def test_newest_release_continues_the_history_of_this_build(tmp_path: Path) -> None:
     kept, facts = await make(tmp_path, ())
-    await check_continues(kept, facts, command_of(BUILDS[VERSIONS[-1]]))
+    await check_continues(kept, facts, command_of(BY_VERSION[NEWEST]))
 
 
-@pytest.mark.parametrize("version", sampled(VERSIONS, VERSIONS[-1:]))
+@pytest.mark.parametrize("version", sampled(VERSIONS, [NEWEST]))
 async def test_builds_alternate_on_one_location_with_trims_and_expiry(
     version: str, tmp_path: Path
 ) -> None:
     """The node is of the release. One of 0.5.0 cannot list the groups of one partition."""
-    old, location = command_of(BUILDS[version]), tmp_path / "history"
+    old, location = command_of(BY_VERSION[version]), tmp_path / "history"
     node = ProcessCluster(tmp_path, 1, sites={"n1": Site("127.0.0.1", tmp_path, old)})
     copy = "history", "copy", "*", location, f"--server={node.urls[0]}", "--trim-older-than=1d"
     node.start()

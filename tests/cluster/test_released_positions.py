@@ -5,7 +5,6 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from data_folders.backups import BUILDS
 from data_folders.positions import VERSIONS, ship
 
 from cute_logger import Client
@@ -14,13 +13,14 @@ from support.builds import command_of
 from support.data_folders import copied, facts_of
 from support.extent import sampled
 from support.log_files import messages, numbered, rotate, write
+from support.releases import BY_VERSION, NEWEST
 
 
-@pytest.mark.parametrize("version", sampled(VERSIONS, VERSIONS[-1:]))
+@pytest.mark.parametrize("version", sampled(VERSIONS, [NEWEST]))
 async def test_builds_alternate_on_the_positions_of_a_release(version: str, tmp_path: Path) -> None:
     """The unpacked files have new paths and inodes, so only their contents identify them."""
     kept, lines = copied(f"positions-{version}", tmp_path), facts_of(f"positions-{version}")
-    files, old = kept / "files", command_of(BUILDS[version])
+    files, old = kept / "files", command_of(BY_VERSION[version])
     node = ProcessCluster(kept, 1, sites={"n1": Site("127.0.0.1", kept, ())})
     node.start()
     try:

@@ -30,12 +30,13 @@ from cute_logger.common.frames import CREDIT_MAX, FOLLOW, PAGE
 from cute_logger.storage.batches.batch import parse_batch
 from cute_logger.storage.batches.kafka import KAFKA_HEADER_SIZE
 from cute_logger.testing.cluster import ProcessCluster, Site
-from support.builds import RELEASE_0_11, command_of
+from support.builds import command_of
 from support.door import door, frame
 from support.extent import extent
 from support.kafka import kafka, of, one
 from support.kafka_batches import PACKED, forged, kafka_batch
 from support.processes import PATIENT
+from support.releases import BY_VERSION, NEWEST
 from support.seeds import seeds
 from support.waiting import until
 
@@ -100,7 +101,7 @@ Ask = Callable[[str, Read], Awaitable[Reply]]
 @pytest.mark.parametrize("seed", seeds(extent(1, 3)))
 async def test_reads_get_the_same_as_from_the_newest_release(seed: int, tmp_path: Path) -> None:
     random, seen = Random(seed), Counter[tuple[str, str]]()
-    sites = {RELEASED: Site(HOST, tmp_path, command_of(RELEASE_0_11))}
+    sites = {RELEASED: Site(HOST, tmp_path, command_of(BY_VERSION[NEWEST]))}
     cluster = ProcessCluster(tmp_path, 2, (*PATIENT, "--compaction-period=100ms"), sites)
     for is_in_memory in True, False:
         cluster.start()

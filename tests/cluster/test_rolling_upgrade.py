@@ -14,25 +14,19 @@ from pathlib import Path
 import pytest
 
 from cute_logger.client import AsyncClient, ConditionFailed, NoMatch, Record, TxAppend
-from cute_logger.replication.levels import FIRST_LEVEL, NEWEST_LEVEL, build_version
+from cute_logger.replication.levels import NEWEST_LEVEL, build_version
 from cute_logger.testing.cluster import ProcessCluster
 from support.builds import (
     LEVEL_1,
     LEVEL_5,
-    LEVEL_6,
-    LEVEL_7,
-    RELEASE_0_5,
-    RELEASE_0_6,
     RELEASE_0_7,
     RELEASE_0_8,
-    RELEASE_0_9,
-    RELEASE_0_10,
-    RELEASE_0_11,
     command_of,
 )
 from support.extent import beyond_sample
 from support.history import load_on, served_by
 from support.kafka import batch, kafka, of, one
+from support.releases import BY_VERSION, NEWEST, RELEASES, Release, release_cases, releases
 from support.waiting import DEADLINE_S
 
 SMALL_LOG = (
@@ -72,7 +66,7 @@ def make(tmp_path: Path) -> Iterator[Callable[..., MixedCluster]]:
     made: list[MixedCluster] = []
 
     def of(
-        *earlier: str, build: Path = LEVEL_1, settings: tuple[str, ...] = (), size: int = 3
+        *earlier: str, build: Release = LEVEL_1, settings: tuple[str, ...] = (), size: int = 3
     ) -> MixedCluster:
         """Start `size` nodes, of which those named run the earlier build."""
         made.append(MixedCluster(tmp_path, command_of(build), settings, size))
@@ -119,24 +113,9 @@ async def refusal_of_kafka_batch(cluster: MixedCluster, leader: str, stream: str
         return str(one(told["topics"])["message"])
 
 
-@pytest.mark.parametrize(
-    ("build", "level", "version"),
-    [
-        beyond_sample(LEVEL_1, FIRST_LEVEL, "0.1.0"),
-        beyond_sample(LEVEL_5, 5, "0.2.0"),
-        beyond_sample(LEVEL_6, 6, "0.3.0"),
-        beyond_sample(LEVEL_7, 7, "0.4.0"),
-        beyond_sample(RELEASE_0_5, 7, "0.5.0"),
-        beyond_sample(RELEASE_0_6, 7, "0.6.0"),
-        beyond_sample(RELEASE_0_7, 8, "0.7.0"),
-        beyond_sample(RELEASE_0_8, 9, "0.8.0"),
-        beyond_sample(RELEASE_0_9, 9, "0.9.0"),
-        beyond_sample(RELEASE_0_10, 9, "0.10.0"),
-        beyond_sample(RELEASE_0_11, 9, "0.11.0"),
-    ],
-)
+@pytest.mark.parametrize("build", release_cases(sample=[]))
 async def test_rolling_upgrade_rollback_and_second_upgrade(
-    make: Callable[..., MixedCluster], build: Path, level: int, version: str
+    make: Callable[..., MixedCluster], build: Release
 ) -> None:
     cluster = make("n1", "n2", "n3", build=build)
     await cluster.leader()
@@ -149,14 +128,14 @@ async def test_rolling_upgrade_rollback_and_second_upgrade(
             (cluster.upgrade, "n3"),
         ]:
             if name == "n3":
-                assert await versions(cluster.url("n1")) == [build_version()] * 2 + [version]
+                assert await versions(cluster.url("n1")) == [build_version()] * 2 + [build.version]
             if name == "n3" and build == LEVEL_1:  # which could not read it
                 told = await refusal_of_kafka_batch(cluster, "n2", history.stream)
                 assert "older build" in told
             step(name)
             await cluster.restart(name)
             if name != "n3":
-                assert await level_of(cluster.url(name)) in (None, level)
+                assert await level_of(cluster.url(name)) in (None, build.level)
             await history.wait_acknowledged(len(history.acknowledged) + 50)
         await until_level(cluster, NEWEST_LEVEL)
         await until_versions(cluster, build_version())
@@ -164,22 +143,20 @@ async def test_rolling_upgrade_rollback_and_second_upgrade(
 
 
 @pytest.mark.parametrize(
-    ("build", "level", "version"),
+    "build",
     [
-        beyond_sample(LEVEL_7, 7, "0.4.0"),
-        beyond_sample(RELEASE_0_5, 7, "0.5.0"),
-        beyond_sample(RELEASE_0_6, 7, "0.6.0"),
-        (RELEASE_0_7, 8, "0.7.0"),
-        beyond_sample(RELEASE_0_8, 9, "0.8.0"),
+        release.case(is_sampled=release == RELEASE_0_7)
+        for release in releases(since="0.4.0")
+        if release.level < NEWEST_LEVEL or release == RELEASE_0_8
     ],
 )
 async def test_rollback_while_an_older_member_holds_the_level(
-    make: Callable[..., MixedCluster], build: Path, level: int, version: str
+    make: Callable[..., MixedCluster], build: Release
 ) -> None:
     cluster = make("n3", build=build, settings=SMALL_LOG)
     await cluster.leader()
     async with load_on(cluster) as history, AsyncClient(cluster.urls) as client:
-        await until_level(cluster, level)
+        await until_level(cluster, build.level)
         await client.transfer_leadership("n1")
         first = await client.produce("once", "a", create=True, idempotency_key="k")
         for name in ("n1", "n2"):
@@ -187,7 +164,7 @@ async def test_rollback_while_an_older_member_holds_the_level(
             await history.wait_acknowledged(len(history.acknowledged) + 50)
             cluster.downgrade(name)
             await cluster.restart(name)
-        await until_versions(cluster, version)
+        await until_versions(cluster, build.version)
         await client.transfer_leadership("n1")
         await history.wait_acknowledged(len(history.acknowledged) + 50)
         again = await client.produce("once", "a", idempotency_key="k")
@@ -200,7 +177,7 @@ async def test_whole_cluster_is_upgraded_and_rolled_back_under_load(
 ) -> None:
     """Each node is replaced while it leads. The rollback begins with a crash."""
     names = [f"n{number}" for number in range(1, size + 1)]
-    cluster = make(*names, build=RELEASE_0_11, settings=SMALL_LOG, size=size)
+    cluster = make(*names, build=BY_VERSION[NEWEST], settings=SMALL_LOG, size=size)
     await cluster.leader()
     steps = [*product([cluster.upgrade, cluster.downgrade], names)]
     async with load_on(cluster) as history, AsyncClient(cluster.urls, timeout=DEADLINE_S) as client:
@@ -221,7 +198,7 @@ async def test_whole_cluster_is_upgraded_and_rolled_back_under_load(
                 await cluster.restart(name)
             await history.wait_acknowledged(len(history.acknowledged) + 50)
             await check_replaced_stream(cluster.url(name), stream)
-        await until_versions(cluster, "0.11.0")
+        await until_versions(cluster, NEWEST)
 
 
 async def replace_stream(client: AsyncClient, old: str, stream: str) -> None:
@@ -288,31 +265,14 @@ async def test_number_like_text_stays_text_on_both_builds(
 @pytest.mark.parametrize(
     ("build", "leader", "behind"),
     [
-        beyond_sample(LEVEL_1, "n1", "n3"),
-        beyond_sample(LEVEL_1, "n3", "n1"),
-        beyond_sample(LEVEL_5, "n3", "n1"),
-        beyond_sample(LEVEL_6, "n3", "n1"),
-        beyond_sample(LEVEL_6, "n1", "n3"),
-        beyond_sample(LEVEL_7, "n3", "n1"),
-        beyond_sample(LEVEL_7, "n1", "n3"),
-        beyond_sample(RELEASE_0_5, "n3", "n1"),
-        beyond_sample(RELEASE_0_5, "n1", "n3"),
-        beyond_sample(RELEASE_0_6, "n3", "n1"),
-        beyond_sample(RELEASE_0_6, "n1", "n3"),
-        beyond_sample(RELEASE_0_7, "n3", "n1"),
-        beyond_sample(RELEASE_0_7, "n1", "n3"),
-        beyond_sample(RELEASE_0_8, "n3", "n1"),
-        beyond_sample(RELEASE_0_8, "n1", "n3"),
-        beyond_sample(RELEASE_0_9, "n3", "n1"),
-        beyond_sample(RELEASE_0_9, "n1", "n3"),
-        beyond_sample(RELEASE_0_10, "n3", "n1"),
-        beyond_sample(RELEASE_0_10, "n1", "n3"),
-        (RELEASE_0_11, "n3", "n1"),
-        (RELEASE_0_11, "n1", "n3"),
+        release.case(leader, behind, is_sampled=release.version == NEWEST)
+        for release in RELEASES
+        for leader, behind in [("n3", "n1"), ("n1", "n3")]
+        if (release, leader) != (LEVEL_5, "n1")
     ],
 )
 async def test_a_snapshot_is_fetched_from_the_other_build(
-    make: Callable[..., MixedCluster], build: Path, leader: str, behind: str
+    make: Callable[..., MixedCluster], build: Release, leader: str, behind: str
 ) -> None:
     cluster = make("n1", build=build, settings=SMALL_LOG)
     await cluster.leader()

@@ -5,18 +5,14 @@ at its end. `archive-VERSION.json` has two times, each with the node's reported 
 time. `archive-VERSION-node.tar.xz` is the folder of that node, with what it held at the end beside
 it.
 
-    PYTHONPATH=tests python -m data_folders.archives VERSION
-
-generated them, with the build in `tests/builds`. Never regenerate them: every later build replays
-them, which shows that apply has not changed for that release's feature levels.
+`make record-release` generates them with the release's code. Never regenerate them: every later
+build replays them, which shows that apply has not changed for that release's feature levels.
 """
 
 from __future__ import annotations
 
 import asyncio
 import signal
-import sys
-import tempfile
 import time
 from dataclasses import replace
 from pathlib import Path
@@ -28,10 +24,13 @@ from support.archives import following, until_archived
 from support.command import cute
 from support.data_folders import commit
 from support.kafka import kafka
+from support.releases import (
+    versions,
+)
 
 from . import backups, busy, level_6, level_8
 
-VERSIONS: Final = ("0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0", "0.11.0")
+VERSIONS: Final = versions(since="0.4.0")
 
 
 async def facts(client: AsyncClient) -> dict[str, Any]:
@@ -87,7 +86,8 @@ async def record(node: ProcessCluster, kept: Path, variables: dict[str, str]) ->
     return said
 
 
-async def make(scratch: Path, version: str) -> None:
+async def make(scratch: Path, version: str) -> tuple[Path, list[Any]]:
+    """Write a location, and commit its node's folder; return the location and its contents."""
     kept, node = scratch / "kept", ProcessCluster(scratch, 1, ("--compaction-period=100ms",))
     earlier = backups.two_years_ago(version, scratch / "build")
     node.sites["n1"] = replace(node.sites["n1"], prefix=earlier)
@@ -103,10 +103,5 @@ async def make(scratch: Path, version: str) -> None:
         node.processes["n1"].wait(60)
     finally:
         node.stop()
-    commit(f"archive-{version}", kept, said)
     commit(f"archive-{version}-node", node.data_of("n1"), at_end)
-
-
-if __name__ == "__main__":
-    with tempfile.TemporaryDirectory() as scratch:
-        asyncio.run(make(Path(scratch), sys.argv[1]))
+    return kept, said

@@ -5,18 +5,14 @@ both backups the newest segment of `vault`, an idle compacted stream, is empty. 
 that of `large`, which ends with a large Kafka transaction. `backups-VERSION.json` has the node's
 reported contents at each backup.
 
-    PYTHONPATH=tests python -m data_folders.backups VERSION
-
-generated both, with the build in `tests/builds`. Never regenerate them: every later build must
-restore them.
+`make record-release` generates them with the release's code. Never regenerate them: every later
+build must restore them.
 """
 
 from __future__ import annotations
 
 import asyncio
 import subprocess
-import sys
-import tempfile
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
@@ -25,35 +21,17 @@ from zlib import crc32
 from cute_logger.client import AsyncClient, Record
 from cute_logger.testing.cluster import CUTE, ProcessCluster
 from support.builds import (
-    LEVEL_5,
-    LEVEL_6,
-    LEVEL_7,
-    RELEASE_0_5,
-    RELEASE_0_6,
-    RELEASE_0_7,
-    RELEASE_0_8,
-    RELEASE_0_9,
-    RELEASE_0_10,
-    RELEASE_0_11,
     command_of,
 )
-from support.data_folders import commit
 from support.kafka import kafka
+from support.releases import (
+    BY_VERSION,
+    versions,
+)
 
 from . import busy, level_6, level_8
 
-BUILDS: Final = {
-    "0.2.0": LEVEL_5,
-    "0.3.0": LEVEL_6,
-    "0.4.0": LEVEL_7,
-    "0.5.0": RELEASE_0_5,
-    "0.6.0": RELEASE_0_6,
-    "0.7.0": RELEASE_0_7,
-    "0.8.0": RELEASE_0_8,
-    "0.9.0": RELEASE_0_9,
-    "0.10.0": RELEASE_0_10,
-    "0.11.0": RELEASE_0_11,
-}
+VERSIONS: Final = versions(since="0.2.0")
 AGE_S: Final = 730 * 86_400
 TWO_YEARS_AGO: Final = f"""
 import time
@@ -66,7 +44,7 @@ time.time = lambda: time.time_ns() / 10**9
 
 def two_years_ago(version: str, folder: Path) -> tuple[str, ...]:
     """Return the prefix that runs a command with a release, whose clock is `AGE_S` behind."""
-    prefix = command_of(BUILDS[version], folder)
+    prefix = command_of(BY_VERSION[version], folder)
     (folder / "sitecustomize.py").write_text(TWO_YEARS_AGO)
     return prefix
 
@@ -93,7 +71,8 @@ async def facts(client: AsyncClient) -> dict[str, Any]:
     }
 
 
-async def make(scratch: Path, version: str) -> None:
+async def make(scratch: Path, version: str) -> tuple[Path, list[Any]]:
+    """Write two backups and a node's folder; return their parent, and each backup's contents."""
     kept = scratch / "kept"
     node = ProcessCluster(scratch, 1, busy.SETTINGS)
     earlier = two_years_ago(version, scratch / "build")
@@ -123,9 +102,4 @@ async def make(scratch: Path, version: str) -> None:
                 said.append(await facts(client))
     finally:
         node.stop()
-    commit(f"backups-{version}", kept, said)
-
-
-if __name__ == "__main__":
-    with tempfile.TemporaryDirectory() as scratch:
-        asyncio.run(make(Path(scratch), sys.argv[1]))
+    return kept, said

@@ -5,7 +5,7 @@ The node was killed, so part of its data is in the checkpoint, and part only in 
 
     PYTHONPATH=tests python -m data_folders.busy
 
-generated both, with the build in `tests/builds`. Never regenerate them: every later build must open
+generated both, with that release's code. Never regenerate them: every later build must open
 them.
 """
 

@@ -6,32 +6,27 @@ record before it was copied, and `recreated` has two generations. From 0.6.0 on,
 of `expired` were removed by `cute history expire`. `history-VERSION.json` has the remaining records
 as the node served them, and the output of `cute history ls`.
 
-    PYTHONPATH=tests python -m data_folders.histories VERSION
-
-generated both, with the build in `tests/builds`. Never regenerate them: every later build must
-verify, import and continue them.
+`make record-release` generates them with the release's code. Never regenerate them: every later
+build must verify, import and continue them.
 """
 
 from __future__ import annotations
 
-import asyncio
 import json
-import sys
-import tempfile
 from collections import defaultdict
 from pathlib import Path
 from typing import Any, Final
 
 from cute_logger.client import AsyncClient, Record
 from cute_logger.testing.cluster import ProcessCluster, Site
-from support.builds import command_of, variables_of
+from support.builds import variables_of
 from support.command import cute
-from support.data_folders import commit
 from support.parquet import rows_in
+from support.releases import (
+    versions,
+)
 
-from .backups import BUILDS
-
-VERSIONS: Final = ("0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0", "0.11.0")
+VERSIONS: Final = versions(since="0.5.0")
 STREAMS: Final = {"logs": 2, "gapped": 1, "recreated": 1, "expired": 1}
 """The number of partitions, by stream."""
 GROUP: Final = "--group=history-moved"
@@ -100,9 +95,3 @@ async def make(scratch: Path, prefix: tuple[str, ...]) -> tuple[Path, dict[str, 
         return kept, await fill(node.urls[0], kept / "history", prefix)
     finally:
         node.stop()
-
-
-if __name__ == "__main__":
-    with tempfile.TemporaryDirectory() as scratch:
-        made = asyncio.run(make(Path(scratch), command_of(BUILDS[sys.argv[1]])))
-        commit(f"history-{sys.argv[1]}", *made)

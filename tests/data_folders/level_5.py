@@ -5,7 +5,7 @@ The node was killed. `level-5.json` has its reported contents.
 
     PYTHONPATH=tests python -m data_folders.level_5
 
-generated both, with the build in `tests/builds`. Never regenerate them: every later build must open
+generated both, with that release's code. Never regenerate them: every later build must open
 them.
 """
 

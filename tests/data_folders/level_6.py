@@ -6,7 +6,7 @@ The node was killed, and its index files are included. `level-6.json` has its re
 
     PYTHONPATH=tests python -m data_folders.level_6
 
-generated both, with the build in `tests/builds`. Never regenerate them: every later build must open
+generated both, with that release's code. Never regenerate them: every later build must open
 them.
 """
 

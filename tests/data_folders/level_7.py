@@ -6,51 +6,29 @@ The node was killed, and its index files are included. `level-7.json` has its re
 `release-VERSION.tar.xz` and its JSON file have the same from 0.5.0 on, and from 0.7.0 on also the
 data of `level_8.py`, and from 0.8.0 on that of `level_9.py`.
 
-    PYTHONPATH=tests python -m data_folders.level_7 NAME
-
-generated them, with the build in `tests/builds`. Never regenerate them: every later build must open
-them.
+`make record-release` generates them with the release's code. Never regenerate them: every later
+build must open them.
 """
 
 from __future__ import annotations
 
 import asyncio
-import sys
-import tempfile
 from pathlib import Path
 from typing import Any, Final
 
 from cute_logger.client import AsyncClient
 from cute_logger.replication.state.global_order.removals import DELETIONS_MAX
 from cute_logger.testing.cluster import ProcessCluster
-from support.builds import (
-    LEVEL_7,
-    RELEASE_0_5,
-    RELEASE_0_6,
-    RELEASE_0_7,
-    RELEASE_0_8,
-    RELEASE_0_9,
-    RELEASE_0_10,
-    RELEASE_0_11,
-    command_of,
-)
 from support.consumer_protocol import Member
-from support.data_folders import commit
 from support.kafka import KafkaEnd, kafka
 from support.processes import http
+from support.releases import (
+    versions,
+)
 
 from . import busy, level_5, level_6, level_8, level_9
 
-BUILDS: Final = {
-    "level-7": LEVEL_7,
-    "release-0.5.0": RELEASE_0_5,
-    "release-0.6.0": RELEASE_0_6,
-    "release-0.7.0": RELEASE_0_7,
-    "release-0.8.0": RELEASE_0_8,
-    "release-0.9.0": RELEASE_0_9,
-    "release-0.10.0": RELEASE_0_10,
-    "release-0.11.0": RELEASE_0_11,
-}
+NAMES: Final = ("level-7", *(f"release-{version}" for version in versions(since="0.5.0")))
 CENTURY_MS: Final = 100 * 365 * 86_400_000
 
 
@@ -128,8 +106,3 @@ async def make(
         node.stop()
     kept = {"said": said, "producer": producer, "member": classic, "epoch": member.epoch}
     return node.data_of("n1"), kept | newer | {"digest": digest}
-
-
-if __name__ == "__main__":
-    with tempfile.TemporaryDirectory() as scratch:
-        commit(sys.argv[1], *asyncio.run(make(Path(scratch), command_of(BUILDS[sys.argv[1]]))))

@@ -3,29 +3,24 @@
 `positions-VERSION.tar.xz` has the folder of a node in `n1/`, and the shipped files in `files/`: a
 log that was rotated twice, once with gzip. `positions-VERSION.json` has the shipped lines.
 
-    PYTHONPATH=tests python -m data_folders.positions VERSION
-
-generated both, with the build in `tests/builds`. Never regenerate them: every later build must
-continue from these positions.
+`make record-release` generates them with the release's code. Never regenerate them: every later
+build must continue from these positions.
 """
 
 from __future__ import annotations
 
-import asyncio
-import sys
-import tempfile
 from pathlib import Path
 from typing import Final
 
 from cute_logger.testing.cluster import ProcessCluster, Site
-from support.builds import command_of
-from support.data_folders import commit
 from support.log_files import numbered, rotate, write
+from support.releases import (
+    versions,
+)
 
-from .backups import BUILDS
 from .histories import run_cute
 
-VERSIONS: Final = ("0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0", "0.11.0")
+VERSIONS: Final = versions(since="0.6.0")
 
 
 async def ship(prefix: tuple[str, ...], url: str, pattern: Path) -> None:
@@ -50,9 +45,3 @@ async def make(scratch: Path, prefix: tuple[str, ...]) -> tuple[Path, list[str]]
     finally:
         node.stop()
     return kept, lines
-
-
-if __name__ == "__main__":
-    with tempfile.TemporaryDirectory() as scratch:
-        made = asyncio.run(make(Path(scratch), command_of(BUILDS[sys.argv[1]])))
-        commit(f"positions-{sys.argv[1]}", *made)

@@ -44,20 +44,10 @@ from cute_logger.replication.state.commands import (
 from cute_logger.replication.state.tokens import Token
 from support.applied import Applied
 from support.builds import (
-    LEVEL_1,
-    LEVEL_5,
-    LEVEL_6,
-    LEVEL_7,
-    RELEASE_0_5,
-    RELEASE_0_6,
-    RELEASE_0_7,
     RELEASE_0_8,
-    RELEASE_0_9,
-    RELEASE_0_10,
-    RELEASE_0_11,
     command_of,
 )
-from support.extent import beyond_sample
+from support.releases import NEWEST, Release, release_cases
 
 from .test_replay_markers import History, checkpoint_of
 
@@ -229,24 +219,9 @@ class Life:
         return {name: self._random.choice(SETTINGS[name]) for name in names}
 
 
-@pytest.mark.parametrize(
-    ("build", "level"),
-    [
-        (LEVEL_1, FIRST_LEVEL),
-        beyond_sample(LEVEL_5, 5),
-        (LEVEL_6, 6),
-        beyond_sample(LEVEL_7, 7),
-        beyond_sample(RELEASE_0_5, 7),
-        beyond_sample(RELEASE_0_6, 7),
-        beyond_sample(RELEASE_0_7, 8),
-        beyond_sample(RELEASE_0_8, 9),
-        beyond_sample(RELEASE_0_9, 9),
-        beyond_sample(RELEASE_0_10, 9),
-        (RELEASE_0_11, 9),
-    ],
-)
-def test_the_same_entries_make_the_same_state(build: Path, level: int) -> None:
-    lives = [Life(seed, level) for seed in range(60)]
+@pytest.mark.parametrize("build", release_cases(sample=["0.1.0", "0.3.0", NEWEST]))
+def test_the_same_entries_make_the_same_state(build: Release) -> None:
+    lives = [Life(seed, build.level) for seed in range(60)]
     check_same_states(build, [(life.entries, life.checkpoint()) for life in lives])
 
 
@@ -257,7 +232,7 @@ def test_entries_with_replay_markers_make_the_same_state() -> None:
     check_same_states(RELEASE_0_8, states)
 
 
-def check_same_states(build: Path, states: list[tuple[list[bytes], list[bytes]]]) -> None:
+def check_same_states(build: Release, states: list[tuple[list[bytes], list[bytes]]]) -> None:
     """Check that a release gets each checkpoint from its entries."""
     packed = msgpack.packb(states)
     done = subprocess.run(

@@ -1,20 +1,4 @@
-"""Earlier releases, which run beside this build in upgrade tests.
-
-`tests/builds` has the node and client code of each release, created by
-
-    git archive --prefix=cute_logger/ COMMIT client node replication storage \
-        ':!*.md' ':!replication/sim' ':!node/cli/bench*' | xz -9e
-
-with `c6088e5` for 0.1.0, the last build before there were feature levels, `cd6838a` for 0.2.0,
-which has level 5, `e6792969` for 0.3.0, which has level 6, `059556b5` for 0.4.0, which has
-level 7, `9fb43aec` for 0.5.0 and `8ad806b1` for 0.6.0, which have the same level, `2afee71b` for
-0.7.0, which has level 8, and `aa297672` for 0.8.0, `846eb8ab` for 0.9.0, `1415467a` for 0.10.0 and
-`454040ab` for 0.11.0, which have level 9.
-From 0.2.0 on they are without the web UI and `node/cli/{health,certs}`.
-From 0.3.0 on they have `__init__.py` and `common`.
-From 0.6.0 on they also have `history.py` and `node/cli/health`, and lack `node/{bench,certs}`.
-From 0.8.0 on they have `commands`, without its `bench` and `certs` and those of its `cli`.
-"""
+"""Other builds, which run beside this one in upgrade tests: releases, and other feature levels."""
 
 from __future__ import annotations
 
@@ -24,43 +8,33 @@ import zlib
 from contextlib import suppress
 from pathlib import Path
 
-from .tar import extract
+from .releases import BY_VERSION, Release, require_history, unpack
 
 _BUILDS = Path(__file__).parents[1] / "builds"
 _UNPACKED = Path(__file__).parents[2] / "build" / "releases"
-LEVEL_1 = _BUILDS / "level-1.tar.xz"
-LEVEL_5 = _BUILDS / "level-5.tar.xz"
-LEVEL_6 = _BUILDS / "level-6.tar.xz"
-LEVEL_7 = _BUILDS / "level-7.tar.xz"
-RELEASE_0_5 = _BUILDS / "release-0.5.0.tar.xz"
-RELEASE_0_6 = _BUILDS / "release-0.6.0.tar.xz"
-RELEASE_0_7 = _BUILDS / "release-0.7.0.tar.xz"
-RELEASE_0_8 = _BUILDS / "release-0.8.0.tar.xz"
-RELEASE_0_9 = _BUILDS / "release-0.9.0.tar.xz"
-RELEASE_0_10 = _BUILDS / "release-0.10.0.tar.xz"
-RELEASE_0_11 = _BUILDS / "release-0.11.0.tar.xz"
-_CLAIMED_VERSIONS = {
-    LEVEL_1: "0.1.0",
-    LEVEL_5: "0.1.0",
-    LEVEL_6: "0.3.0",
-    LEVEL_7: "0.4.0",
-    RELEASE_0_5: "0.5.0",
-    RELEASE_0_6: "0.6.0",
-    RELEASE_0_7: "0.7.0",
-    RELEASE_0_8: "0.8.0",
-    RELEASE_0_9: "0.9.0",
-    RELEASE_0_10: "0.10.0",
-    RELEASE_0_11: "0.11.0",
-}
-"""The version in each build's package metadata."""
+
+# Names for tests of one release's behavior. A new release needs none.
+LEVEL_1 = BY_VERSION["0.1.0"]
+LEVEL_5 = BY_VERSION["0.2.0"]
+LEVEL_6 = BY_VERSION["0.3.0"]
+LEVEL_7 = BY_VERSION["0.4.0"]
+RELEASE_0_5 = BY_VERSION["0.5.0"]
+RELEASE_0_6 = BY_VERSION["0.6.0"]
+RELEASE_0_7 = BY_VERSION["0.7.0"]
+RELEASE_0_8 = BY_VERSION["0.8.0"]
+RELEASE_0_9 = BY_VERSION["0.9.0"]
+RELEASE_0_10 = BY_VERSION["0.10.0"]
+RELEASE_0_11 = BY_VERSION["0.11.0"]
 
 
-def command_of(build: Path, folder: Path | None = None) -> tuple[str, ...]:
+def command_of(build: Release, folder: Path | None = None) -> tuple[str, ...]:
     """Return a command prefix that runs Python with the release `build` instead of this checkout.
 
     The release is unpacked once, and shared by all tests. Pass `folder` for a private copy.
+    Without Git's history, the current test is skipped.
     """
-    checksum = zlib.crc32(build.read_bytes() + Path(__file__).read_bytes())
+    require_history()
+    checksum = zlib.crc32(repr(build).encode() + Path(__file__).read_bytes())
     if folder is not None:
         _unpack(build, folder)
     elif not (folder := _UNPACKED / f"{checksum:08x}").exists():
@@ -100,12 +74,12 @@ def variables_of(prefix: tuple[str, ...]) -> dict[str, str]:
     return dict(each.split("=", 1) for each in prefix[1:])
 
 
-def _unpack(build: Path, folder: Path) -> None:
-    extract(build, folder)
+def _unpack(build: Release, folder: Path) -> None:
+    unpack(build, folder / "cute_logger", ":!tests", ":!*.png")
     _join_kafka_writes(folder)
     # Without it Python takes the installed package instead.
     (folder / "cute_logger" / "__init__.py").touch()
-    version = _CLAIMED_VERSIONS[build]
+    version = "0.1.0" if build == LEVEL_5 else build.version  # as in its package metadata
     about = folder / f"cute_logger_cluster-{version}.dist-info"
     about.mkdir()
     (about / "METADATA").write_text(f"Name: cute-logger-cluster\nVersion: {version}\n")

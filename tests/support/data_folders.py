@@ -47,6 +47,11 @@ def commit(name: str, folder: Path, facts: object) -> None:
     (COMMITTED / f"{name}.json").write_text(text + "\n")
 
 
+def is_committed(name: str) -> bool:
+    """Return whether `commit` has finished for `name`."""
+    return (COMMITTED / f"{name}.json").exists()
+
+
 def facts_of(name: str) -> Any:
     """Return what the node reported about its contents when the data folder `name` was made."""
     return json.loads((COMMITTED / f"{name}.json").read_text())

@@ -32,9 +32,3 @@ def sampled(names: Iterable[str], sample: Collection[str]) -> list[Any]:
     cases = [name if name in sample else beyond_sample(name) for name in names]
     assert all(name in cases for name in sample), "the sample names a case that does not exist"
     return cases
-
-
-def sampled_without(names: Collection[str], *omitted: str) -> list[Any]:
-    """Return `names` as cases for `parametrize`, of which all but `omitted` run by default."""
-    assert all(name in names for name in omitted), "an omitted case does not exist"
-    return sampled(names, [name for name in names if name not in omitted])

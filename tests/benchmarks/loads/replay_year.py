@@ -11,7 +11,6 @@ from pathlib import Path
 
 import xxhash
 from aiohttp import web
-from data_folders.backups import BUILDS
 
 from benchmarks.loads.history import MEMORY_MIB_MAX
 from benchmarks.loads.replay import run_measured
@@ -20,7 +19,7 @@ from cute_logger import AsyncClient, Record
 from cute_logger.commands.backup.location import Folder
 from cute_logger.commands.history.catalog import Catalog
 from cute_logger.testing.cluster import ProcessCluster
-from support.builds import command_of
+from support.builds import RELEASE_0_6, command_of
 from support.hourly_history import HOUR_MS, write_hourly
 
 
@@ -61,7 +60,7 @@ async def replay_year(
                 trial.expect(digest == _digest(expected), f"{row}: the output is wrong")
                 trial.expect(mib < MEMORY_MIB_MAX, f"{row}: it took 400 MiB")
                 trial.expect(seconds < seconds_max or hours < 8760, f"{row}: it is too slow")
-        words, release = ("read", "orders", "--history", str(folder)), command_of(BUILDS["0.6.0"])
+        words, release = ("read", "orders", "--history", str(folder)), command_of(RELEASE_0_6)
         digest, *_ = await asyncio.to_thread(run_measured, cluster, *words, prefix=release)
         trial.expect(digest == _digest(values), "0.6.0 reads other records")
 

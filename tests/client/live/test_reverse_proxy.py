@@ -36,6 +36,7 @@ from support.command import cute_here
 from support.extent import beyond_sample
 from support.nginx import DEFAULTS, documented, nginx
 from support.ports import free_ports
+from support.releases import Release
 
 from ...node.conftest import DEADLINE_S, Node
 
@@ -124,7 +125,7 @@ async def test_receipt_is_that_of_exactly_its_idempotency_key(log: AsyncClient) 
 
 
 @pytest.mark.parametrize("build", [LEVEL_6, beyond_sample(LEVEL_1)], ids=["0.3.0", "0.1.0"])
-async def test_keys_reach_an_older_node_or_are_refused(build: Path, tmp_path: Path) -> None:
+async def test_keys_reach_an_older_node_or_are_refused(build: Release, tmp_path: Path) -> None:
     site = Site("127.0.0.1", tmp_path, command_of(build))
     old = ProcessCluster(tmp_path, 1, sites={"n1": site})
     old.start()

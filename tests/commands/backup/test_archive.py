@@ -39,8 +39,9 @@ from cute_logger.storage.batches import codec
 from support.archives import pieces_in, until_archived
 from support.command import cute_here
 from support.data_folders import copied, facts_of, flip
-from support.extent import sampled_without
+from support.extent import sampled
 from support.kafka import kafka
+from support.releases import NEWEST
 from support.waiting import until
 
 from ...node.conftest import Node, leading, node_config
@@ -684,7 +685,7 @@ async def test_invalid_options_are_refused(words: str, message: str) -> None:
 
 
 @pytest.mark.parametrize(
-    "version", sampled_without(kept_archives.VERSIONS, "0.5.0", "0.9.0", "0.10.0")
+    "version", sampled(kept_archives.VERSIONS, ["0.4.0", "0.6.0", "0.7.0", "0.8.0", NEWEST])
 )
 async def test_archive_of_a_release_is_verified_and_replayed(site: Site, version: str) -> None:
     site.path = copied(f"archive-{version}", site.folder)

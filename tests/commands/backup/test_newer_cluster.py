@@ -32,14 +32,7 @@ from support.applied import Applied
 from support.archives import following, pieces_in, until_archived
 from support.backups import newest_backup
 from support.builds import (
-    LEVEL_7,
-    RELEASE_0_5,
-    RELEASE_0_6,
     RELEASE_0_7,
-    RELEASE_0_8,
-    RELEASE_0_9,
-    RELEASE_0_10,
-    RELEASE_0_11,
     command_of,
     held_at_level,
     next_release,
@@ -48,8 +41,8 @@ from support.builds import (
 from support.command import Finished, cute, cute_here
 from support.data_folders import flip
 from support.dead_letters import fail_jobs, states
-from support.extent import beyond_sample
 from support.processes import http
+from support.releases import NEWEST, Release, release_cases
 from support.waiting import DEADLINE_S, until
 
 pytestmark = pytest.mark.slow
@@ -138,20 +131,9 @@ def lines_of(done: Finished, kind: str) -> list[list[str]]:
     return [row[1:] for row in rows if row[0] == kind]
 
 
-@pytest.mark.parametrize(
-    "release",
-    [
-        *map(beyond_sample, (LEVEL_7, RELEASE_0_5, RELEASE_0_6)),
-        RELEASE_0_7,
-        beyond_sample(RELEASE_0_8),
-        beyond_sample(RELEASE_0_9),
-        beyond_sample(RELEASE_0_10),
-        RELEASE_0_11,
-    ],
-    ids=["0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0", "0.11.0"],
-)
+@pytest.mark.parametrize("release", release_cases(since="0.4.0", sample=["0.7.0", NEWEST]))
 async def test_backup_by_a_release_has_the_whole_state_of_a_later_level(
-    site: Deployment, newer: tuple[str, ...], release: Path
+    site: Deployment, newer: tuple[str, ...], release: Release
 ) -> None:
     await site.run_node(newer, NEWEST_LEVEL + 1)
     await site.client.produce("orders", ["a", "b"], create=True)

@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 from data_folders import archives, busy, level_8
-from data_folders.backups import BUILDS, facts, records_of
+from data_folders.backups import VERSIONS, facts, records_of
 
 from cute_logger.client import AsyncClient
 from cute_logger.replication.engine import engine
@@ -25,18 +25,18 @@ from support.archives import following, until_archived
 from support.builds import command_of
 from support.command import cute_here
 from support.data_folders import copied, facts_of
-from support.extent import sampled, sampled_without
+from support.extent import sampled
+from support.releases import BY_VERSION, NEWEST
 
 from ...node.conftest import leading, node_config
 
 pytestmark = pytest.mark.slow
 
-NEWEST = [*BUILDS][-1]
 KEEP_ALL = "--keep=36500d"
 each_release = pytest.mark.parametrize(
-    "version", sampled_without(BUILDS, "0.5.0", "0.9.0", "0.10.0")
+    "version", sampled(VERSIONS, ["0.2.0", "0.3.0", "0.4.0", "0.6.0", "0.7.0", "0.8.0", NEWEST])
 )
-newest_in_sample = pytest.mark.parametrize("version", sampled(BUILDS, [NEWEST]))
+newest_in_sample = pytest.mark.parametrize("version", sampled(VERSIONS, [NEWEST]))
 each_archive = pytest.mark.parametrize("version", sampled(archives.VERSIONS, [NEWEST]))
 
 
@@ -225,7 +225,7 @@ async def test_pruned_archive_restores_from_the_last_backup_of_the_release(
 
 async def released_backup(*words: str) -> Any:
     """Run `cute backup` of the newest release."""
-    command = [*command_of(BUILDS[NEWEST]), *CUTE, "backup", *words, "--json"]
+    command = [*command_of(BY_VERSION[NEWEST]), *CUTE, "backup", *words, "--json"]
     done = await asyncio.to_thread(subprocess.run, command, capture_output=True, timeout=120)
     assert done.returncode == 0, (done.stdout + done.stderr).decode()
     return json.loads(done.stdout)
@@ -249,7 +249,7 @@ async def test_newest_release_restores_a_backup_and_an_archive_of_this_build(
     assert [each["time"] for each in (await released_backup("ls", url))["backups"]] == times
     verified = await released_backup("verify", url)
     assert (verified["sound"], verified["damages"]) == (len(times), [])
-    site = Site("127.0.0.1", tmp_path / "new", command_of(BUILDS[NEWEST]))
+    site = Site("127.0.0.1", tmp_path / "new", command_of(BY_VERSION[NEWEST]))
     old = ProcessCluster(tmp_path, 1, sites={"n1": site})
     target = f"--data={old.data_of('n1')}", "--id=n1", f"--cluster=n1=127.0.0.1:{old.raft['n1']}"
     await released_backup("restore", url, *target)

@@ -13,12 +13,11 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
-from data_folders.backups import BUILDS
 
 from cute_logger.client import AsyncClient, Gap, Record, TxAppend
 from cute_logger.commands.backup.location import Folder, ObjectStorage, UnreachableLocation
 from cute_logger.history import AsyncHistoryClient
-from support.builds import command_of
+from support.builds import RELEASE_0_6, command_of
 from support.extent import beyond_sample
 from support.waiting import until
 
@@ -90,7 +89,7 @@ async def test_release_and_this_build_resume_at_each_others_positions(site: Site
     await site.append(*"efg", stream="x")
     await trim_all(site)
     seen = await consumed(site, 1)
-    words = *command_of(BUILDS["0.6.0"]), sys.executable, "-c", CONSUMER, site.path, site.server
+    words = *command_of(RELEASE_0_6), sys.executable, "-c", CONSUMER, site.path, site.server
     release = await asyncio.create_subprocess_exec(*words, stdout=asyncio.subprocess.PIPE)
     seen += (await release.communicate())[0].decode()
     await site.append("h", stream="x")

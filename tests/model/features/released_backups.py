@@ -4,15 +4,19 @@ from __future__ import annotations
 
 from support.builds import RELEASE_0_7, command_of, variables_of
 from support.command import cute
+from support.releases import has_history
 
 from ..model import require
 from ..run import Run, operation
 from .backups import location_of
 
 
-@operation(weight=0.2)
 async def backup_by_a_release(run: Run) -> None:
     """Take a backup. A later `restore` verifies that it has the state that the archive leads to."""
     variables = {"CUTE_SERVER": ",".join(run.cluster.urls), **variables_of(command_of(RELEASE_0_7))}
     done = await cute("backup", "create", location_of(run), **variables)
     require(done.code == 0, f"cute backup create of 0.7.0 exited with {done.code}: {done.stderr}")
+
+
+if has_history():  # otherwise the model runs without this operation, instead of being skipped
+    operation(weight=0.2)(backup_by_a_release)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import os
 import subprocess
 import sys
 from pathlib import Path
@@ -17,20 +16,17 @@ from .http_facts import http_facts
 _OF_CODE = Path(__file__).with_name("code_facts.py")
 
 
-def facts_of(folder: Path, build: Path | None = None) -> dict[str, str]:
-    """Return the public surface of the build in the folder `build`, or of the installed one.
+def facts_of(folder: Path, prefix: tuple[str, ...] = ()) -> dict[str, str]:
+    """Return the public surface of the build that the command prefix runs, or of this one.
 
     The result maps each subject, such as a function or route, to its description. A node is started
     with its data in `folder`.
     """
-    variables = {} if build is None else {"PYTHONPATH": str(build)}
     told = subprocess.run(
-        [sys.executable, _OF_CODE, *PUBLIC_MODULES],
-        env=os.environ | variables,
+        [*prefix, sys.executable, _OF_CODE, *PUBLIC_MODULES],
         stdout=subprocess.PIPE,
         check=True,
     )
-    prefix = ("env", *(f"{name}={value}" for name, value in variables.items()))
     cluster = ProcessCluster(folder, 2, sites={"n1": Site("127.0.0.1", folder, prefix)})
     cluster.initial_members = ["n1"]
     cluster.start("n1")
