@@ -259,6 +259,13 @@ class NodeConfig:
         ChangeAction.RESTART,
         metavar="NAME",
     )
+    keep_readers: bool = _setting(
+        False,
+        parse_flag,
+        "On a learner: keep nearby subscriptions, and the Kafka consumers of its rack, while it"
+        " catches up, so that they do not fill the link between the sites. A voter ignores it.",
+        replica="keeps_readers",
+    )
     kafka_partitions: int = _setting(
         1,
         Number(1, PARTITIONS_MAX),

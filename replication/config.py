@@ -32,6 +32,8 @@ class Timing:
     """Time without a response from a majority after which a leader steps down."""
     keeps_slow_leader: bool = False
     """True if a leader that is markedly slower than its followers keeps leading."""
+    keeps_readers: bool = False
+    """True if a learner keeps its site's readers at any lag."""
 
     def __post_init__(self) -> None:
         if not 0 < 3 * self.append_period_s < self.election_timeout_s_min:

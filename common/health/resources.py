@@ -271,7 +271,11 @@ def _check_lag(node: NodeInfo) -> _Found:
     if node.behind_ms is None or node.behind_ms <= BEHIND_MS:
         return None
     lacks = f"{approx_duration(node.behind_ms)} of appends, {approx_size(node.behind_bytes or 0)}"
-    return "behind", f"{node.id} is behind by {lacks}", "slow" if node.connected else "peer-down"
+    reason = f"{node.id} is behind by {lacks}"
+    is_permanent_learner = node.role == "learner" and not node.becomes_voter
+    if is_permanent_learner and node.connected and not node.keeps_readers:
+        reason += ". If its site's readers fill the link, set `keep_readers` on it (from 0.13.0)"
+    return "behind", reason, "slow" if node.connected else "peer-down"
 
 
 def _check_disk_latency(node: NodeInfo) -> _Found:

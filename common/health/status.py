@@ -151,6 +151,10 @@ class NodeInfo:
     """The node's `fetched_bytes`, `total_bytes` and estimated `remaining_ms` while it fetches a
     snapshot; otherwise None, as before 0.12.0.
     """
+    keeps_readers: bool | None = None
+    """True for a learner on which the setting `keep_readers` is in effect; None before 0.13.0."""
+    is_receiving: bool | None = None
+    """True if such a learner hears the leader, and gets what it lacks; None for other nodes."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -211,6 +211,11 @@ class Status:
         me = self._core.members.newest.get(self._config.id)
         return self._core.synced and me is not None and not (me.is_voter or me.becomes_voter)
 
+    @property
+    def keeps_readers_now(self) -> bool:
+        """True for a learner with `keep_readers`, while the leader's data reaches it."""
+        return bool(self._engine.background.service.reception.is_receiving)
+
     def _http_of(self, node: str) -> str | None:
         if node == self._config.id:
             return self._config.http_url

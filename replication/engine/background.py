@@ -54,6 +54,7 @@ from .handover import Handover
 from .idle_deletions import IdleDeletions
 from .leftovers import Leftovers
 from .memory_budget import MemoryBudget
+from .reception import Reception
 from .reports import Reports
 from .service_watch import ServiceWatch
 from .stream_scan import stream_steps
@@ -124,7 +125,8 @@ class Background:
         self.leftovers = Leftovers(context)
         self.repairs = Repairs(context, self.persistence.start_checkpoint)
         self.lag = FollowerLag(context.core)
-        self.service = ServiceWatch(context.core, self.repairs, context.measures)
+        reception = Reception(context.core, self.lag)
+        self.service = ServiceWatch(context.core, self.repairs, context.measures, reception)
         self.reports = Reports(
             context.core,
             clocks,

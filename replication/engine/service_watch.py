@@ -10,12 +10,16 @@ from ..model.metrics import Counters
 from ..raft.core import RaftCore
 from ..runtime import clock
 from ..streams.repair.repairs import Repairs
+from .reception import Reception
 
 
 class ServiceWatch:
     """Tracks whether this node, as the leader, refuses appends or lets them wait."""
 
-    def __init__(self, core: RaftCore, repairs: Repairs, measures: Counters) -> None:
+    def __init__(
+        self, core: RaftCore, repairs: Repairs, measures: Counters, reception: Reception
+    ) -> None:
+        self.reception = reception
         self.refuses_appends = False
         self.handover_reason: str | None = None
         self.links_are_full = False
@@ -29,6 +33,7 @@ class ServiceWatch:
         """The leader's last progress while it has entries in flight; otherwise infinity."""
 
     def poll(self, now: float) -> None:
+        self.reception.poll(now)
         applied = self._core.applied_index()
         if not self._core.is_leader or applied == self._core.journal.last_index:
             self._applied_at = math.inf
@@ -51,4 +56,6 @@ class ServiceWatch:
             anonymous_memory_bytes=self._measures.anonymous_memory_bytes,
             memory_high_ms=self._measures.memory_high_ms,
             catch_up=self.catch_up,
+            keeps_readers=self.reception.keeps_readers,
+            is_receiving=self.reception.is_receiving,
         )

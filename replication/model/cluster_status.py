@@ -62,6 +62,8 @@ class Service(msgspec.Struct, frozen=True, array_like=True):
     anonymous_memory_bytes: Number | None = None
     memory_high_ms: Number | None = None
     catch_up: CatchUpReport | None = None
+    keeps_readers: bool | None = None
+    is_receiving: bool | None = None
 
 
 class Health(msgspec.Struct, frozen=True, array_like=True):

@@ -75,6 +75,9 @@ async def metadata(call: Call) -> Values | Listing | None:
         if response := await forward_to_leader(call, MESSAGES[METADATA]):
             return response
         await reset(call)
+    is_outdated = broker.follower_reads.is_catching_up  # it may lack its consumers' topics
+    if is_outdated and (response := await forward_to_leader(call, MESSAGES[METADATA])):
+        return response
     await broker.wait_for_leader(call.queued_s, catch_up=True)
     await reset_if_fenced(call)  # a node that has just started may have been fenced meanwhile
     if call.consumer.reads_here and broker.context.live_replica().status.leader_id is None:
