@@ -54,6 +54,8 @@ class ReadOptions:
     append_time: bool = False
     min_index: int = 0
     """Raft index that the node must have applied. Unlike `after`, it adds to the session token."""
+    is_subscription: bool = False
+    """True for a page of a tail or consumer, which a learner with `keep_readers` may keep."""
 
     def __post_init__(self) -> None:
         if self.offset is not None:

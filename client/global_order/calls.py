@@ -246,7 +246,7 @@ class LogCalls(GroupCalls):
         async def resume() -> AsyncGenerator[LogPage, None]:
             nonlocal options  # the position that the caller has
             checked_at = monotonic()
-            async with aclosing(pages.follow(self._caller.switch_node)) as following:
+            async with aclosing(pages.follow(self._leave_node)) as following:
                 async for page in following:
                     if not (page.records or page.gaps):
                         if monotonic() - checked_at < PROGRESS_S:
@@ -318,7 +318,7 @@ class LogCalls(GroupCalls):
         return LogConsumer(
             self,
             new_reader,
-            self._caller.switch_node,
+            self._leave_node,
             checked_group(group),
             position,
             member,
@@ -336,6 +336,9 @@ class LogCalls(GroupCalls):
                 await self._partial.check_emptied(streams, page.emptied, since)
                 since = None
                 yield page
+
+    def _leave_node(self) -> None:
+        self._caller.subscriptions.leave_leaderless_node()
 
     async def _log_page(self, options: LogOptions, timeout: float | None = None) -> LogPage:
         async with aclosing(self._source.log_pages(options, timeout)) as pages:

@@ -120,8 +120,9 @@ class NodePages:
             freshness=Freshness(options.min_index, options.after, session="in_query"),
             hedge="scan" if is_filtered else None,
         )
+        send = self._caller.poll if options.is_endless else self._caller.call
         try:
-            page = await self._caller.call(call, attempts, decode)
+            page = await send(call, attempts, decode)
         except SessionLost as lost:
             log_end = lost.facts.get("log_end")
             if seen is None or not isinstance(log_end, int) or token <= log_end:

@@ -141,10 +141,10 @@ class PushedPages:
         """
         return None if self._seen is None else max(self._seen, self._caller.session.index)
 
-    def switch_node(self) -> None:
-        """Continue at another node."""
-        self.close()
-        self._caller.switch_node()
+    def leave_leaderless_node(self) -> None:
+        """Continue at another node, unless this one is a learner that keeps its readers."""
+        if self._caller.subscriptions.leave_leaderless_node():
+            self.close()
 
     def close(self) -> None:
         """Cancel the subscription at the node."""

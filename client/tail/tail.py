@@ -81,7 +81,7 @@ class Tail:
                 elif until_empty and page.next_offset >= page.high_watermark:
                     return
                 elif page.lag_ms > LAG_MS_MAX:
-                    self._source.switch_node()
+                    self._source.leave_leaderless_node()
         finally:
             self._source.close()
 

@@ -10,7 +10,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, KeysView, Sequence
+from collections.abc import Collection, Iterable, KeysView, Sequence
 from copy import deepcopy
 from dataclasses import dataclass
 from typing import Literal, TypeAlias, get_args
@@ -61,6 +61,8 @@ class Endpoint:
     """The reason for clients to leave the node, if it gave one when last asked."""
     is_catching_up: bool = False
     """True if the node was catching up when last probed."""
+    is_cut_off: bool = False
+    """True for a learner with `keep_readers` that receives nothing from a reachable leader."""
     is_probed: bool = False
     """True once a first probe has been sent."""
     probes_s: tuple[float, ...] = ()
@@ -102,10 +104,10 @@ class Endpoint:
 
     @property
     def staleness(self) -> int:
-        """A rank: 2 if the node is removed or stalled, 1 if it has no leader, else 0."""
+        """A rank: 2 if the node is removed or stalled, 1 if no leader supplies it, else 0."""
         if self.unfit not in (None, "no_leader"):
             return 2
-        return int(self.knows_no_leader)
+        return int(self.knows_no_leader or self.is_cut_off)
 
 
 @dataclass(frozen=True, slots=True)
@@ -287,6 +289,11 @@ class Endpoints:
             endpoint.unfit = unfit
             endpoint.knows_no_leader |= unfit == "no_leader"
 
+    def set_cut_off(self, urls: Collection[str]) -> None:
+        """Note which learners receive nothing, although this client reaches the leader."""
+        for endpoint in self.by_url.values():
+            endpoint.is_cut_off = endpoint.url in urls
+
     def record_probe(self, url: str, probe: Probe, now: float) -> None:
         """Note that the node at `url` responded to a probe.
 
@@ -437,8 +444,12 @@ def _slow_nodes(endpoints: Iterable[Endpoint]) -> list[Endpoint]:
     """Return the nodes whose probes were all much slower than the nearest node's."""
     known = [node for node in endpoints if node.probes_s]
     near_s = [node.latency_s for node in known if not (node.is_unavailable or node.knows_no_leader)]
-    limit_s = 2 * min(near_s, default=float("inf")) + FAR_S
-    return [node for node in known if node.latency_s > limit_s]
+    nearest_s = min(near_s, default=float("inf"))
+    return [node for node in known if is_far(node.latency_s, nearest_s)]
+
+
+def is_far(latency_s: float, nearest_s: float) -> bool:
+    return latency_s > 2 * nearest_s + FAR_S
 
 
 def far_urls(endpoints: Iterable[Endpoint]) -> set[str]:

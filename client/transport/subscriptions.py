@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from functools import partial
 from time import monotonic
 from zlib import crc32
 
 from ..errors import (
     ClientUnusable,
     ClusterUnreachable,
+    CuteError,
     Unavailable,
 )
 from ..protocol.frames import MalformedFrame, PageHead
@@ -19,12 +21,13 @@ from .framed_pool import FramedPool
 from .leader_watch import LeaderWatch, Waiting
 from .lifetime import Lifetime
 from .session import Session
+from .site_watch import SiteWatch
 from .trust import join_reasons
 
 CONNECT_S = 5.0
 """Longest wait for a framed connection."""
 PATIENCE_S = 5.0
-"""Longest wait for a pushed page, even an empty one, before another node is asked."""
+"""Longest wait for a pushed page, even an empty one, while no bytes of it arrive."""
 
 
 class Subscriptions:
@@ -38,6 +41,7 @@ class Subscriptions:
         watch: LeaderWatch,
         *,
         framed: FramedPool,
+        site: SiteWatch,
         first_rotation: int,
     ) -> None:
         self._endpoints = endpoints
@@ -45,6 +49,7 @@ class Subscriptions:
         self._lifetime = lifetime
         self._watch = watch
         self._framed = framed
+        self._site = site
         self._first_rotation = first_rotation
 
     async def follow(
@@ -58,8 +63,22 @@ class Subscriptions:
         self._lifetime.check_loop()
         if self._watch.needs_discovery:
             await self._watch.discover(CONNECT_S)
+        subscribe = partial(self._subscribe, stream, offset, after, stream_id)
+        return await self._site.send(after or 0, subscribe)
+
+    async def _subscribe(
+        self,
+        stream: str,
+        offset: int | None,
+        after: int | None,
+        stream_id: str | None,
+        learner: str | None,
+    ) -> Subscription | None:
+        nodes = selection.confirmed_nodes(self._endpoints, rotation=self._rotation_of(stream))
+        if learner is not None:
+            nodes = [learner, *(node for node in nodes if node != learner)]
         tried = []
-        for node in selection.confirmed_nodes(self._endpoints, rotation=self._rotation_of(stream)):
+        for node in nodes:
             try:
                 connection = await self._framed.connection_to(
                     node, self._session.cluster, CONNECT_S
@@ -72,10 +91,12 @@ class Subscriptions:
                     self._endpoints.record_fitness(node, unfit)
                     if selection.fitter_than(self._endpoints, node):
                         tried.append(f"{node}: not ready: {unfit}")
+                        self._site.record_failure(node)
                         continue
                 return connection.follow(node, stream, offset, after, stream_id)
             except NotSent as error:
                 self._endpoints.record_failure(node, monotonic())
+                self._site.record_failure(node)
                 tried.append(f"{node}: {error}")
         self._watch.probe_unconfirmed()
         raise ClusterUnreachable(f"no node is reachable: {join_reasons(tried)}")
@@ -90,12 +111,15 @@ class Subscriptions:
         Raises the refusal that ends the subscription, ClusterUnreachable, ClientUnusable.
         """
         node, began = subscription.node, monotonic()
+        # Such a wait is no sign of a fault, and probes would cross the learner's link.
+        waits_for_learner = min_index and node == self._site.learner_url
         try:
-            if subscription.has_page:
+            if subscription.has_page or waits_for_learner:
                 head, batches = await subscription.page(PATIENCE_S)
             else:
                 due, term = began + subscription.heartbeat_s, self._endpoints.term
                 waiting = Waiting(node, due, term, False, subscription.on_lost, is_held=True)
+                waiting.progress = subscription.progress
                 self._watch.watch_for_lag(waiting, min_index, began)
                 self._watch.begin(waiting)
                 try:
@@ -108,9 +132,13 @@ class Subscriptions:
                 raise ClientUnusable("the client is closed") from error
             self._framed.drop_if_silent(node, began)
             self._endpoints.record_failure(node, monotonic())
+            if not waits_for_learner:
+                self._site.record_failure(node)
             raise ClusterUnreachable(f"{node}: {error}") from error
-        except Unavailable as refusal:
-            self._watch.record_refusal(node, refusal, min_index)
+        except CuteError as refusal:
+            if isinstance(refusal, Unavailable):
+                self._watch.record_refusal(node, refusal, min_index)
+            self._site.record_refusal(node, refusal)
             raise
         self._endpoints.record_response(node, head.leader)
         self._watch.record_response(node)
@@ -118,7 +146,18 @@ class Subscriptions:
 
     def has_better_node(self, subscription: Subscription, stream: str) -> bool:
         """Return whether the subscription should move to another node."""
+        if (should_move := self._site.should_move(subscription.node)) is not None:
+            return should_move
         return selection.should_move(self._endpoints, subscription.node, self._rotation_of(stream))
+
+    def leave_leaderless_node(self) -> bool:
+        """Avoid the node that responded last, unless a learner keeps this client's subscriptions.
+        Return whether they have to move.
+        """
+        if self._site.learner_url is not None:
+            return False
+        self._endpoints.avoid_last_node(monotonic())
+        return True
 
     def _rotation_of(self, stream: str) -> int | None:
         """Return the constant rotation of a stream's subscriptions; None without `read_from`."""
