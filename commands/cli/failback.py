@@ -12,9 +12,14 @@ import click
 from cute_logger.node.addresses import Address
 
 from ...client.api.cluster import ClusterCalls
+from ...client.errors import OutcomeUnknown
 from ...client.models.cluster import ClusterInfo
 
 POLL_S: Final = 0.2
+NARROW_LINK_HINT: Final = (
+    "If the link between the sites is narrow, fail back to one node first: see"
+    " docs/runbooks/site-lost.md#failback-over-a-narrow-link"
+)
 
 
 async def fail_back(
@@ -43,7 +48,11 @@ async def fail_back(
     click.echo(f"waiting for {', '.join(nodes)} to catch up", err=True)
     await _wait_caught_up(client, nodes, timeout_s)
     for node, (host, port) in nodes.items():
-        await client.add_member(node, _address_text(host, port), "voter", timeout=timeout_s)
+        try:
+            await client.add_member(node, _address_text(host, port), "voter", timeout=timeout_s)
+        except OutcomeUnknown as timeout:
+            detail = f"{timeout.detail}. {NARROW_LINK_HINT}"
+            raise OutcomeUnknown(detail, facts=timeout.facts) from timeout
     info = await _fetch_leader_status(client, timeout_s)
     if info.leader not in nodes:
         await client.transfer_leadership(successor, timeout=timeout_s)
