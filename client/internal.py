@@ -18,8 +18,9 @@ if TYPE_CHECKING:  # a command imports only the parts of the client that it uses
     from .api.groups import GroupCalls
     from .api.partial_results import PartialResults
     from .errors import Refused
-    from .models.dead_letters import LetterPage
+    from .models.dead_letters import LetterPage, OpenLetters
     from .models.groups import GroupInfo
+    from .models.indexes import IndexInfo
     from .models.log import LogGap, LogPage
     from .models.streams import Receipt
     from .transport.caller import ClusterCaller
@@ -84,6 +85,28 @@ async def most_lagging_groups(
         {"stream": partition} if partition else {}, {"groups": group, "limit": limit}, None, None
     )
     return [each for each in listed if group in (None, each.name)]
+
+
+async def indexes_by_stream(client: Calls, streams: list[str]) -> dict[str, list[IndexInfo]]:
+    """Return the indexes of each partition of `streams` that has any, and possibly all others."""
+    from .api.listings import call_with_filters
+    from .models.decoding import field_decoder, type_decoder
+    from .models.indexes import IndexInfo
+    from .transport.call import Call
+
+    call, filters = Call.read("/v1/indexes"), {"streams": ",".join(streams)}
+    decode = field_decoder("streams", type_decoder(dict[str, list[IndexInfo]]))
+    attempts = client._new_attempts(None)
+    return await call_with_filters(client._caller, call, filters, attempts, decode)
+
+
+async def count_open_letters(client: Calls) -> OpenLetters:
+    """Return the node's counts of open dead letters. A node before 0.7.0 refuses."""
+    from .models.dead_letters import open_letters_from
+    from .transport.call import Call
+
+    call = Call.read("/v1/dead-letters")
+    return await client._caller.call(call, client._new_attempts(None), open_letters_from)
 
 
 async def no_record_has_field(

@@ -43,6 +43,17 @@ class LetterPage:
     has_marks: bool
 
 
+class LetterCount(msgspec.Struct):
+    stream: str
+    open: int
+
+
+class OpenLetters(msgspec.Struct):
+    streams: list[LetterCount]
+    is_complete: bool
+    """False while the node is still counting."""
+
+
 class _Listed(msgspec.Struct):
     state: str
     record: Any
@@ -63,3 +74,4 @@ def _letter_from(shape: Any) -> DeadLetter:
 
 letter_page_from = Decoder(LetterPage, parts={"letters": list_decoder(_letter_from)})
 dismissed_from = field_decoder("offsets", type_decoder(list[int]))
+open_letters_from = type_decoder(OpenLetters)

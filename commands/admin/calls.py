@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass, field
+from enum import Enum, auto
 from typing import Final, TypeVar
 
 from ...client.errors import CuteError, OutcomeUnknown, Refused
@@ -37,17 +39,53 @@ async def map_concurrently(call: Callable[[T], Awaitable[R]], items: Iterable[T]
     return [results[number] for number in range(len(results))]
 
 
-async def advisory(lookup: Awaitable[T], *, is_interactive: bool = False) -> T | None:
-    """Return a result that only serves a warning; None if the lookup fails or is slow.
+class Effort(Enum):
+    """The requests and the time that a command spends on its warnings."""
 
-    Invalid arguments are left for the change itself to report.
-    """
-    limit_s = ADVISORY_S * INTERACTIVE_FACTOR if is_interactive else ADVISORY_S
-    try:
-        async with asyncio.timeout(limit_s):
-            return await lookup
-    except (CuteError, TimeoutError, ValueError):
-        return None
+    BRIEF = auto()
+    """Short listings, and ADVISORY_S in all. Full listings could use up a script's byte quota."""
+    FULL = auto()
+    """Full listings, and the interactive time limit for each lookup."""
+    PATIENT = auto()
+    """Like FULL, but a lookup whose result is printed on stdout has only the client's timeout."""
+
+
+class Checks:
+    """Runs the lookups for one command's warnings, and collects their failures."""
+
+    def __init__(self, effort: Effort) -> None:
+        self._effort = effort
+        self._started_at = time.monotonic()
+        self.unchecked: list[str] = []
+        """The subject of each failed lookup, with the reason."""
+
+    @property
+    def is_brief(self) -> bool:
+        return self._effort is Effort.BRIEF
+
+    async def run(self, subject: str, lookup: Awaitable[T], *, is_output: bool = False) -> T | None:
+        """Return the result of a lookup; None if it fails or is slow.
+
+        Invalid arguments are left for the change itself to report.
+        """
+        try:
+            async with asyncio.timeout(self._limit_s(is_output=is_output)):
+                return await lookup
+        except (CuteError, TimeoutError, ValueError) as error:
+            self.unchecked.append(f"{subject}: {str(error) or 'the lookup timed out'}")
+            return None
+
+    def _limit_s(self, *, is_output: bool) -> float | None:
+        if self.is_brief:
+            return self._started_at + ADVISORY_S - time.monotonic()
+        if is_output and self._effort is Effort.PATIENT:
+            return None
+        return ADVISORY_S * INTERACTIVE_FACTOR
+
+
+async def advisory(lookup: Awaitable[T], *, is_interactive: bool = False) -> T | None:
+    """Return a result that only serves a warning; None if the lookup fails or is slow."""
+    return await Checks(Effort.FULL if is_interactive else Effort.BRIEF).run("a warning", lookup)
 
 
 @dataclass(slots=True)

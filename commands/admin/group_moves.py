@@ -2,21 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from dataclasses import dataclass, field
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
 from ...client.errors import BeyondHighWatermark, LeaseLost, UnknownGroup
 from ...client.internal import most_lagging_groups, require_latest_state
 from ...client.partitions import told
+from ...common.patterns import Patterns
 from ...common.units import count_text
 from ...replication.model.partitions import base_stream_name
 from ...replication.model.patterns import is_global_order
-from .calls import Outcome, apply_each, map_concurrently
+from .calls import Outcome, advisory, apply_each, map_concurrently
+from .losses import open_jobs_among
 from .selection import partition_names
+from .state_streams import is_compacted
 
 if TYPE_CHECKING:
-    from ...client import AsyncClient, GroupInfo, GroupPosition
+    from ...client import AsyncClient, GroupInfo, GroupPosition, StreamInfo
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,6 +34,50 @@ class Move:
     """The lag after the move."""
     skipped: int
     """Number of retained offsets that the group has not read, and then never will."""
+    is_exact: bool
+    """Whether each of those offsets is an unread record."""
+    open_jobs: int
+    """An upper bound on the unfinished jobs among them."""
+    return_offset: int
+    """The offset to commit in order to return to them."""
+    is_first: bool
+    """Whether the group had no position in any partition of the stream."""
+
+
+@dataclass(frozen=True, slots=True)
+class Origin:
+    """A position before its move."""
+
+    stream: str
+    info: StreamInfo | None
+    """None on a pattern."""
+    old_offset: int | None
+    position: GroupPosition | None
+    """The details of a position in a partition."""
+    first_unread: int
+    """The highest offset whose commit skips nothing."""
+    end: int
+    is_first: bool
+
+    def move_to(self, offset: int) -> Move:
+        info = self.info
+        start = info.log_start_offset if info else 0
+        skipped = 0
+        if (reached := min(offset, self.end)) > self.first_unread:
+            skipped = reached - max(self.old_offset or 0, start)
+        open_jobs = open_jobs_among(self.position, skipped)
+        return Move(
+            stream=self.stream,
+            stream_id=info.id if info else None,
+            old_offset=self.old_offset,
+            offset=offset,
+            lag=max(0, self.end - offset),
+            skipped=skipped,
+            is_exact=info is not None and not is_compacted(info) and not open_jobs,
+            open_jobs=open_jobs,
+            return_offset=start if self.old_offset is None else self.old_offset,
+            is_first=self.is_first,
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,11 +90,30 @@ class MovePlan:
     """Descriptions of the running consumers that would prevent or undo a move."""
     uncovered: list[str] = field(default_factory=list)
     """The streams in which the group is moved in only some of the partitions."""
+    unmoved_patterns: list[str] = field(default_factory=list)
+    """The group's positions on patterns that cover a moved stream, but stay."""
 
     def check(self) -> None:
         """Raise LeaseLost if a consumer is running."""
         if self.obstacles:
             raise LeaseLost(f"{self.group} was not moved: {'; '.join(self.obstacles)}")
+
+
+@dataclass(frozen=True, slots=True)
+class CommitCheck:
+    """The state before a single commit; see `MovePlan` and `kafka_conflict`."""
+
+    origin: Origin
+    is_new: bool
+    kafka_conflict: str | None
+    unmoved_patterns: list[str]
+
+    def move_to(self, offset: int) -> Move:
+        """Return the move to an offset, which may be that of a record that arrived since."""
+        origin = self.origin
+        if origin.info is not None:
+            origin = replace(origin, end=max(origin.end, offset))
+        return origin.move_to(offset)
 
 
 async def plan_move_to_time(
@@ -86,31 +152,53 @@ async def offset_at(client: AsyncClient, stream: str, timestamp: int) -> int:
 async def plan_move(client: AsyncClient, group: str, offsets: dict[str, int]) -> MovePlan:
     """Plan a move to `offsets`, by stream. Raises UnknownStream, BeyondHighWatermark."""
     found = await _find_group(client, group)
-    positions = [each for each in found.streams if each.stream in offsets] if found else []
-    old_offsets = {position.stream: position.offset for position in positions}
+    positions = {each.stream: each for each in found.streams} if found else {}
     uncovered = set[str]()
 
     async def plan_one(name: str) -> Move:
-        old, new = old_offsets.get(name), offsets[name]
         if is_global_order(name):
-            stream_id = None
-            start, end = 0, await _last_index(client, name[1:])
+            position = positions.get(name)
+            origin = await _pattern_origin(client, name, position.offset if position else None)
         else:
             info = await client.stream(name)
-            stream_id = info.id
-            start, end = info.log_start_offset, info.high_watermark
-            if new > end:
-                raise BeyondHighWatermark(f"offset {new} of {name} does not exist yet")
+            origin = _partition_origin(name, info, positions)
+            if offsets[name] > origin.end:
+                raise BeyondHighWatermark(f"offset {offsets[name]} of {name} does not exist yet")
             if not offsets.keys() >= {*info.partitions}:
                 uncovered.add(base_stream_name(name))
-        skipped = min(new, end) - max(old or 0, start)
-        return Move(name, stream_id, old, new, max(0, end - new), max(0, skipped))
+        return origin.move_to(offsets[name])
 
     moves = await map_concurrently(plan_one, offsets)
-    obstacles = [*filter(None, map(_holder_text, positions))]
+    moved = [position for name, position in positions.items() if name in offsets]
+    obstacles = [*filter(None, map(_holder_text, moved))]
     if found and found.members and (members := await kafka_conflict(client, group, offsets)):
         obstacles.append(members)
-    return MovePlan(group, found is None, moves, obstacles, sorted(uncovered))
+    unmoved = _unmoved_patterns(positions, offsets)
+    return MovePlan(group, found is None, moves, obstacles, sorted(uncovered), unmoved)
+
+
+def _partition_origin(name: str, info: StreamInfo, positions: dict[str, GroupPosition]) -> Origin:
+    position = positions.get(name)
+    is_first = position is None and base_stream_name(name) not in map(base_stream_name, positions)
+    old = position.offset if position else None
+    first_unread = max(old or 0, info.log_start_offset)
+    return Origin(name, info, old, position, first_unread, info.high_watermark, is_first)
+
+
+async def _pattern_origin(client: AsyncClient, name: str, old: int | None) -> Origin:
+    end = await _last_index(client, name[1:])
+    first_unread = old or 0
+    if first_unread < end:  # the entries before the next record are those of other streams
+        page = await advisory(client.read_log_page(name[1:], first_unread, limit=1))
+        if page is not None and page.records:
+            first_unread = page.records[0].index - 1
+    return Origin(name, None, old, None, first_unread, end, is_first=old is None)
+
+
+def _unmoved_patterns(positions: Iterable[str], moved: Collection[str]) -> list[str]:
+    partitions = [name for name in moved if not is_global_order(name)]
+    staying = [name for name in positions if is_global_order(name) and name not in moved]
+    return [name for name in staying if any(map(Patterns(name[1:]).match, partitions))]
 
 
 async def apply_move(client: AsyncClient, plan: MovePlan) -> Outcome:
@@ -125,17 +213,22 @@ async def apply_move(client: AsyncClient, plan: MovePlan) -> Outcome:
     return await apply_each(commit, moves)
 
 
-async def check_commit(client: AsyncClient, group: str, stream: str) -> tuple[bool, str | None]:
-    """Return whether a commit would create the group, and its `kafka_conflict`.
+async def check_commit(client: AsyncClient, group: str, stream: str) -> CommitCheck:
+    """Return the facts for the warnings about one commit.
 
     It does not fetch all of the group's positions, which could use up the token's byte quota.
     """
     await require_latest_state(client)
-    if not is_global_order(stream):
-        topic = base_stream_name(stream)
-        if found := await client.groups(group, stream=topic):
-            return False, _members_text(found[0], topic)
-    return not await most_lagging_groups(client, 1, group=group), None
+    positions, conflict = {}, None
+    if is_global_order(stream):
+        origin = await _pattern_origin(client, stream, await client.committed_offset(group, stream))
+    else:
+        for found in await client.groups(group, stream=stream):
+            positions = {each.stream: each for each in found.streams}
+            conflict = _members_text(found, base_stream_name(stream))
+        origin = _partition_origin(stream, await client.stream(stream), positions)
+    is_new = not positions and not await most_lagging_groups(client, 1, group=group)
+    return CommitCheck(origin, is_new, conflict, _unmoved_patterns(positions, [stream]))
 
 
 async def kafka_conflict(client: AsyncClient, group: str, streams: Iterable[str]) -> str | None:

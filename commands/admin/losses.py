@@ -1,26 +1,41 @@
-"""The groups that read a stream, and the unread records that a removal would cost them."""
+"""The cost of a removal: unread records, open jobs, dead letters and state."""
 
 from __future__ import annotations
 
+import asyncio
 from collections import Counter, defaultdict
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass
-from itertools import islice
+from contextlib import aclosing
+from dataclasses import dataclass, field
+from itertools import chain, islice
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 
-from ...client.internal import groups_in_streams, groups_on_patterns, most_lagging_groups
+from ...client.api.dead_letters import Selection
+from ...client.internal import (
+    count_open_letters,
+    dead_letter_pages,
+    groups_in_streams,
+    groups_on_patterns,
+    indexes_by_stream,
+    most_lagging_groups,
+)
 from ...common.patterns import Patterns
 from ...replication.model.partitions import base_stream_name, split_partition
 from ...replication.model.patterns import is_global_order
-from .calls import map_concurrently
+from .calls import Checks, map_concurrently
+from .state_streams import StateKind, is_compacted, state_kinds
 
 if TYPE_CHECKING:
-    from ...client import AsyncClient, GroupPosition, StreamInfo
+    from ...client import AsyncClient, GroupPosition, IndexInfo, StreamInfo
     from ...client.api.groups import GroupCalls
+    from .selection import Topics
 
 SUBSCRIBED_STREAMS_MAX: Final = 100
 """Streams that are searched for Kafka groups without a commit, at one request each."""
 BRIEF_POSITIONS: Final = 10
+BEYOND_BRIEF: Final = (
+    f"more than the {BRIEF_POSITIONS} positions with the largest lag: a dry run checks all"
+)
 
 Readers: TypeAlias = "dict[str, dict[str, GroupPosition]]"
 """The groups that read one stream, each with its positions by the name of partition or pattern."""
@@ -31,23 +46,68 @@ class Removal(NamedTuple):
 
     partition: StreamInfo
     before: int
+    is_upper_bound: bool = True
+    """False if `before` is a guess, and later records may be removed too."""
 
     def count_from(self, offset: int = 0) -> int:
         return max(0, self.before - max(offset, self.partition.log_start_offset))
 
+    @property
+    def worst_case(self) -> Removal:
+        return self if self.is_upper_bound else removal_of_all(self.partition)
+
+
+_ByTopic: TypeAlias = dict[str, list[Removal]]
+
 
 @dataclass(frozen=True, slots=True)
 class Loss:
-    """The records that a change removes from one stream, in all partitions."""
+    """The records that a change removes from one stream."""
 
     records: int
     unread: dict[str, int]
     """How many of them each group has not read; for workers, from their first unfinished job."""
     is_exact: bool = True
-    """False if the numbers are upper bounds, or estimates of those."""
+    is_upper_bound: bool = True
+    """False if more than `records` may be removed."""
+    total: int = 0
+    """Number of retained offsets in the partitions that the change covers."""
+    partitions: list[str] = field(default_factory=list)
+    """Those partitions, unless they are all that the stream has."""
+    at_risk: dict[str, int] = field(default_factory=dict)
+    """The worst case of each group that may lose more than `unread` says."""
+    open_jobs: dict[str, int] = field(default_factory=dict)
+    """An upper bound on the unfinished jobs that each group of workers loses."""
+    dead_letters: int = 0
+    """An upper bound on the open dead letters among the records."""
+    state: StateKind | None = None
+    """The kind of state that the records hold."""
+    groups: list[str] | None = None
+    """The groups that were checked; None if none were listed."""
+    unchecked: list[str] = field(default_factory=list)
+    """The lookups that failed, so that the loss may be greater."""
 
 
 NO_LOSS: Final = Loss(0, {})
+
+
+@dataclass(slots=True)
+class _GroupLosses:
+    groups: set[str] = field(default_factory=set)
+    unread: Counter[str] = field(default_factory=Counter)
+    worst_case: Counter[str] = field(default_factory=Counter)
+    open_jobs: Counter[str] = field(default_factory=Counter)
+
+
+def removal_of_all(partition: StreamInfo) -> Removal:
+    return Removal(partition, partition.high_watermark)
+
+
+def open_jobs_among(position: GroupPosition | None, records: int) -> int:
+    """Return an upper bound on the unfinished jobs in the next `records`; 0 without workers."""
+    if position is None or (jobs := position.jobs) is None:
+        return 0
+    return min(records, position.lag + jobs.taken + jobs.delayed + jobs.blocked)
 
 
 async def find_readers(client: GroupCalls, topics: Collection[str]) -> dict[str, Readers]:
@@ -75,55 +135,153 @@ async def find_readers(client: GroupCalls, topics: Collection[str]) -> dict[str,
 
 
 async def find_losses(
-    client: AsyncClient, removals: Sequence[Removal], *, is_brief: bool = False
+    client: AsyncClient, removals: Sequence[Removal], checks: Checks, *, is_deletion: bool = False
 ) -> dict[str, Loss]:
-    """Return the loss of each stream that has one.
+    """Return the loss of each stream. A lookup that fails is listed in `Loss.unchecked`.
 
-    With `is_brief`, consider only the BRIEF_POSITIONS with the largest lag in each partition. That
-    suffices for a warning, whereas a full listing could use up the token's byte quota.
+    With `is_deletion`, also list the groups of empty streams, which lose their positions.
     """
-    by_topic = defaultdict[str, list[Removal]](list)
+    by_topic: _ByTopic = {}
     for removal in removals:
-        if removal.count_from():
-            by_topic[base_stream_name(removal.partition.name)].append(removal)
-    all_readers = {} if is_brief else await find_readers(client, by_topic)
+        by_topic.setdefault(base_stream_name(removal.partition.name), []).append(removal)
+    affected = {topic: own for topic, own in by_topic.items() if _count(own)}
+    group_lookup = _find_group_losses(client, by_topic if is_deletion else affected, checks)
+    group_losses, letters, states = await asyncio.gather(
+        checks.run("for unread records and open jobs", group_lookup, is_output=True),
+        checks.run("for open dead letters", _count_letters(client, affected, checks)),
+        _find_states(client, affected, checks),
+    )
 
-    async def loss_of(topic: str) -> tuple[str, Loss]:
-        unread = Counter[str]()
-        for removal in by_topic[topic]:
-            name = removal.partition.name
-            readers = await _slowest_readers(client, name) if is_brief else all_readers[topic]
-            for group, positions in readers.items():
-                if count := await _count_unread(client, positions, removal):
-                    unread[group] += count
-        records = sum(removal.count_from() for removal in by_topic[topic])
-        is_compacted = "compact" in str(by_topic[topic][0].partition.config.get("cleanup.policy"))
-        return topic, Loss(records, dict(sorted(unread.items())), is_exact=not is_compacted)
+    def loss_of(topic: str, own: list[Removal]) -> Loss:
+        lost = (group_losses or {}).get(topic, _GroupLosses())
+        at_risk = sorted(lost.worst_case - lost.unread)
+        return Loss(
+            records=_count(own),
+            unread=dict(sorted((+lost.unread).items())),
+            is_exact=states.get(topic) != "compacted",
+            is_upper_bound=all(removal.is_upper_bound for removal in own),
+            total=_count([removal_of_all(removal.partition) for removal in own]),
+            partitions=_names_if_partial([removal.partition for removal in own]),
+            at_risk={group: lost.worst_case[group] for group in at_risk},
+            open_jobs=dict(sorted((+lost.open_jobs).items())),
+            dead_letters=(letters or {}).get(topic, 0),
+            state=states.get(topic),
+            groups=None if group_losses is None else sorted(lost.groups),
+            unchecked=checks.unchecked,
+        )
 
-    return dict(await map_concurrently(loss_of, by_topic))
+    return {topic: loss_of(topic, own) for topic, own in by_topic.items()}
 
 
-async def _slowest_readers(client: GroupCalls, partition: str) -> Readers:
+async def find_deletion_losses(
+    client: AsyncClient, topics: Topics, checks: Checks
+) -> dict[str, Loss]:
+    """Return the loss of each stream that can be deleted."""
+    mutable = [each for each in chain(*topics.values()) if not each.config.get("immutable")]
+    return await find_losses(client, [*map(removal_of_all, mutable)], checks, is_deletion=True)
+
+
+def _count(removals: list[Removal]) -> int:
+    return sum(removal.count_from() for removal in removals)
+
+
+def _names_if_partial(partitions: list[StreamInfo]) -> list[str]:
+    first = partitions[0]
+    if "@" not in first.name and len(partitions) >= len(first.partitions):
+        return []
+    return ["{}@{}".format(*split_partition(each.name)) for each in partitions]
+
+
+async def _find_states(
+    client: AsyncClient, by_topic: _ByTopic, checks: Checks
+) -> dict[str, StateKind]:
+    indexes: dict[str, list[IndexInfo]] = {}
+    if others := [topic for topic, own in by_topic.items() if not is_compacted(own[0].partition)]:
+        lookup = indexes_by_stream(client, others)
+        indexes = await checks.run("for streams of eventsourcing applications", lookup) or {}
+    return state_kinds([removal.partition for removal in chain(*by_topic.values())], indexes)
+
+
+async def _count_letters(client: AsyncClient, by_topic: _ByTopic, checks: Checks) -> Counter[str]:
+    """Return an upper bound on the open dead letters that each stream loses."""
+    lost = Counter[str]()
+    if not by_topic:
+        return lost
+    counted = await count_open_letters(client)
+    if not counted.is_complete:
+        checks.unchecked.append("for all open dead letters: the node is still counting them")
+    open_letters = {each.stream: each.open for each in counted.streams}
+
+    async def add(removal: Removal) -> None:
+        name = removal.partition.name
+        count = min(open_letters.get(name, 0), removal.count_from())
+        if count and await _may_reach_open_letter(client, removal):
+            lost[base_stream_name(name)] += count
+
+    await map_concurrently(add, (each.worst_case for each in chain(*by_topic.values())))
+    return lost
+
+
+async def _may_reach_open_letter(client: AsyncClient, removal: Removal) -> bool:
+    """Look for the first open letter, with at most one request."""
+    if removal.before == removal.partition.high_watermark:
+        return True
+    selection = Selection(removal.partition.name, until=removal.before)
+    async with aclosing(dead_letter_pages(client, selection, limit=1)) as pages:
+        page = await anext(pages, None)
+    return page is not None and (bool(page.letters) or page.next_offset is not None)
+
+
+async def _find_group_losses(
+    client: AsyncClient, by_topic: _ByTopic, checks: Checks
+) -> dict[str, _GroupLosses]:
+    all_readers = {} if checks.is_brief else await find_readers(client, by_topic)
+    losses = {topic: _GroupLosses() for topic in by_topic}
+
+    async def add_losses(topic: str) -> None:
+        lost = losses[topic]
+        nonempty = [removal for removal in by_topic[topic] if removal.count_from()]
+        for removal in nonempty or by_topic[topic][:1]:
+            name, worst_case = removal.partition.name, removal.worst_case
+            if checks.is_brief:
+                readers = await _slowest_readers(client, name, checks)
+            else:
+                readers = all_readers[topic]
+            lost.groups.update(readers)
+            for group, positions in readers.items() if nonempty else ():
+                offset = await _first_unread(client, positions, removal.partition)
+                at_risk = worst_case.count_from(offset)
+                lost.unread[group] += removal.count_from(offset)
+                lost.worst_case[group] += at_risk
+                lost.open_jobs[group] += open_jobs_among(positions.get(name), at_risk)
+
+    await map_concurrently(add_losses, by_topic)
+    return losses
+
+
+async def _slowest_readers(client: GroupCalls, partition: str, checks: Checks) -> Readers:
     groups = await most_lagging_groups(client, BRIEF_POSITIONS, partition=partition)
+    if sum(len(group.streams) for group in groups) == BRIEF_POSITIONS:
+        checks.unchecked.append(BEYOND_BRIEF)
     return {group.name: {each.stream: each for each in group.streams} for group in groups}
 
 
-async def _count_unread(
-    client: AsyncClient, positions: dict[str, GroupPosition], removal: Removal
+async def _first_unread(
+    client: AsyncClient, positions: dict[str, GroupPosition], partition: StreamInfo
 ) -> int:
-    """Return how many of the records a group with these positions in their stream has not read."""
-    name = removal.partition.name
+    """Return the first offset that a group with these positions in its stream still needs."""
+    name = partition.name
     patterns = [*filter(is_global_order, positions)]
-    first_unread = removal.before
+    first_unread = partition.high_watermark
     if name in positions:
         first_unread = positions[name].offset or 0
     elif not patterns:  # the group reads this stream, and has not committed in this partition
         first_unread = 0
     for pattern in patterns:
         if positions[pattern].lag and Patterns(pattern[1:]).match(name):
-            offset = await _offset_after(client, removal.partition, positions[pattern].offset or 0)
+            offset = await _offset_after(client, partition, positions[pattern].offset or 0)
             first_unread = min(first_unread, offset)
-    return removal.count_from(first_unread)
+    return first_unread
 
 
 async def _offset_after(client: AsyncClient, partition: StreamInfo, index: int) -> int:

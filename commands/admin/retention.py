@@ -1,7 +1,8 @@
 """An estimate of the records that new settings allow a stream to remove.
 
 Retention removes whole segments, whose bounds clients do not know. So the estimate counts all
-records beyond the new limits, although those in the newest segments stay longer.
+records beyond the new limits, although those in the newest segments stay longer. Nor do clients
+know the records' sizes, so for `retention.bytes` the estimate can also be too low.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ async def estimate_removal(
     if has_compact_policy(config) and not has_compact_policy(partition.config):
         return Removal(partition, end)
     old_limits = _limits(partition.config)
-    before = start
+    before, is_upper_bound = start, True
     for name, limit in _limits(config).items():
         if name in old_limits and old_limits[name] <= limit:
             continue
@@ -39,10 +40,11 @@ async def estimate_removal(
             first_kept = end - limit
         elif name == "retention.bytes":
             first_kept = end - (end - start) * limit // max(1, partition.bytes)
+            is_upper_bound = start == end or partition.bytes <= limit
         else:
             first_kept = await _first_appended_since(client, partition, time.time() * 1000 - limit)
         before = max(before, first_kept)
-    return Removal(partition, before)
+    return Removal(partition, before, is_upper_bound)
 
 
 def _limits(config: StreamConfig) -> dict[str, int]:

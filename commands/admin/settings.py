@@ -23,7 +23,7 @@ from ...node.stream_settings import (
     with_defaults,
 )
 from ...replication.state.settings import conflicting_setting, forbidden_change
-from .calls import Outcome, apply_each, map_concurrently
+from .calls import Checks, Effort, Outcome, apply_each, map_concurrently
 from .losses import NO_LOSS, Loss, find_losses
 from .retention import affects_retention, estimate_removal
 from .selection import required_topics
@@ -33,6 +33,8 @@ if TYPE_CHECKING:
     from ...replication.model.types import StreamConfig
 
 DEFAULTS: Final = with_defaults({})
+IDLE_SETTING: Final = "delete.idle.ms"
+_REMOVED: Final = "which records the new settings remove"
 
 
 class Change(NamedTuple):
@@ -102,12 +104,25 @@ def drift(stream: StreamInfo, given: StreamConfig) -> list[Change]:
 
 
 async def plan_alterations(
-    client: AsyncClient, pattern: str, given: StreamConfig, *, is_brief: bool = False
+    client: AsyncClient, pattern: str, given: StreamConfig
 ) -> list[StreamPlan]:
-    """Plan to alter the matching streams; for `is_brief`, see `find_losses`.
+    """Plan to alter the matching streams. Raises UnknownStream; ValueError for invalid input."""
+    plans = await _plan_changes(client, pattern, given)
+    return await _with_losses(client, plans, Checks(Effort.PATIENT))
 
-    Raises UnknownStream; ValueError for invalid input.
-    """
+
+async def check_alteration(client: AsyncClient, name: str, given: StreamConfig) -> list[StreamPlan]:
+    """Return the plan for warnings about the alteration of one stream; none if it is harmless."""
+    if not affects_retention(given) and IDLE_SETTING not in given:
+        return []
+    checks = Checks(Effort.BRIEF)
+    plans = await checks.run(_REMOVED, _plan_changes(client, name, given))
+    if plans is None:
+        return [StreamPlan(name, [], [], loss=replace(NO_LOSS, unchecked=checks.unchecked))]
+    return await _with_losses(client, plans, checks)
+
+
+async def _plan_changes(client: AsyncClient, pattern: str, given: StreamConfig) -> list[StreamPlan]:
     if "@" in pattern:
         raise ValueError(f"{pattern} names partitions: they share the settings of their stream")
     requested = _parse(given)
@@ -117,23 +132,23 @@ async def plan_alterations(
         config = with_defaults(partitions[0].config)
         changes = differences(config, requested)
         plans.append(StreamPlan(name, partitions, changes, _refusal(config, requested)))
-    removals = await map_concurrently(
-        lambda partition: estimate_removal(client, partition, requested),
-        [partition for plan in plans if plan.will_change for partition in plan.partitions],
-    )
-    losses = await find_losses(client, removals, is_brief=is_brief)
+    return plans
+
+
+async def _with_losses(
+    client: AsyncClient, plans: list[StreamPlan], checks: Checks
+) -> list[StreamPlan]:
+    changes = [
+        (each, plan.new_values) for plan in plans if plan.will_change for each in plan.partitions
+    ]
+    estimates = map_concurrently(lambda change: estimate_removal(client, *change), changes)
+    removals = await checks.run(_REMOVED, estimates, is_output=True)
+    losses = await find_losses(client, removals or [], checks)
+    unknown = replace(NO_LOSS, unchecked=checks.unchecked)
     return [
-        replace(plan, loss=replace(losses.get(plan.name, NO_LOSS), is_exact=False))
+        replace(plan, loss=replace(losses.get(plan.name, unknown), is_exact=False))
         for plan in plans
     ]
-
-
-async def check_alteration(client: AsyncClient, name: str, given: StreamConfig) -> Loss:
-    """Return the loss for a warning about the alteration of one stream."""
-    if not affects_retention(given):
-        return NO_LOSS
-    (plan,) = await plan_alterations(client, name, given, is_brief=True)
-    return plan.loss
 
 
 async def apply_alterations(

@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import chain
 from typing import TYPE_CHECKING
 
 from ...client.errors import BeyondHighWatermark
-from ...client.internal import require_latest_state
+from ...client.internal import indexes_by_stream, require_latest_state
 from ...common.moments import END_MS
 from ...replication.model.partitions import base_stream_name
-from .calls import Outcome, apply_each, map_concurrently
+from .calls import Checks, Effort, Outcome, apply_each, map_concurrently
 from .losses import NO_LOSS, Loss, Removal, find_losses
-from .selection import required_topics
+from .selection import fold_partitions, required_topics
+from .state_streams import StateKind, state_kinds
 
 if TYPE_CHECKING:
     from ...client import AsyncClient, StreamInfo
@@ -26,14 +27,18 @@ class TrimPlan:
     losses: dict[str, Loss]
     """The loss of each selected stream that may be trimmed."""
     immutable: list[str]
-    """The other selected streams."""
+    """The selected streams that cannot be trimmed."""
+    skipped: dict[str, StateKind]
+    """The selected streams that are left out because they hold state."""
 
     @property
     def records(self) -> int:
         return sum(loss.records for loss in self.losses.values())
 
 
-async def plan_trim_to_time(client: AsyncClient, pattern: str, timestamp: int) -> TrimPlan:
+async def plan_trim_to_time(
+    client: AsyncClient, pattern: str, timestamp: int, *, skips_state: bool = False
+) -> TrimPlan:
     """Plan to trim each partition up to its first record at or after a time.
 
     Raises UnknownStream.
@@ -46,38 +51,54 @@ async def plan_trim_to_time(client: AsyncClient, pattern: str, timestamp: int) -
             return Removal(partition, partition.high_watermark)
         return Removal(partition, await client.offset_at(partition.name, timestamp))
 
-    return await _plan(client, await map_concurrently(removal_of, chain(*topics.values())))
+    selected = await map_concurrently(removal_of, chain(*topics.values()))
+    return await _plan(client, selected, skips_state=skips_state)
 
 
 async def plan_trim_to_offset(
-    client: AsyncClient, name: str, before: int, *, is_brief: bool = False
+    client: AsyncClient, name: str, before: int, *, skips_state: bool = False
 ) -> TrimPlan:
-    """Plan to trim one partition; for `is_brief`, see `find_losses`.
+    """Plan to trim one partition. Raises UnknownStream, BeyondHighWatermark."""
+    removal = await _removal_below(client, name, before)
+    return await _plan(client, [removal], skips_state=skips_state)
 
-    Raises UnknownStream, BeyondHighWatermark.
-    """
+
+async def check_trim(client: AsyncClient, name: str, before: int) -> dict[str, Loss]:
+    """Return the loss for a warning about the trim of one partition, by its stream's name."""
+    checks = Checks(Effort.BRIEF)
+    removal = await checks.run("what the trim removes", _removal_below(client, name, before))
+    if removal is None:
+        return {base_stream_name(name): replace(NO_LOSS, unchecked=checks.unchecked)}
+    return await find_losses(client, [removal], checks)
+
+
+async def _removal_below(client: AsyncClient, name: str, before: int) -> Removal:
     await require_latest_state(client)
     partition = await client.stream(name)
     if before > partition.high_watermark:
         raise BeyondHighWatermark(f"offset {before} does not exist yet")
-    return await _plan(client, [Removal(partition, before)], is_brief=is_brief)
+    return Removal(partition, before)
 
 
-async def _plan(
-    client: AsyncClient, selected: list[Removal], *, is_brief: bool = False
-) -> TrimPlan:
+async def _plan(client: AsyncClient, selected: list[Removal], *, skips_state: bool) -> TrimPlan:
+    skipped = {}
+    if skips_state:
+        # This lookup decides what is trimmed, so its failure must end the command.
+        partitions = [removal.partition for removal in selected]
+        indexes = await indexes_by_stream(client, [*fold_partitions(partitions)])
+        skipped = state_kinds(partitions, indexes)
     removals = []
-    losses = {}
     immutable = set()
     for removal in selected:
         topic = base_stream_name(removal.partition.name)
+        if topic in skipped:
+            continue
         if removal.partition.config.get("immutable"):
             immutable.add(topic)
         else:
             removals.append(removal)
-            losses[topic] = NO_LOSS
-    losses |= await find_losses(client, removals, is_brief=is_brief)
-    return TrimPlan(removals, losses, sorted(immutable))
+    losses = await find_losses(client, removals, Checks(Effort.PATIENT))
+    return TrimPlan(removals, losses, sorted(immutable), skipped)
 
 
 async def apply_trim(client: AsyncClient, plan: TrimPlan) -> tuple[Outcome, dict[str, int]]:
@@ -86,7 +107,7 @@ async def apply_trim(client: AsyncClient, plan: TrimPlan) -> tuple[Outcome, dict
     starts: dict[str, int] = {}
 
     async def trim(name: str) -> None:
-        partition, before = removals[name]
+        partition, before, _ = removals[name]
         if before > partition.log_start_offset:
             starts[name] = await client.trim(name, before, stream_id=partition.id)
         else:

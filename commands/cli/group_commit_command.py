@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING
 
 import click
 
-from ...client.errors import CuteError, LeaseLost
+from ...client.errors import CuteError, LeaseLost, OutcomeUnknown
 from ...client.internal import partial_results, require_latest_state
 from ...common.moments import END_MS
-from ...common.units import count_text
 from ..admin.calls import advisory, map_concurrently
 from ..admin.group_moves import (
+    CommitCheck,
     MovePlan,
     apply_move,
     check_commit,
@@ -40,6 +40,7 @@ from .connect import (
     server_option,
 )
 from .global_order.log import index_before_last, warn_of_unmatched_patterns
+from .move_warnings import warn_of_move
 from .option_types import Position, PositionType
 from .output import print_json, print_result, print_table
 
@@ -93,6 +94,9 @@ async def commit(
     The position is an offset, -10 for the last ten records, a time such as 09:00 or -10m, earliest
     or latest. In the global order, such as '@orders-*', a number is the last processed Raft index.
 
+    A time can also move a group forward, past unread records and open jobs. The command then
+    warns, and prints the commit that returns to them.
+
     Stop the group's consumers first. A lease prevents the move, and a running Kafka member
     overwrites it. With --all, nothing is moved in either case.
 
@@ -125,9 +129,9 @@ async def commit(
                 plan.moves,
             )
             if is_dry:
-                _preview(plan, as_json=as_json)
+                _preview(plan, position, as_json=as_json)
                 return 0
-            return await _commit_all(client, plan, as_json=as_json)
+            return await _commit_all(client, plan, position, as_json=as_json)
         except LeaseLost as refusal:
             if lease is None:
                 refusal.add_note(STOP_CONSUMERS_HINT)
@@ -144,28 +148,43 @@ async def _commit_one(
     as_json: bool,
 ) -> None:
     # A lease could expire during the check, and its holder is the group's consumer.
-    checked = await advisory(check_commit(client, name, stream)) if lease is None else (False, None)
+    checked = await advisory(check_commit(client, name, stream)) if lease is None else None
     with advice_on_partitions(stream, "to move the group in all partitions, use a time and --all"):
         offset = await _resolve_offset(client, stream, position)
-        receipt = await client.commit_offset(name, stream, offset, lease=lease)
+        try:
+            receipt = await client.commit_offset(name, stream, offset, lease=lease)
+        except OutcomeUnknown:
+            if checked is not None:  # a second attempt may no longer find the old offset
+                _warn_of_commit(name, checked, offset, position)
+            raise
     await _warn_of_skipped_history(client, stream, offset, position)
     text = f"at offset {receipt.offset} of {stream}, {receipt.lag} behind"
     if stream.startswith("@"):
         text = f"after index {receipt.offset} of {stream}, lag {receipt.lag} in Raft entries"
     print_result(asdict(receipt), f"{name} goes on {text}", as_json=as_json)
-    if checked is None:
-        print_note(f"could not check whether {name} has Kafka members, which would undo this")
-        return
-    is_new, conflict = checked
-    if is_new:
-        print_note(f"created the new group {name}")
-    _warn_of_members(conflict)
+    if checked is not None:
+        if checked.is_new:
+            print_note(f"created the new group {name}")
+        _warn_of_commit(name, checked, offset, position)
+    elif lease is None:
+        print_note(
+            f"could not check whether {name} skips unread records, or has Kafka members, which"
+            " would undo this"
+        )
 
 
-async def _commit_all(client: AsyncClient, plan: MovePlan, *, as_json: bool) -> int:
+def _warn_of_commit(group: str, checked: CommitCheck, offset: int, position: Position) -> None:
+    warn_of_move(group, [checked.move_to(offset)], checked.unmoved_patterns, position)
+    _warn_of_members(checked.kafka_conflict)
+
+
+async def _commit_all(
+    client: AsyncClient, plan: MovePlan, position: Position, *, as_json: bool
+) -> int:
     plan.check()
     if not as_json:
         _print_moves(plan)  # first, so that an interrupted move can be undone too
+    warn_of_move(plan.group, plan.moves, plan.unmoved_patterns, position)
     outcome = await apply_move(client, plan)
     if as_json:
         print_json(_plan_fields(plan) | failure_fields(outcome))
@@ -178,18 +197,14 @@ async def _commit_all(client: AsyncClient, plan: MovePlan, *, as_json: bool) -> 
     return report_failures(outcome, "moved")
 
 
-def _preview(plan: MovePlan, *, as_json: bool) -> None:
+def _preview(plan: MovePlan, position: Position, *, as_json: bool) -> None:
     if as_json:
         print_json(_plan_fields(plan) | {"obstacles": plan.obstacles})
     else:
         _print_moves(plan)
     if plan.is_new:
         print_note(f"this would create the new group {plan.group}")
-    for move in plan.moves:
-        if move.skipped:
-            is_pattern = move.stream.startswith("@")
-            records = "unread records" if is_pattern else count_text(move.skipped, "unread record")
-            print_note(f"{plan.group} would skip {records} of {move.stream}")
+    warn_of_move(plan.group, plan.moves, plan.unmoved_patterns, position, is_dry=True)
     _warn_of_uncovered(plan)
     for obstacle in plan.obstacles:
         print_note(f"warning: stop the consumers first: {obstacle}")

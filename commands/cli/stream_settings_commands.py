@@ -6,7 +6,7 @@ They import `admin.settings` when they run, since it would slow down every `cute
 from __future__ import annotations
 
 import sys
-from dataclasses import asdict
+import time
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -14,7 +14,6 @@ import click
 
 from ...client.api.streams import StreamCalls
 from ...common.units import approx_duration, count_text
-from ..admin.calls import advisory
 from ..admin.selection import recreated_topics
 from .changes import (
     dry_run_option,
@@ -33,8 +32,9 @@ from .connect import (
     responding_client,
     server_option,
 )
+from .loss_warnings import loss_fields, loss_text, note_cut_off, unread_texts, warn_of_losses
 from .output import print_result
-from .stream_views import loss_text, print_stream, unread_texts
+from .stream_views import print_stream
 
 if TYPE_CHECKING:
     from ...client import AsyncClient, StreamInfo
@@ -125,11 +125,13 @@ async def _declare(
     if is_dry:
         plan = await plan_declaration(client, name, config, partitions)
         print_result(_plan_fields([plan]), _plan_text(plan), as_json=as_json)
+        _warn([plan])
         return 1 if plan.differs else 0
     stream, plan = await declare_stream(client, name, config, partitions)
     print_stream(stream, as_json=as_json)
     if plan.partitions and plan.changes:
         print(_plan_text(plan), file=sys.stderr)
+        _warn([plan])
     return 0
 
 
@@ -165,8 +167,8 @@ async def alter(
     Other settings keep their values. NAME can be a quoted pattern or a list, such as
     'logs-*,stock'. The changes are then listed first; without a terminal, they require --yes.
 
-    --dry-run shows the old and new values. For lower retention it also estimates the records that
-    would be removed, and names the groups that have not read them.
+    --dry-run shows the old and new values. With or without it, the command estimates the records
+    that lower retention removes, and warns of unread records, open jobs, dead letters and state.
     """
     from ..admin.settings import check_alteration, plan_alterations
 
@@ -177,12 +179,9 @@ async def alter(
             return await _alter_all(
                 client, name, plans, is_sure=is_sure, is_dry=is_dry, as_json=as_json
             )
-        loss = await advisory(check_alteration(client, name, config))
+        plans = await check_alteration(client, name, config)
         print_stream(await client.alter_stream(name, config), as_json=as_json)
-    if loss is None:
-        print_note("could not check whether the new settings remove unread records")
-    elif loss.records:
-        print_note(f"warning: {'; '.join(_loss_texts(loss))}")
+    _warn(plans)
     return 0
 
 
@@ -202,9 +201,11 @@ async def _alter_all(
     text = "\n".join(map(_plan_text, plans))
     if is_dry:
         print_result(_plan_fields(plans), f"{text}\n{streams} would be altered", as_json=as_json)
+        _warn(plans)
         _note_if_nothing_is_removed(plans)
         return 0
     print(text, file=sys.stderr)
+    _warn(plans)
     recreated = set[str]()
     if topics and not is_sure:
         require_consent(client, f"alter {streams}")
@@ -215,11 +216,34 @@ async def _alter_all(
     return report_failures(outcome, "altered")
 
 
+def _warn(plans: list[StreamPlan]) -> None:
+    ages_ms = {int(plan.new_values.get("retention.ms", -1)) for plan in plans if plan.loss.records}
+    for age_ms in ages_ms - {-1}:
+        note_cut_off(time.time_ns() // 1_000_000 - age_ms)
+    warn_of_losses({plan.name: plan.loss for plan in plans})
+    for plan in plans:
+        if plan.partitions and plan.will_change:
+            _warn_of_idle_deletion(plan)
+
+
+def _warn_of_idle_deletion(plan: StreamPlan) -> None:
+    from ..admin.settings import IDLE_SETTING
+
+    idle_ms = int(plan.new_values.get(IDLE_SETTING, -1))
+    if idle_ms < 0:
+        return
+    is_empty = all(each.log_start_offset == each.high_watermark for each in plan.partitions)
+    print_note(
+        f"warning: {plan.name} will be deleted, with its groups' positions, once it has been empty"
+        f" and unused for {approx_duration(idle_ms)}{'; it is empty now' if is_empty else ''}"
+    )
+
+
 def _note_if_nothing_is_removed(plans: list[StreamPlan]) -> None:
     from ..admin.retention import affects_retention
 
     affected = [plan for plan in plans if plan.will_change and affects_retention(plan.new_values)]
-    if not affected or any(plan.loss.records for plan in affected):
+    if not affected or any(plan.loss.records or plan.loss.unchecked for plan in affected):
         return
     note = "the new settings remove no records now (an estimate)"
     if any("retention.ms" in plan.new_values for plan in affected):
@@ -253,7 +277,7 @@ def _plan_fields(plans: list[StreamPlan]) -> dict[str, object]:
             "exists": bool(plan.partitions),
             "changes": [change._asdict() for change in plan.changes],
             "refusal": plan.refusal,
-            "loss": asdict(plan.loss),
+            "loss": loss_fields(plan.loss),
         }
         for plan in plans
     ]

@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import sys
-from dataclasses import asdict
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 import click
 
-from ...common.moments import END_MS
+from ...common.moments import END_MS, is_recent, looks_like_seconds
 from ...common.units import count_text
-from ..admin.calls import advisory
-from ..admin.trims import TrimPlan, apply_trim, plan_trim_to_offset, plan_trim_to_time
+from ..admin.trims import TrimPlan, apply_trim, check_trim, plan_trim_to_offset, plan_trim_to_time
 from .changes import (
     advice_on_partitions,
     dry_run_option,
@@ -28,12 +26,19 @@ from .connect import (
     json_option,
     server_option,
 )
+from .loss_warnings import loss_fields, loss_text, note_cut_off, unread_texts, warn_of_losses
 from .option_types import Position, PositionType
 from .output import print_json, print_result
-from .stream_views import loss_text, unread_texts
 
 if TYPE_CHECKING:
     from ...client import AsyncClient
+    from ..admin.losses import Loss
+
+_PARTITIONS_ADVICE: Final = "to trim all partitions, use --before TIME or latest"
+_SKIP_REASONS: Final = {
+    "compacted": "it is compacted",
+    "eventsourcing": "it belongs to an eventsourcing application",
+}
 
 
 class _TrimPoint(PositionType):
@@ -46,12 +51,15 @@ class _TrimPoint(PositionType):
             offset = int(str(value))
         except ValueError:
             return super().convert(value, param, ctx)
+        if looks_like_seconds(offset) or is_recent(offset):
+            seconds = offset if looks_like_seconds(offset) else offset // 1000
+            print_note(f"{offset} is read as an offset; for a time, use @{seconds}")
         return Position(offset=click.IntRange(min=0).convert(offset, param, ctx))
 
 
 @click.command(
     epilog="Examples: cute stream trim orders --before 1000        "
-    "cute stream trim orders --before -30d --dry-run        "
+    "cute stream trim 'shop-*' --before -30d --skip-state --dry-run        "
     "cute stream trim orders --before latest --yes"
 )
 @click.argument("name", shell_complete=complete_stream_names)
@@ -62,38 +70,58 @@ class _TrimPoint(PositionType):
     required=True,
     help="Offset or time of the first record to keep; latest empties the stream.",
 )
+@click.option(
+    "skips_state",
+    "--skip-state",
+    is_flag=True,
+    help="Skip compacted and event-sourcing streams, whose old records are current state.",
+)
 @yes_option
 @dry_run_option
 @server_option
 @json_option
 @async_command
 async def trim(
-    name: str, before: Position, is_sure: bool, is_dry: bool, server: str | None, as_json: bool
+    name: str,
+    before: Position,
+    skips_state: bool,
+    is_sure: bool,
+    is_dry: bool,
+    server: str | None,
+    as_json: bool,
 ) -> int:
     """Empty a stream, or remove its oldest records.
 
     A number is an offset in one partition, and is applied without a prompt. A time or latest covers
-    all partitions, and NAME can then be a quoted pattern. The command first shows the number of
-    records, and the groups that have not read them; without a terminal it requires --yes.
+    all partitions, and NAME can then be a quoted pattern. The command then asks first; without a
+    terminal it requires --yes.
+
+    Warnings name the cut-off, and the unread records, open jobs, dead letters and current values
+    that are lost. They hold nothing back, so use --skip-state with a pattern.
 
     The records become unreadable immediately and permanently. Their bytes stay on disk, and in new
     backups, until all records of their segment are trimmed or expired.
     """
     async with connected_client(server) as client:
         if before.timestamp is not None:
-            plan = await plan_trim_to_time(client, name, before.timestamp)
-        elif is_dry:
-            plan = await plan_trim_to_offset(client, name, before.offset or 0)
+            plan = await plan_trim_to_time(client, name, before.timestamp, skips_state=skips_state)
+        elif is_dry or skips_state:
+            offset = before.offset or 0
+            plan = await plan_trim_to_offset(client, name, offset, skips_state=skips_state)
+            if any(removal.partition.partitions for removal in plan.removals):
+                print_note(f"this covers only the first partition of {name}; {_PARTITIONS_ADVICE}")
         else:
             await _trim_one(client, name, before.offset or 0, as_json=as_json)
             return 0
         records = count_text(plan.records, "record")
         if is_dry:
-            text = f"{_plan_text(plan)}\n{records} would be removed"
+            text = "\n".join([*_plan_lines(plan), f"{records} would be removed"])
             print_result(_plan_fields(plan), text, as_json=as_json)
+        _warn(before, plan.losses)
+        _note_kept_streams(plan)
+        if is_dry:
             return 0
-        print(_plan_text(plan), file=sys.stderr)
-        if plan.records and not is_sure:
+        if plan.records and before.timestamp is not None and not is_sure:
             require_consent(client, f"permanently remove {records} of {name}")
         outcome, starts = await apply_trim(client, plan)
     if as_json:
@@ -107,18 +135,33 @@ async def trim(
 
 
 async def _trim_one(client: AsyncClient, name: str, before: int, *, as_json: bool) -> None:
-    with advice_on_partitions(name, "to trim all partitions, use --before TIME or latest"):
-        plan = await advisory(plan_trim_to_offset(client, name, before, is_brief=True))
+    with advice_on_partitions(name, _PARTITIONS_ADVICE):
+        losses = await check_trim(client, name, before)
         start = await client.trim(name, before)
     result = {"name": name, "log_start_offset": start}
     print_result(result, f"{name} begins at offset {start}", as_json=as_json)
-    if plan is None:
-        print_note("could not check whether all groups had read the removed records")
-    for loss in plan.losses.values() if plan else ():
-        if loss.unread:
-            print_note("; ".join([f"warning: removed {loss_text(loss)}", *unread_texts(loss)]))
+    _warn(Position(offset=before), losses)
     if start and not as_json:
         _note_kept_bytes(f"offset {start}")
+
+
+def _warn(before: Position, losses: dict[str, Loss]) -> None:
+    if before.timestamp == END_MS:
+        print_note("the cut-off is the present end of each partition")
+    elif before.timestamp:
+        note_cut_off(before.timestamp)
+    elif any(loss.records for loss in losses.values()):
+        print_note(f"the cut-off is offset {before.offset}")
+    warn_of_losses(losses)
+    if any(loss.state for loss in losses.values()):
+        print_note("--skip-state leaves out compacted and event-sourcing streams")
+
+
+def _note_kept_streams(plan: TrimPlan) -> None:
+    for name, kind in plan.skipped.items():
+        print_note(f"{name} is skipped: {_SKIP_REASONS[kind]}")
+    for name in plan.immutable:
+        print_note(f"{name}: immutable, will be kept")
 
 
 def _note_kept_bytes(first_kept: str) -> None:
@@ -129,18 +172,21 @@ def _note_kept_bytes(first_kept: str) -> None:
     )
 
 
-def _plan_text(plan: TrimPlan) -> str:
+def _plan_lines(plan: TrimPlan) -> list[str]:
     lines = [
         "\n  ".join([f"{name}: {loss_text(loss)}", *unread_texts(loss)])
         for name, loss in plan.losses.items()
     ]
     lines += [f"{name}: immutable, will be kept" for name in plan.immutable]
-    return "\n".join(lines)
+    return lines
 
 
 def _plan_fields(plan: TrimPlan) -> dict[str, object]:
     return {
-        "streams": [{"name": name, "loss": asdict(loss)} for name, loss in plan.losses.items()],
+        "streams": [
+            {"name": name, "loss": loss_fields(loss)} for name, loss in plan.losses.items()
+        ],
         "before": {removal.partition.name: removal.before for removal in plan.removals},
         "immutable": plan.immutable,
+        "skipped": plan.skipped,
     }

@@ -3,32 +3,13 @@
 from __future__ import annotations
 
 import sys
-from collections import Counter
 from dataclasses import asdict
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
-from ...common.units import count_text
 from .output import Size, Span, Timestamp, human_readable, print_fields, print_json
 
 if TYPE_CHECKING:
     from ...client import StreamInfo
-    from ..admin.losses import Loss
-
-GROUPS_SHOWN: Final = 50
-"""Most groups that text output names for one stream."""
-
-
-def loss_text(loss: Loss) -> str:
-    return ("" if loss.is_exact else "up to ") + count_text(loss.records, "record")
-
-
-def unread_texts(loss: Loss) -> list[str]:
-    """Return a sentence for each group that loses unread records, the largest loss first."""
-    largest = Counter(loss.unread).most_common(GROUPS_SHOWN)
-    texts = [f"group {group} has not read {count} of them" for group, count in largest]
-    if omitted := len(loss.unread) - len(largest):
-        texts.append(f"and {count_text(omitted, 'more group')}")
-    return texts
 
 
 def print_stream(

@@ -4,17 +4,18 @@ from __future__ import annotations
 
 import sys
 from dataclasses import asdict
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 import click
 
 from ...client.api.streams import StreamCalls
 from ...client.errors import Forbidden, UnknownStream
+from ...client.internal import require_latest_state
 from ...common.moments import moment_text
 from ...common.units import count_text
 from ...replication.model.partitions import base_stream_name
-from ..admin.calls import advisory
-from ..admin.losses import find_readers
+from ..admin.calls import Checks, Effort
+from ..admin.losses import find_deletion_losses
 from ..admin.selection import Topics, matching_topics, recreated_topics
 from .changes import confirm, yes_option
 from .connect import (
@@ -27,19 +28,24 @@ from .connect import (
 )
 from .deletions import delete_all
 from .digest_command import digest
+from .loss_warnings import GROUPS_SHOWN, note_unchecked, summary_text, warn_of_consequences
 from .output import (
     Size,
     can_prompt,
+    escape_controls,
     print_json,
     print_result,
     print_table,
 )
 from .stream_settings_commands import alter, create
 from .stream_trim_command import trim
-from .stream_views import GROUPS_SHOWN, print_stream
+from .stream_views import print_stream
 
 if TYPE_CHECKING:
     from ...client import AsyncClient, StreamInfo
+    from ..admin.losses import Loss
+
+_LATEST_STATE: Final = "whether the node is up to date"
 
 
 @click.group(epilog="Example: cute stream create orders --config retention.ms=7d")
@@ -107,20 +113,42 @@ async def rm(name: str, is_sure: bool, is_dry: bool, server: str | None, as_json
     NAME can be a quoted pattern or a list, such as 'chat-*,stock'. The matching streams are listed
     first; without a terminal, deleting them requires --yes. Exit status 1 if any was kept.
 
-    The prompt and --dry-run name each stream's groups and its last append, on stderr.
+    Warnings on stderr name each stream's last append and groups, and the unread records, open
+    jobs, dead letters and current values that are lost.
     """
     async with connected_client(server) as client:
         if is_dry or "*" in name or "," in name:
             return await _remove_all(client, name, is_sure=is_sure, is_dry=is_dry, as_json=as_json)
         if not is_sure and can_prompt():
-            partitions = await _partitions(client, await client.stream(name))
-            await _print_uses(client, {base_stream_name(name): partitions})
-            parts = f"{len(partitions)} partitions and " if len(partitions) > 1 else ""
-            records = f"{_offset_count(partitions):,} records"
-            confirm(client, f"Permanently delete {name} with {parts}{records}?")
-        await client.delete_stream(name)
+            await _confirm_removal(client, name)
+            await client.delete_stream(name)
+        else:
+            await _remove_unconfirmed(client, name)
     print_result({"name": name, "deleted": True}, f"{name} deleted", as_json=as_json)
     return 0
+
+
+async def _confirm_removal(client: AsyncClient, name: str) -> None:
+    checks = Checks(Effort.FULL)
+    await checks.run(_LATEST_STATE, require_latest_state(client))
+    partitions = await _partitions(client, await client.stream(name))
+    await _check_and_warn(client, {base_stream_name(name): partitions}, checks)
+    parts = f"{len(partitions)} partitions and " if len(partitions) > 1 else ""
+    confirm(client, f"Permanently delete {name} with {parts}{_offset_count(partitions):,} records?")
+
+
+async def _remove_unconfirmed(client: AsyncClient, name: str) -> None:
+    """Delete one stream, and warn only if that succeeds."""
+
+    async def describe() -> Topics:
+        await require_latest_state(client)
+        return {base_stream_name(name): await _partitions(client, await client.stream(name))}
+
+    checks = Checks(Effort.BRIEF)
+    topics = await checks.run("what the deletion removes", describe()) or {}
+    losses = await find_deletion_losses(client, topics, checks)
+    await client.delete_stream(name)
+    _warn(topics, losses, checks)
 
 
 async def _remove_all(
@@ -129,6 +157,8 @@ async def _remove_all(
     """List the matching streams, ask, and delete those listed; return the exit status."""
     if "@" in pattern:
         raise click.UsageError(f"{pattern} names partitions: a stream is deleted with all of them")
+    checks = Checks(Effort.BRIEF if is_sure and not is_dry else Effort.FULL)
+    await checks.run(_LATEST_STATE, require_latest_state(client))
     found = await matching_topics(client, pattern)
     sizes = {
         name: _offset_count(partitions)
@@ -143,17 +173,17 @@ async def _remove_all(
     if is_dry:
         summary = f"{count_text(len(sizes), 'stream')} would be deleted"
         print_result({"matched": [*found]}, "\n".join([*lines, summary]), as_json=as_json)
-        await _print_uses(client, found)
+        await _check_and_warn(client, found, checks)
         return 0
     if found:
         print("\n".join(lines), file=sys.stderr)
+        await _check_and_warn(client, found, checks)
     recreated = set[str]()
     if found and not is_sure:
         streams = count_text(len(sizes), "stream")
         if not can_prompt():
             raise click.UsageError(f"pass --yes to delete {streams}")
         records = count_text(sum(sizes.values()), "record")
-        await _print_uses(client, found)
         confirm(client, f"Permanently delete {streams} with {records}?")
         # The answer may have taken long, and holds only for the streams that were listed.
         recreated = await recreated_topics(client, pattern, found)
@@ -169,14 +199,21 @@ async def _remove_all(
     return 1 if kept else 0
 
 
-async def _print_uses(client: AsyncClient, topics: Topics) -> None:
-    """Print each stream's last append and its groups to stderr."""
-    readers = await advisory(find_readers(client, topics), is_interactive=can_prompt())
-    for name, partitions in topics.items():
-        last = max(partition.last_timestamp or 0 for partition in partitions)
-        appended = f"last append at {moment_text(last)}" if last else "never appended to"
-        groups = "could not be listed" if readers is None else _names_text(sorted(readers[name]))
-        print(f"{name}: {appended}; groups: {groups}", file=sys.stderr)
+async def _check_and_warn(client: AsyncClient, topics: Topics, checks: Checks) -> None:
+    _warn(topics, await find_deletion_losses(client, topics, checks), checks)
+
+
+def _warn(topics: Topics, losses: dict[str, Loss], checks: Checks) -> None:
+    """Print each stream's last append, its loss and its groups to stderr."""
+    for name, loss in losses.items():
+        last = max(partition.last_timestamp or 0 for partition in topics[name])
+        facts = [f"last append at {moment_text(last)}" if last else "never appended to"]
+        if loss.records:
+            facts.append(summary_text(loss))
+        groups = "could not be listed" if loss.groups is None else _names_text(loss.groups)
+        print(escape_controls(f"{name}: {'; '.join(facts)}; groups: {groups}"), file=sys.stderr)
+        warn_of_consequences(name, loss)
+    note_unchecked(checks.unchecked)
 
 
 def _names_text(names: list[str]) -> str:

@@ -25,10 +25,6 @@ T = TypeVar("T")
 _TOKEN = re.compile(r"\b[0-9a-f]{16}\b")
 
 
-def is_compacted(info: StreamInfo) -> bool:
-    return "compact" in str(info.config.get("cleanup.policy"))
-
-
 class Cluster(NodePages):
     """The nodes' pages, and the facts about their streams."""
 

@@ -25,6 +25,7 @@ from cute_logger.client import (
 )
 from cute_logger.client.api.partial_results import RETENTION
 
+from ..admin.state_streams import is_compacted
 from ..backup.location import BackupLocation, Folder
 from .catalog import (
     FORMAT,
@@ -36,7 +37,6 @@ from .catalog import (
     catalogs_in,
     check_exclusive_writes,
 )
-from .cluster import is_compacted
 from .continuity import Continuity
 from .parquet import Writer
 from .source import Source, last_record

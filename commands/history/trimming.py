@@ -11,15 +11,9 @@ from cute_logger.client import GroupInfo, GroupPosition, InvalidRequest, Page
 from cute_logger.common.moments import looks_like_seconds
 from cute_logger.common.patterns import Patterns
 
+from ..admin.state_streams import eventsourcing_indexes, is_compacted
 from .catalog import Commit, HistoryError
-from .cluster import is_compacted
 from .source import Source
-
-_ADAPTER_INDEXES = (
-    {("by-event", "header:event")},
-    {("type", "header:type"), ("tag", "header:tags[]")},
-)
-"""The indexes that the adapter for `eventsourcing` gives the streams that it needs whole."""
 
 
 class TrimLimit(NamedTuple):
@@ -108,9 +102,8 @@ async def _required_limits(source: Source) -> list[TrimLimit]:
         return [TrimLimit(0, "it is a system stream")]
     if info.config.get("immutable") or is_compacted(info):
         return [TrimLimit(0, f"the stream is {'compacted' if is_compacted(info) else 'immutable'}")]
-    indexes = {(each.name, each.on) for each in await source.client.indexes(source.name)}
-    if found := next((each for each in _ADAPTER_INDEXES if each <= indexes), None):
-        shown = ", ".join(sorted(name for name, _ in found))
+    if found := eventsourcing_indexes(await source.client.indexes(source.name)):
+        shown = ", ".join(found)
         return [TrimLimit(0, f"it has the indexes of an eventsourcing application ({shown})")]
     limits = []
     for group in await _groups_of(source):

@@ -19,7 +19,8 @@ from cute_logger.client.errors import Gap, UnknownStream
 from cute_logger.client.global_order.options import LogOptions
 from cute_logger.client.internal import all_gaps
 
-from ..cluster import Cluster, is_compacted
+from ...admin.state_streams import is_compacted
+from ..cluster import Cluster
 from .copies import FRESH_S, Copies, Copy, first_since, in_parallel, run
 from .filters import Predicate, field_names_of, predicate
 from .merge import Merge, Trimmed, ambiguous_trims

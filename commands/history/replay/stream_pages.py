@@ -18,8 +18,9 @@ from cute_logger.client.errors import Gap, OffsetTrimmed, Refused
 from cute_logger.client.models.streams import READ_BYTES
 from cute_logger.common.type_mismatch import TypeMismatch
 
+from ...admin.state_streams import is_compacted
 from ..catalog import Commit
-from ..cluster import Cluster, is_compacted
+from ..cluster import Cluster
 from .copies import FRESH_S, Copies, Copy, first_since, read, run
 from .filters import Predicate, field_names_of, predicate
 from .partition import ALL_TIMES, Hole, Partition, time_range

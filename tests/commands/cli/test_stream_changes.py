@@ -185,7 +185,6 @@ async def test_failed_lookup_does_not_affect_the_plain_forms(log, shell, monkeyp
         raise Forbidden("a proxy allows no listing")
 
     monkeypatch.setattr(AsyncClient, "_list_groups", refuse)
-    assert (await shell("stream trim clicks --before latest --yes")).code == 1
     for line in ("trim clicks --before 2", "alter clicks --config retention.records=1"):
         assert (await shell(f"stream {line}")).code == 0
     assert "could not be listed" in (await shell("stream rm clicks --dry-run")).stderr
