@@ -10,12 +10,11 @@ import click
 
 from ...client import partitions
 from ...client.api.jobs import JobCalls
-from ...client.errors import InvalidRequest, LeaseLost, UnknownGroup
+from ...client.errors import InvalidRequest
 from ...common.health.groups import gap_note, unread_note
-from ...common.units import approx_duration, count_text
+from ...common.units import approx_duration
 from ..admin.group_moves import has_consumers
-from ..admin.selection import matching_groups
-from .changes import confirm, dry_run_option, print_note, yes_option
+from .changes import print_note
 from .connect import (
     async_command,
     group_argument,
@@ -24,15 +23,12 @@ from .connect import (
     server_option,
 )
 from .dead_letter_commands import dead_letters, dismiss, resend
-from .deletions import delete_all
 from .group_commit_command import commit
-from .option_types import span_ms
+from .group_rm_command import rm
 from .output import (
-    can_prompt,
     human_readable,
     print_json,
     print_json_list,
-    print_result,
     print_table,
 )
 
@@ -127,72 +123,7 @@ group.add_command(commit)
 group.add_command(dead_letters)
 group.add_command(resend)
 group.add_command(dismiss)
-
-
-@group.command(
-    epilog="Examples: cute group rm billing        cute group rm 'console-*' --idle 30d --yes"
-)
-@group_argument
-@click.option(
-    "idle_ms",
-    "--idle",
-    metavar="TIME",
-    callback=span_ms,
-    help="Only groups with no consumer and no commit for this long, such as 30d.",
-)
-@yes_option
-@dry_run_option
-@server_option
-@json_option
-@async_command
-async def rm(
-    name: str, idle_ms: int | None, is_sure: bool, is_dry: bool, server: str | None, as_json: bool
-) -> int:
-    """Remove the group NAME and its committed offsets.
-
-    NAME can be a quoted pattern: 'console-*' matches all groups with that prefix. Only a terminal
-    is asked for confirmation, so check a script's pattern with --dry-run.
-    """
-    is_selection = idle_ms is not None or any(each in name for each in "*?[")
-    async with responding_client(JobCalls, server) as client:
-        if is_selection:
-            found = await matching_groups(client, name, idle_ms)
-            if is_dry:
-                return _preview_removal(found, as_json=as_json)
-            return await _remove_all(client, found, is_sure=is_sure, as_json=as_json)
-        if is_dry:
-            return _preview_removal([await client.group(name)], as_json=as_json)
-        await client.delete_group(name)
-    print_result({"name": name, "deleted": True}, f"{name} deleted", as_json=as_json)
-    return 0
-
-
-def _preview_removal(groups: list[GroupInfo], *, as_json: bool) -> int:
-    names = [each.name for each in groups]
-    kept = {each.name for each in groups if has_consumers(each)}
-    lines = [f"{name}: has consumers, will be kept" if name in kept else name for name in names]
-    lines.append(f"{count_text(len(names) - len(kept), 'group')} would be deleted")
-    print_result({"matched": names, "kept": sorted(kept)}, "\n".join(lines), as_json=as_json)
-    return 0
-
-
-async def _remove_all(
-    client: JobCalls, groups: list[GroupInfo], *, is_sure: bool, as_json: bool
-) -> int:
-    """Remove the groups and print the count; groups with consumers are kept."""
-    names = [each.name for each in groups]
-    if names and not is_sure:
-        examples = ", ".join(names[:3]) + (", …" if len(names) > 3 else "")
-        selected = f"{len(names):,} groups ({examples})"
-        if can_prompt():
-            confirm(client, f"Remove {selected}?")
-        else:
-            print_note(f"no terminal, so removing {selected} unconfirmed; see --dry-run and --yes")
-    deleted, _, kept = await delete_all(
-        client.delete_group, names, missing_on=UnknownGroup, kept_on=LeaseLost
-    )
-    print_result({"deleted": sorted(deleted)}, f"{len(deleted):,} groups deleted", as_json=as_json)
-    return 1 if kept else 0
+group.add_command(rm)
 
 
 def _progress_text(position: GroupPosition, owner: KafkaMember | None) -> str:
