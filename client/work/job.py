@@ -208,10 +208,6 @@ class Job:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> bool:
-        return self._exit(error)
-
-    def _exit(self, error: BaseException | None) -> bool:
-        """End the job's block, from any thread; return whether to suppress `error`."""
         is_suppressed = isinstance(error, Exception) and self._suppresses(error)
         had_ended = self._has_ended
         self._leave_block()

@@ -150,7 +150,7 @@ class Runner:
         self._is_over = True
         self._jobs.stop()
         for job, error in self._overdue.items():
-            job._exit(error)
+            job.__exit__(TimeoutError, error, None)
         for job in filter(self._take_over, self._running.copy()):
             job._release()
             _log.warning(
@@ -188,13 +188,13 @@ class Runner:
         try:
             has_run = not self._is_over and self._call_handler(job)
         except BaseException as error:
-            if self._running.pop(job, None) and not job._exit(error):
+            if self._running.pop(job, None) and not job.__exit__(type(error), error, None):
                 raise
             return
         if not self._running.pop(job, None):
             return
         if has_run:
-            job._exit(None)
+            job.__exit__(None, None, None)
         else:
             job._release()
 

@@ -29,7 +29,7 @@ async def resend_dead_letters(run: Run) -> None:
         *resent, until = unmarked
         await _resend_concurrently(run, dead, until, kills_leader=kills_leader)
         expected = [dead.entries[offset].row.value for offset in resent]
-        expect("resent jobs", await _adopt_new_records(run, queue), expected)
+        expect("resent jobs", await adopt_new_records(run, queue), expected)
         dead.marks |= dict.fromkeys(resent, "resent") | {dismissed: "dismissed"}
     # Other operations rely on idempotency keys.
     await run.log.alter_stream(name, {"dedupe.window.ms": "1d"})
@@ -47,7 +47,7 @@ async def _reject_new_jobs(run: Run, queue: Partition, dead: Partition) -> None:
                 queue.done.add(job.record.offset)
                 if job.record.offset >= first:
                     job.reject("never")
-    expect("rejected jobs", sorted(await _adopt_new_records(run, dead)), sorted(values))
+    expect("rejected jobs", sorted(await adopt_new_records(run, dead)), sorted(values))
 
 
 async def _resend_concurrently(
@@ -66,7 +66,7 @@ async def _resend_concurrently(
         await run.leader()
 
 
-async def _adopt_new_records(run: Run, partition: Partition) -> list[bytes]:
+async def adopt_new_records(run: Run, partition: Partition) -> list[bytes]:
     """Add the records that the cluster has written to the model, and return their values."""
     rows = rows_of(await run.log.read(partition.name, partition.end, consistency="linearizable"))
     run.model.write((partition, Content(*row[1:])) for row in rows)

@@ -1,0 +1,233 @@
+"""`jobs.run`: its threads, stop signals, grace period and time limit."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import subprocess
+import sys
+import threading
+from collections import defaultdict
+from collections.abc import AsyncIterator, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
+from typing import Any
+from uuid import uuid4
+
+import pytest
+import pytest_asyncio
+
+from cute_logger.client import Client, Job, Record, UnknownStream
+from cute_logger.client.work import runner
+from cute_logger.testing.cluster import ProcessCluster
+from support.waiting import DEADLINE_S, until_blocking
+
+pytestmark = pytest.mark.slow
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def url(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[str]:
+    async with ProcessCluster.running(tmp_path_factory.mktemp("node"), count=1) as node:
+        yield node.urls[0]
+
+
+@pytest.fixture
+def log(url: str) -> Iterator[Client]:
+    with Client(url) as client:
+        yield client
+
+
+@pytest.fixture
+def queue(log: Client) -> str:
+    name = uuid4().hex
+    log.create_stream(name)
+    log.create_stream(f"{name}.dead")
+    return name
+
+
+@pytest.fixture
+def hang() -> Iterator[threading.Event]:
+    """An event that is set when the test ends."""
+    event = threading.Event()
+    yield event
+    event.set()
+
+
+def open_jobs(log: Client, queue: str) -> dict[int, tuple[str, int]]:
+    return {job.offset: (job.state, job.attempts) for job in log.jobs(queue, "g")}
+
+
+def stop_handlers() -> list[object]:
+    return [signal.getsignal(signal.SIGTERM), signal.getsignal(signal.SIGINT)]
+
+
+def test_threads_run_in_parallel_and_keep_the_order_of_each_key(log: Client, queue: str) -> None:
+    log.produce(queue, [Record("job", key=str(number % 4)) for number in range(40)])
+    together, done = threading.Barrier(4, timeout=DEADLINE_S), defaultdict(list)
+
+    def handle(job: Job) -> None:
+        if job.record.offset < 4:
+            together.wait()
+        if (job.record.offset, job.attempt) == (9, 1):
+            raise TimeoutError("an ordinary failure")
+        with job:  # redundant, as in a handler that was written for a pool
+            assert (job.record.offset, job.attempt) != (10, 1)
+            done[int(job.record.key)].append(job.record.offset)
+
+    options = {"attempts": 2, "dead_letters": f"{queue}.dead", "backoff": 0}
+    with log.work(queue, group="g", until_empty=True, **options) as jobs:
+        jobs.run(handle, threads=4, time_limit=timedelta(hours=1))
+    assert done == {key: [*range(key, 40, 4)] for key in range(4)}
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
+@pytest.mark.interpreter
+def test_signal_lets_the_running_job_finish(log: Client, queue: str, number: int) -> None:
+    log.produce(queue, ["first", "second"])
+    before = stop_handlers()
+
+    def handle(job: Job) -> None:
+        signal.raise_signal(number)
+        until_blocking(lambda: jobs.is_stopped)
+
+    with log.work(queue, group="g") as jobs:
+        jobs.run(handle, grace=DEADLINE_S)
+        assert stop_handlers() == before
+    assert log.committed_offset("g", queue) == 1
+
+
+@pytest.mark.parametrize("grace", [0, 3600], ids=["grace", "Ctrl-C"])
+def test_unfinished_job_is_released(
+    log: Client, queue: str, hang: threading.Event, grace: int
+) -> None:
+    log.produce(queue, "long")
+    threads = []
+
+    def handle(job: Job) -> None:
+        threads.append(threading.current_thread())
+        jobs.stop()
+        if grace:
+            signal.raise_signal(signal.SIGINT)
+        hang.wait()
+
+    with log.work(queue, group="g") as jobs:
+        jobs.run(handle, threads=2, grace=grace)
+        hang.set()
+        threads[0].join()
+    assert open_jobs(log, queue) == {0: ("free", 0)}
+
+
+@pytest.mark.interpreter
+def test_only_the_hung_job_loses_an_attempt(
+    log: Client, queue: str, hang: threading.Event, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    now, before = 0, stop_handlers()
+    monkeypatch.setattr(runner, "monotonic", lambda: now)
+    log.produce(queue, "hung")
+
+    def call_mail_server(job: Job) -> None:
+        nonlocal now
+        if job.record.value == b"hung":
+            now = 50
+            log.produce(queue, "beside")
+        else:
+            now = 61
+        hang.wait()
+
+    with (
+        pytest.raises(TimeoutError, match=r"(?s)offset 0 .* limit of 60 s.*in call_mail_server"),
+        log.work(queue, group="g", attempts=1, dead_letters=f"{queue}.dead") as jobs,
+    ):
+        jobs.run(call_mail_server, threads=3, time_limit=60, grace=0)
+    assert [each.record.value for each in log.dead_letters(f"{queue}.dead")] == [b"hung"]
+    assert open_jobs(log, queue) == {1: ("free", 0)}
+    assert stop_handlers() == before
+
+
+def test_other_threads_install_no_signal_handlers(log: Client, queue: str) -> None:
+    log.produce(queue, "job")
+    seen = []
+    with log.work(queue, group="g", until_empty=True) as jobs, ThreadPoolExecutor() as pool:
+        pool.submit(jobs.run, lambda job: seen.extend(stop_handlers())).result()
+    assert seen == stop_handlers()
+
+
+def test_error_of_one_thread_ends_all(log: Client, queue: str) -> None:
+    with pytest.raises(UnknownStream), log.work("missing", group="g") as jobs:
+        jobs.run(print, threads=3)
+    log.produce(queue, "job")
+    with pytest.raises(SystemExit, match="3"), log.work(queue, group="g", backoff=600) as jobs:
+        jobs.run(lambda job: sys.exit(3), threads=3)
+    assert open_jobs(log, queue) == {0: ("delayed", 1)}
+
+
+def test_handler_that_returns_a_coroutine_completes_no_job(log: Client, queue: str) -> None:
+    log.produce(queue, "job")
+    with log.work(queue, group="g") as jobs, pytest.raises(TypeError, match="coroutine"):
+        jobs.run(lambda job: asyncio.sleep(0))
+    assert open_jobs(log, queue) == {0: ("free", 0)}
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [
+        ("handler", None),
+        ("handler", asyncio.sleep),
+        ("threads", 0),
+        ("threads", 2.5),
+        ("time_limit", 0),
+        ("time_limit", float("nan")),
+        ("grace", -1),
+        ("grace", "25"),
+    ],
+)
+def test_invalid_argument_is_named(log: Client, name: str, value: Any) -> None:
+    with pytest.raises((TypeError, ValueError), match=f"{name}: expected"):
+        log.work("jobs", group="g").run(**{"handler": print, name: value})
+
+
+def run_program(url: str, queue: str, prelude: str, call: str) -> subprocess.CompletedProcess[str]:
+    program = f"""{prelude}
+import time
+from cute_logger import Client
+with Client({url!r}) as log, log.work({queue!r}, group="g", backoff=600, until_empty=True) as jobs:
+    {call}
+"""
+    command = [sys.executable, "-P", "-c", program]
+    return subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_S, check=False)
+
+
+@pytest.mark.parametrize("prelude", ["", "from gevent import monkey; monkey.patch_all()"])
+def test_process_exits_although_a_thread_hangs(
+    url: str, log: Client, queue: str, prelude: str
+) -> None:
+    log.produce(queue, "hung")
+    call = "jobs.run(lambda job: time.sleep(3600), threads=2, time_limit=0.1, grace=3600)"
+    done = run_program(url, queue, prelude, call)
+    assert (done.returncode, "exceeded its time limit" in done.stderr) == (1, True)
+    assert open_jobs(log, queue) == {0: ("delayed", 1)}
+
+
+FORKING = """
+import multiprocessing
+
+def wait(started):
+    started.send(True)
+    for _ in range(6000):
+        time.sleep(0.01)
+
+def handle(job):
+    ours, theirs = multiprocessing.Pipe()
+    child = multiprocessing.get_context("fork").Process(target=wait, args=[theirs])
+    child.start()
+    ours.recv()
+    child.terminate()
+    child.join()
+    print(child.exitcode, jobs.is_stopped)
+"""
+
+
+@pytest.mark.interpreter
+def test_handler_can_terminate_its_forked_child(url: str, log: Client, queue: str) -> None:
+    log.produce(queue, "job")
+    assert run_program(url, queue, FORKING, "jobs.run(handle)").stdout == "-15 False\n"
