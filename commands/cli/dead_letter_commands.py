@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import sys
 from collections.abc import Callable, Iterator, Sequence
@@ -16,6 +17,7 @@ from ...client.errors import InvalidRequest, Refused
 from ...client.internal import dead_letter_pages, resend_dead_letters
 from ...client.protocol.wire import json_shape
 from ...common.dead_letters import WantedState
+from ..admin.resends import OtherGroups, find_other_groups
 from .connect import async_command, connected_client, json_option, server_option, stream_argument
 from .output import Timestamp, escape_controls, print_json, print_result, print_table
 
@@ -103,9 +105,15 @@ async def resend(
     Each record is appended to the stream it came from, and its letter is marked as resent. A letter
     named in OFFSETS need not be open: it is resent unless that was done within the job stream's
     dedupe.window.ms, a day by default.
+
+    Every group of that stream gets the record again: --group selects letters, not recipients. The
+    command names the other groups on stderr, so try --dry-run first. To rerun jobs for one group
+    only, run its workers on STREAM itself, and then dismiss the letters.
     """
     selection = _checked(Selection(stream, error, group, until), offsets)
     async with connected_client(server) as client:
+        for warning in _repeat_warnings(await find_other_groups(client, selection, offsets)):
+            print(escape_controls(warning), file=sys.stderr)
         if is_dry_run:
             await _dry_run(client, selection, offsets, as_json=as_json)
         elif offsets:
@@ -170,6 +178,18 @@ def _checked(selection: Selection, offsets: Sequence[int] = ()) -> Selection:
     except ValueError as error:
         raise click.UsageError(str(error)) from error
     return selection
+
+
+def _repeat_warnings(others: OtherGroups) -> Iterator[str]:
+    for topic in sorted(others.certain | others.possible):
+        certain = others.certain[topic]
+        for verb, groups in (("will", certain), ("may", others.possible[topic] - certain)):
+            if names := ", ".join(sorted(groups)):
+                yield f"warning: other groups of {topic} {verb} get the resent records too: {names}"
+    if others.failure is not None:
+        yield f"warning: could not check which other groups get the records: {others.failure}"
+    elif others.has_letters and os.environ.get("CUTE_TOKEN"):
+        yield "note: any other groups that this token may not list get the resent records too"
 
 
 async def _resend_open(client: DeadLetterCalls, selection: Selection, *, as_json: bool) -> None:
