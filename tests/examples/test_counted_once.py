@@ -56,7 +56,7 @@ RECIPES = {
     "sqlite": Recipe(program("recipes.md", "customers.db"), _SUM, "customers.db"),
     "postgresql": Recipe(program("recipes.md", "psycopg"), _SUM, POSTGRESQL),
     "cursor": Recipe(
-        program("consumers.md", "orders.db", "read_log_pages", "tail_log_pages"),
+        program("global-order.md", "orders.db", "read_log_pages", "tail_log_pages"),
         "SELECT count(*) FROM orders",
         "orders.db",
         "orders-eu",
@@ -78,7 +78,7 @@ RECIPES = {
         stream="school-events",
     ),
     "consumer": Recipe(program("consumers.md", 'consume("orders", group="billing")'), "invoices"),
-    "pattern": Recipe(program("consumers.md", "consume_log"), "invoices", stream="orders-eu"),
+    "pattern": Recipe(program("global-order.md", "consume_log"), "invoices", stream="orders-eu"),
     "worker": Recipe(
         program("workers.md", '"painters"', '"painters"', '"painters", ttl=5'),
         "pictures",

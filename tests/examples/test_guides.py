@@ -215,7 +215,7 @@ def test_the_readmes_program_reads_what_it_wrote_and_resumes(cluster: CuteCluste
 
 
 def test_a_job_that_fails_becomes_a_dead_letter_and_is_resent(cluster: CuteCluster) -> None:
-    (program,) = programs("docs/workers.md#Dead letters")
+    program, _ = programs("docs/workers.md#Dead letters")
     output = Path("output")
     with started(cluster, program, output):
         wait_for_offset(cluster, "senders", "mails", 2)
@@ -276,10 +276,10 @@ def test_the_examples_of_reading_logs_run_as_shown(cluster: CuteCluster) -> None
 
 
 def test_the_global_order_is_read_resumed_and_consumed(cluster: CuteCluster) -> None:
-    read, copy, consume = programs("docs/consumers.md#Global order")
+    read, copy, consume = programs("docs/global-order.md")
     streams = ("orders-eu", "stock", "orders-us")
     assert python(cluster, read) == "".join(f"{stream} 0 b'a pear'\n" for stream in streams)
-    for command, _ in commands("docs/consumers.md#Global order"):
+    for command, _ in commands("docs/global-order.md"):
         assert run(cluster, ["sh", "-c", command]).count("a pear") == 3
 
     log = cluster.client()

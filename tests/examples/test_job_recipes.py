@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import re
 import subprocess
@@ -13,7 +14,7 @@ from pathlib import Path
 import pytest
 import pytest_asyncio
 
-from cute_logger.client import AsyncClient, UnknownStream
+from cute_logger.client import AsyncClient, Record, UnknownStream
 from cute_logger.testing.cluster import ProcessCluster
 from support.command import cute
 from support.dead_letters import states
@@ -60,7 +61,7 @@ def started(
     programs = re.findall(
         r"^```python\n(.*?)^```$", (DOCS / page).read_text(), re.MULTILINE | re.DOTALL
     )
-    (program,) = (each for each in programs if f'group="{group}"' in each)
+    (program,) = (each for each in programs if re.search(rf'work\(.*group="{group}"', each))
     command = [sys.executable, "-P", "-u", "-c", program.replace('"localhost:8101"', "")]
     with (
         output.open("a") as file,
@@ -97,3 +98,24 @@ async def test_each_start_leaves_one_open_letter_to_resend(nodes, log, tmp_path:
         await log.trim("mails", end + 1)
         await log.trim("mails.dead", start + 1)
     assert output.read_text() == "a mail to ann@example.org\n" * 2
+
+
+async def test_rerun_dismisses_only_the_groups_open_letters_that_succeed(
+    nodes, log, tmp_path: Path
+) -> None:
+    jobs = {b"dismissed": "senders", b"other": "payments", b"\xff": "senders", b"bob": "senders"}
+    letters = [
+        Record(value, headers={"cute-stream": "mails", "cute-group": group})
+        for value, group in jobs.items()
+    ]
+    receipt = await log.produce("mails.dead", letters, create=True)
+    await log.dismiss("mails.dead", receipt.first_offset)
+    variables = await environment(nodes, log, "senders-rerun", "mails.dead")
+    output = tmp_path / "output"
+    for _ in range(2):
+        with started("workers.md", "senders-rerun", variables, output) as process:
+            assert await asyncio.to_thread(process.wait) == 0
+    assert output.read_text() == "a mail to the local user bob\n"
+    left = await log.dead_letters("mails.dead")
+    assert [letter.record.value for letter in left] == [b"other", b"\xff"]
+    await log.delete_stream("mails.dead")
