@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Container
+from collections.abc import Container, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
 from typing import Literal
 from zlib import crc32
 
@@ -17,32 +19,97 @@ EXPECTED_MAX = 10_000
 """Maximum number of streams for which one client remembers that it chose a partition."""
 told: set[str] = set()
 """Streams for which the warning about partitions has been logged, or is not needed."""
+_warned_groups: dict[str, set[str]] = {}
+"""The streams that are in `told` because of a warning, with the groups that have had theirs."""
+_is_covering_all = ContextVar("is_covering_all", default=False)
+_APPEND_ADVICE = "to spread keys over all, append to log.partition(stream, key)"
+_READ_ADVICE = "read_log and tail_log cover all"
+_ADVICE = {
+    "counts": "count covers all",
+    "dead-letters": "workers append dead letters only to the partition that they name",
+    "idempotency": "ask the partition that got the append, as log.partition names it",
+    "indexes": "`cute index` with --all-partitions covers all",
+    "jobs": 'work and wait_for_jobs with partition="all" cover all',
+    "keys": 'get with partition="all" covers all',
+    "lease": 'consume with partition="all" covers all',
+    "offset": 'consume, work and wait_for_jobs with partition="all" cover all, and so do'
+    " log.group and `cute group commit --all`",
+    "search": 'search and query with partition="all" cover all',
+    "trim": "`cute stream trim` with a time or `latest` covers all",
+}
+"""The way to cover the whole topic, by the part of a request's path after the stream."""
 _SEED = 0x9747B28C
 _FACTOR = 0x5BD1E995
 _MASK = 0xFFFFFFFF
 
 
-def warn_of_partitions(about: str, count: int, expected: Container[str] = ()) -> None:
-    """Warn, once for each stream, that a call covered only the first of `count` partitions.
+@contextmanager
+def covering_all() -> Iterator[None]:
+    """Omit the warning in this block and in the tasks that it starts; on the event loop only."""
+    previous = _is_covering_all.get()
+    _is_covering_all.set(True)
+    try:
+        yield
+    finally:
+        # Not `reset`, which fails if the garbage collector closes the coroutine.
+        _is_covering_all.set(previous)
+
+
+def warn_of_partitions(
+    about: str, count: int, expected: Container[str] = (), *, writes: bool = False
+) -> None:
+    """Warn that a call covered only the first of `count` partitions, and name the call for all.
+
+    It warns once for each stream, and once for each group that consumes it or works on it.
 
     `about` is the stream's name or the request's path. A path that ends with the stream's name
-    addresses all partitions, so it causes no warning. Nor does a stream in `expected`.
+    addresses all partitions, so it causes no warning. Nor does a stream in `expected`, except for a
+    group: that a program chooses the partitions of its keys says nothing about its consumers.
     """
-    if count == 1:
+    if count == 1 or _is_covering_all.get():
         return
-    stream, _, rest = about.rpartition("/streams/")[2].partition("/")
-    is_first_only = (rest or stream == about) and stream not in expected
-    if is_first_only and stream not in told and len(told) < _WARNED_MAX:
+    prefix, _, place = about.rpartition("/streams/")
+    stream, _, rest = place.partition("/")
+    if not stream or (prefix and not rest):
+        return
+    route = rest.partition("/")[0]
+    group = prefix.rpartition("/")[2] if route in ("lease", "jobs") else None
+    if (group is None and stream in expected) or not _is_first_warning(stream, group):
+        return
+    advice = _ADVICE.get(route, _APPEND_ADVICE if writes else _READ_ADVICE)
+    if group is not None:
+        advice = f"for group {group}, {advice}"
+    _log.warning(
+        "%s has %d partitions, but this call uses only the first: %s. The others are separate"
+        " streams, %s@1%s",
+        stream,
+        count,
+        advice,
+        stream,
+        "" if count == 2 else f" to {stream}@{count - 1}",
+    )
+
+
+def warn_of_transaction(header: str | None, expected: Container[str]) -> None:
+    """Warn of the topic that a transaction's response names in `Cute-Topic: NAME=COUNT`."""
+    stream, _, count = (header or "").partition("=")
+    if count.isdecimal():
+        warn_of_partitions(stream, int(count), expected, writes=True)
+
+
+def _is_first_warning(stream: str, group: str | None) -> bool:
+    """Record a warning; return False if it is a repetition, or not needed."""
+    if stream not in told:
+        if len(told) >= _WARNED_MAX:
+            return False
         told.add(stream)
-        last = "" if count == 2 else f" to {stream}@{count - 1}"
-        _log.warning(
-            "%s has %d partitions, but this call uses only the first: the others are separate"
-            " streams, %s@1%s",
-            stream,
-            count,
-            stream,
-            last,
-        )
+        _warned_groups[stream] = set() if group is None else {group}
+        return True
+    groups = _warned_groups.get(stream)
+    if group is None or groups is None or group in groups or len(groups) >= _WARNED_MAX:
+        return False
+    groups.add(group)
+    return True
 
 
 def partition_of(key: bytes, count: int, partitioner: Partitioner = "murmur2") -> int:

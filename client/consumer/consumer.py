@@ -9,18 +9,17 @@ from contextlib import suppress
 from dataclasses import replace
 from itertools import islice
 from types import TracebackType
-from typing import Any, Literal, NamedTuple, Self, get_args
+from typing import Any, Literal, NamedTuple, Protocol, Self, get_args
 
 from ..api.groups import GroupCalls
 from ..arguments import checked_choice, checked_count, checked_timeout
 from ..cancellation import shielded_cleanup
+from ..concurrency import for_each
 from ..errors import ClientUnusable, ConditionFailed, CuteError
 from ..generated_keys import GeneratedKey
 from ..iterators import mark_retrieved
 from ..loggers import get_logger
 from ..models.groups import Lease, TxAppend, TxCommit, TxReceipt
-from ..models.log import LogPage
-from ..models.streams import Page
 from ..record import Record
 from ..uptime import uptime_s
 from .held_lease import NOTICE_S, HeldLease
@@ -41,6 +40,13 @@ def starts_at_end(start: Start) -> bool:
     """Return whether a new group skips the existing records. Raises ValueError."""
     checked_choice("start", start, get_args(Start))
     return start == "latest"
+
+
+class RecordPage(Protocol):
+    """A page of a stream, of the global order, or of several partitions."""
+
+    @property
+    def records(self) -> list[Record]: ...
 
 
 class Progress(NamedTuple):
@@ -69,7 +75,7 @@ class Consumer:
     def __init__(
         self,
         log: GroupCalls,
-        follow: Callable[[Lease], AsyncGenerator[Page | LogPage, None]],
+        follow: Callable[[Lease], AsyncGenerator[RecordPage, None]],
         group: str,
         stream: str,
         member: str | None,
@@ -88,8 +94,8 @@ class Consumer:
         self._stream = stream
         self._held = HeldLease(log, group, stream, member)
         self._lease: Lease
-        self._pages: AsyncGenerator[Page | LogPage, None]
-        self._next_page: asyncio.Future[Page | LogPage | None] | None = None
+        self._pages: AsyncGenerator[RecordPage, None]
+        self._next_page: asyncio.Future[RecordPage | None] | None = None
         self._unread: deque[Record] = deque()
         self._in_hand: Record | None = None
         self._done: Progress | None = None
@@ -153,7 +159,7 @@ class Consumer:
                 await self._pages.aclose()
                 if is_idle:
                     await self._skip_filtered_records()
-                await self._commit(LEAVING_S)
+                await self._commit_last()
             finally:
                 await _cancel_tasks(keeping)  # last: a commit may take as long as the lease lasts
             await self._log.release_lease(self._lease, timeout=LEAVING_S)
@@ -184,7 +190,8 @@ class Consumer:
 
         Returns fewer, or none, after `timeout` seconds; without one it waits until it has `size`.
         Returns an empty list once the consumer is stopped. `transact` marks the whole batch as
-        done. Raises as the loop does.
+        done. With `partition="all"` a batch ends before its 101st partition. Raises as the loop
+        does.
         """
         while True:  # the lease may run out between the two steps
             await self._wait_for_batch(size, timeout)
@@ -288,7 +295,7 @@ class Consumer:
     async def _skip_filtered_records(self) -> None:
         """Advance past the records that a filter leaves out, before the last commit."""
 
-    def _receive(self, page: Page | LogPage) -> None:
+    def _receive(self, page: RecordPage) -> None:
         self._unread.extend(page.records)
 
     def _progress_after(self, record: Record) -> Progress:
@@ -318,14 +325,27 @@ class Consumer:
             raise ValueError(
                 "no current record: fetch one first, and call transact once per record"
             )
-        done, lease = self._progress_after(self._in_hand), self._lease
-        offset, metadata = done
-        commit = TxCommit(self._group, self._stream, offset, lease, lease.stream_id, metadata)
-        key = GeneratedKey(f"lease-{lease.number}-{offset}-{metadata}")
-        receipt = await self._log.transact(appends, [commit], idempotency_key=key, timeout=timeout)
-        self._done = self._committed = done
+        done = self._progress_after(self._in_hand)
+        commits = await self._transaction_commits(done)
+        key = GeneratedKey(f"lease-{self._lease.number}-{done.offset}-{done.metadata}")
+        receipt = await self._log.transact(appends, commits, idempotency_key=key, timeout=timeout)
+        self._done = done
+        self._mark_committed(done)
         self._in_hand = None
         return receipt
+
+    async def _transaction_commits(self, done: Progress) -> list[TxCommit]:
+        return self._commits_up_to(done)
+
+    def _commits_up_to(self, done: Progress) -> list[TxCommit]:
+        (offset, metadata), lease = done, self._lease
+        return [TxCommit(self._group, self._stream, offset, lease, lease.stream_id, metadata)]
+
+    def _mark_committed(self, done: Progress) -> None:
+        self._committed = done
+
+    async def _commit_last(self) -> None:
+        await self._commit(LEAVING_S)
 
     async def _commit_periodically(self, keeping: asyncio.Task[Any]) -> None:
         while not keeping.done():
@@ -347,17 +367,21 @@ class Consumer:
         done = self._done
         if done is None or done == self._committed:
             return
-        with suppress(ConditionFailed):  # a later `transact` has committed a larger offset
-            await self._log.commit_offset(
-                self._group,
-                self._stream,
-                done.offset,
-                metadata=done.metadata,
-                lease=self._lease,
-                stream_id=self._lease.stream_id,
-                timeout=timeout,
-            )
-        self._committed = done
+
+        async def send(commit: TxCommit) -> None:
+            with suppress(ConditionFailed):  # a later `transact` has committed a larger offset
+                await self._log.commit_offset(
+                    commit.group,
+                    commit.stream,
+                    commit.offset,
+                    metadata=commit.metadata,
+                    lease=commit.lease,
+                    stream_id=commit.stream_id,
+                    timeout=timeout,
+                )
+
+        await for_each(self._commits_up_to(done), send)
+        self._mark_committed(done)
 
 
 async def _cancel_tasks(*tasks: asyncio.Future[Any]) -> None:

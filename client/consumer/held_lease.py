@@ -74,6 +74,14 @@ def default_member() -> str:
     return f"{host}:{getpid()}:{secrets.token_hex(4)}"
 
 
+def holder_in(failure: CuteError) -> str | None:
+    """Return the holder because of which a lease was refused; None for any other failure."""
+    # If an attempt got no response, the refusal is an OutcomeUnknown's `last_code`.
+    if LeaseLost.code not in (failure.code, failure.facts.get("last_code")):
+        return None
+    return str(failure.facts.get("member") or "another member")
+
+
 class _Standby:
     """The deadlines of one wait for a lease."""
 
@@ -186,17 +194,22 @@ class HeldLease:
                 self._ends_at = asked_at + _first_ttl_ms() / 1000
                 return lease
             except CuteError as failure:
-                # If an attempt got no response, the refusal is an OutcomeUnknown's `last_code`.
-                if LeaseLost.code not in (failure.code, failure.facts.get("last_code")):
+                if (older := holder_in(failure)) is None:
                     raise
-                older = self._seen_holder = str(failure.facts.get("member") or "another member")
+            self._seen_holder = older
             standby.check(older)
-            if older.rpartition("#")[0] == self._name:
-                with suppress(CuteError):  # the next attempt reports a failure
-                    # Renewing the older process's lease for 1 ms ends it.
-                    await self._log.lease(self._group, self._stream, member=older, ttl_ms=1)
+            if self._is_same_member(older):
+                await self._end_lease_of(older, self._stream)
             else:
                 await self._wait_until_free(standby)
+
+    def _is_same_member(self, holder: str) -> bool:
+        return holder.rpartition("#")[0] == self._name
+
+    async def _end_lease_of(self, holder: str, stream: str) -> None:
+        """End an older process's lease, by renewing it for 1 ms."""
+        with suppress(CuteError):  # the next attempt to acquire it reports a failure
+            await self._log.lease(self._group, stream, member=holder, ttl_ms=1)
 
     async def _wait_until_free(self, standby: _Standby) -> None:
         """Poll in a separate task, so that an unreachable cluster does not delay a stop."""
@@ -267,7 +280,7 @@ class HeldLease:
         hold_at, has_failed = 0.0, False
         while True:
             # A renewal without the long poll is confirmed at once.
-            is_held = not has_failed and self.remaining_s >= TTL_MS / 2000
+            is_held = not has_failed and self._ends_at - uptime_s() >= TTL_MS / 2000
             if is_held and uptime_s() < hold_at:
                 await asyncio.sleep(hold_at - uptime_s())
             asked_at = uptime_s()
@@ -283,29 +296,36 @@ class HeldLease:
                 if is_held:
                     hold_at = asked_at + POLL_S  # a proxy may cut every long poll at once
                     continue
-                _log.warning(
-                    "lease renewal of group %s on stream %s failed, retrying: %s",
-                    self._group,
-                    self._stream,
-                    failure.detail,
-                    extra={"error": failure.detail},
-                )
+                self._warn_of_failed_renewal(failure)
                 await asyncio.sleep(POLL_S)
                 continue
-            if renewed.number != lease.number:
-                with suppress(CuteError):
-                    await self._log.release_lease(renewed)
-                if renewed.stream_id != lease.stream_id:
-                    raise UnknownStream(
-                        f"stream {self._stream} was replaced: if it was recreated, groups"
-                        " start at its first record; if it was restored, it may lack the newest"
-                        " records, and groups keep their offsets",
-                        code="stream_replaced",
-                        facts={"id": renewed.stream_id},
-                    )
-                raise LeaseLost("another member took the lease or changed the group's offset")
+            await self._check_renewed(lease, renewed)
             self._ends_at, has_failed = asked_at + TTL_MS / 1000, False
             self._renewed.set()
+
+    def _warn_of_failed_renewal(self, failure: CuteError) -> None:
+        _log.warning(
+            "lease renewal of group %s on stream %s failed, retrying: %s",
+            self._group,
+            self._stream,
+            failure.detail,
+            extra={"error": failure.detail},
+        )
+
+    async def _check_renewed(self, lease: Lease, renewed: Lease) -> None:
+        """Raise unless `renewed` continues `lease`; a new lease is released first."""
+        if renewed.number != lease.number:
+            with suppress(CuteError):
+                await self._log.release_lease(renewed)
+            if renewed.stream_id != lease.stream_id:
+                raise UnknownStream(
+                    f"stream {lease.stream} was replaced: if it was recreated, groups"
+                    " start at its first record; if it was restored, it may lack the newest"
+                    " records, and groups keep their offsets",
+                    code="stream_replaced",
+                    facts={"id": renewed.stream_id},
+                )
+            raise LeaseLost("another member took the lease or changed the group's offset")
 
     async def _renew_by_long_poll(self) -> Lease:
         """Renew the lease with a long poll of `HOLD_MS`, during which the node would notice the

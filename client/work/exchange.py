@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from time import monotonic
@@ -21,6 +21,9 @@ from ..transport.call import Call
 from ..transport.caller import ClusterCaller
 from ..transport.retry import Attempts
 from . import reruns
+
+ABANDONED_MAX = 100
+"""Maximum number of unreported abandoned polls; the jobs of older ones return after `ttl`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,6 +89,8 @@ class Exchange:
         self._timeout_s = timeout_s
         self.knows_ahead: bool | None = None
         """True if the cluster distinguishes begun from prefetched jobs; None until it responds."""
+        self.abandoned: deque[str] = deque(maxlen=ABANDONED_MAX)
+        """Ids of the polls that ended without a response, and may have taken jobs."""
         self._taken_index: int | None = None
         """Raft index at which this worker last got jobs."""
         self._term = 0

@@ -7,7 +7,7 @@ import os
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import asdict
+from dataclasses import asdict, dataclass
 from time import monotonic
 from types import TracebackType
 from typing import Self, TypeVar
@@ -18,7 +18,8 @@ from ..cancellation import shielded_cleanup
 from ..errors import ClientUnusable, CuteError, Gap
 from ..generated_keys import GeneratedKey
 from ..loggers import get_logger
-from ..models.groups import TxAppend, TxJob, TxReceipt
+from ..models.groups import GroupPosition, TxAppend, TxJob, TxReceipt
+from ..record import Record
 from ..transport.retry import Backoff
 from ..uptime import uptime_s
 from .exchange import Exchange, Report, WorkResponse
@@ -40,12 +41,23 @@ LEAVING_S = 10.0
 """Timeout for reporting the final job outcomes, when the worker's `with` block exits."""
 ABANDONING_S = 1.0
 """Timeout of the worker's last request if it has no outcomes, and only abandons polls."""
-ABANDONED_MAX = 100
-"""Maximum number of unreported abandoned polls; the jobs of older ones return after `ttl`."""
 GAPS_MAX = 100
 """Maximum number of Gap errors queued for the application's loops; older ones are only logged."""
 
 T = TypeVar("T")
+
+
+@dataclass(slots=True)
+class Polled:
+    """The jobs of one response, which the worker holds but has not offered to its loops."""
+
+    jobs: list[Job]
+    must_queue: bool
+    """True if they have to pass through the queue of suspects."""
+    is_ahead: bool
+    """True if the leader wants them reported as begun before they run."""
+    was_shared: bool
+    """True if the process had other workers when they were requested."""
 
 
 class Worker:
@@ -77,6 +89,8 @@ class Worker:
     ) -> None:
         self._log = log
         self._exchange = exchange
+        self._exchanges = {stream: exchange}
+        """The exchange with each stream from which the worker takes jobs."""
         self._group = group
         self._stream = stream
         self._ttl_s = ttl_s
@@ -85,8 +99,8 @@ class Worker:
         self._raises_gaps = raises_gaps
         self._until_empty = until_empty
         self._job_backoff = backoff
-        self._first_failed: int | None = None
-        """Lowest offset of a job that has failed in this worker."""
+        self._first_failed: dict[str, int] = {}
+        """Lowest offset of a job that has failed in this worker, by stream."""
         self._cancelled: deque[tuple[Job, BaseException, float]] = deque()
         """Cancelled jobs, each with its exception and the time of cancellation. They are reported
         as failed if the worker keeps running.
@@ -105,8 +119,6 @@ class Worker:
         self._ended: deque[tuple[Job, Report]] = deque()
         self._starting: set[Job] = set()
         """Jobs that are being reported as begun."""
-        self._abandoned: deque[str] = deque(maxlen=ABANDONED_MAX)
-        """Ids of the polls that ended without a response, and may have taken jobs."""
         self._turns = Turns(lambda: [*self._held, *(job for job, _ in [*self._ended])])
         self._suspects = SuspectQueue(
             attempts,
@@ -114,7 +126,7 @@ class Worker:
             lambda: self._held.keys(),
             self._ended,
             self._report_started,
-            lambda record: exchange.claim_first_rerun(group, stream, record),
+            self._claim_first_rerun,
             self._deliver_jobs,
             self._turns,
         )
@@ -170,10 +182,10 @@ class Worker:
         self._has_left = True
         try:
             if self._ended:
-                await self._send(timeout_s=LEAVING_S)
-            elif self._abandoned and self._exchange.may_know_polls:
+                await self._send_reports(timeout_s=LEAVING_S)
+            elif self._has_abandoned_polls() and self._exchange.may_know_polls:
                 with suppress(CuteError):  # their jobs, if any, return after `ttl`
-                    await self._send(timeout_s=ABANDONING_S)
+                    await self._send_reports(timeout_s=ABANDONING_S)
         except CuteError as failure:
             if error is None:
                 raise
@@ -205,8 +217,8 @@ class Worker:
         """
         job._check_undecided()
         assert job.record.offset is not None
-        done = TxJob(self._group, self._stream, job.record.offset, job.lease)
-        key = GeneratedKey(f"job-{job.lease}-{self._stream}-{done.offset}")
+        done = TxJob(self._group, job._stream, job.record.offset, job.lease)
+        key = GeneratedKey(f"job-{job.lease}-{done.stream}-{done.offset}")
         receipt = await self._log.transact(
             appends, jobs=[done], idempotency_key=key, timeout=timeout
         )
@@ -278,10 +290,9 @@ class Worker:
     def _finish_job(self, job: Job, report: Report) -> None:
         if job not in self._held:
             return  # `transact` has reported it
-        if report.kind == "failed" and (
-            self._first_failed is None or report.offset < self._first_failed
-        ):
-            self._first_failed = report.offset
+        if report.kind == "failed":
+            first = self._first_failed.get(job._stream, report.offset)
+            self._first_failed[job._stream] = min(first, report.offset)
         end = (job, report)
         self._ended.append(end)
         if not self._has_left:
@@ -382,56 +393,75 @@ class Worker:
                 self._wanted.clear()
                 await self._wanted.wait()
                 continue
-            ends_at = uptime_s() + self._ttl_s
-            was_shared = self._suspects.shares_process()
             try:
-                taken = await self._send(take=count)
+                polled = await self._poll(self._stream, count)
                 failures = 0
             except CuteError as failure:
-                await self._wait_or_raise(failure, backoff.pause_s(failures))
-                self._has_reports.set()  # the poll is abandoned, and there may be no next one
+                await self._pause_after_failed_poll(failure, backoff.pause_s(failures))
                 failures += 1
                 continue
-            jobs = [
-                Job(
-                    record,
-                    attempt,
-                    taken.lease,
-                    ends_at,
-                    self._finish_job,
-                    stream=self._stream,
-                    cancelled=self._cancel,
-                    backoff=self._job_backoff,
-                    has_dead_letters=self._attempts is not None,
-                )
-                for attempt, record in taken.jobs
-            ]
-            for job in jobs:
-                job.is_suspect = job.record.offset in taken.suspects
-                job._is_last_attempt = self._attempts is not None and job.attempt >= self._attempts
-            self._held.update(dict.fromkeys(jobs))
-            self._may_be_more = len(jobs) == count
-            if jobs and not was_shared and self._suspects.shares_process():
-                # They may count as begun, and be blamed for the new worker: fetch them again.
-                self._return_jobs(jobs)
-                self._has_reports.set()
-            elif taken.suspects:
-                self._suspects.add(jobs)
-            elif taken.is_ahead:
-                self._deliver_jobs(await self._report_started(jobs))
-            elif jobs:
-                self._deliver_jobs(jobs)
+            self._may_be_more = len(polled.jobs) == count
+            await self._accept(polled)
+
+    async def _pause_after_failed_poll(self, failure: CuteError, pause_s: float) -> None:
+        await self._wait_or_raise(failure, pause_s)
+        self._has_reports.set()  # the poll is abandoned, and there may be no next one
+
+    async def _poll(self, stream: str, count: int, *, waits: bool = True) -> Polled:
+        """Take up to `count` jobs of `stream`."""
+        ends_at = uptime_s() + self._ttl_s
+        was_shared = self._suspects.shares_process()
+        wait_s = min(POLL_S, self._ttl_s / 3) if waits else 0.0
+        taken = await self._send(stream, take=count, wait_s=wait_s)
+        jobs = [
+            Job(
+                record,
+                attempt,
+                taken.lease,
+                ends_at,
+                self._finish_job,
+                stream=stream,
+                cancelled=self._cancel,
+                backoff=self._job_backoff,
+                has_dead_letters=self._attempts is not None,
+            )
+            for attempt, record in taken.jobs
+        ]
+        for job in jobs:
+            job.is_suspect = job.record.offset in taken.suspects
+            job._is_last_attempt = self._attempts is not None and job.attempt >= self._attempts
+        self._held.update(dict.fromkeys(jobs))
+        return Polled(jobs, bool(taken.suspects), taken.is_ahead, was_shared)
+
+    async def _accept(self, polled: Polled) -> None:
+        """Pass new jobs on to the loops, directly or through the queue of suspects."""
+        if not (jobs := polled.jobs):
+            return
+        if not polled.was_shared and self._suspects.shares_process():
+            # They may count as begun, and be blamed for the new worker: fetch them again.
+            self._return_jobs(jobs)
+            self._has_reports.set()
+        elif polled.must_queue:
+            self._suspects.add(jobs)
+        elif polled.is_ahead:
+            self._deliver_jobs(await self._report_started(jobs))
+        else:
+            self._deliver_jobs(jobs)
+
+    async def _claim_first_rerun(self, record: Record) -> bool:
+        stream = record.stream or self._stream
+        return await self._exchanges[stream].claim_first_rerun(self._group, stream, record)
 
     def _deliver_jobs(self, jobs: list[Job]) -> None:
         self._ready.extend(jobs)
         self._arrived.set()
 
     async def _report_started(self, jobs: list[Job]) -> list[Job]:
-        """Report `jobs` as begun; return those that no other worker has taken."""
+        """Report `jobs` of one stream as begun; return those that no other worker has taken."""
         self._starting.update(jobs)
         while True:
             try:
-                lost = (await self._send(kept=jobs, begun=jobs)).lost
+                lost = (await self._send(jobs[0]._stream, kept=jobs, begun=jobs)).lost
             except CuteError as failure:
                 await self._wait_or_raise(failure, GATHER_S)
                 continue
@@ -490,7 +520,7 @@ class Worker:
                 " A job that waits for a thread pool or a task expires after `ttl`, which can cost"
                 " an attempt: use `jobs.run(handler, threads=N)`, or a loop in each task",
                 job.record.offset,
-                self._stream,
+                job._stream,
                 extra={"offset": job.record.offset},
             )
 
@@ -510,57 +540,78 @@ class Worker:
                 await self._wait_or_raise(failure, GATHER_S)
 
     async def _is_queue_empty(self) -> bool:
-        position = await self._log._fetch_position(self._group, self._stream, "linearizable")
-        # There is no position until this worker's first request is applied.
-        if position is None or position.lag or (position.jobs and position.jobs.taken):
-            return False
-        if self._attempts is None or self._first_failed is None:
+        for position in await self._fetch_positions():
+            # There is no position until this worker's first request is applied.
+            if position is None or position.lag or (position.jobs and position.jobs.taken):
+                return False
+        if self._attempts is None:
             return True
-        jobs = await self._log.jobs(self._stream, self._group, offset=self._first_failed)
-        return not any(job.attempts for job in jobs)
+        for stream, first_failed in self._first_failed.copy().items():
+            jobs = await self._log.jobs(stream, self._group, offset=first_failed)
+            if any(job.attempts for job in jobs):
+                return False
+        return True
+
+    async def _fetch_positions(self) -> list[GroupPosition | None]:
+        return [await self._log._fetch_position(self._group, self._stream, "linearizable")]
 
     def _return_jobs(self, jobs: list[Job]) -> None:
         self._ended.extend((job, job.said("returned")) for job in jobs)
 
     async def _send_pending(self, *, keeps: bool = False) -> bool:
         """Send the pending reports. Return False after a failure: they then stay pending."""
-        if not (self._ended or self._abandoned or (keeps and self._held)):
+        if not (self._ended or self._has_abandoned_polls() or (keeps and self._held)):
             return True
         try:
-            await self._send(kept=self._jobs_to_renew() if keeps else [])
+            await self._send_reports(self._jobs_to_renew() if keeps else [])
         except CuteError as failure:
             self._has_reports.set()
             await self._wait_or_raise(failure, GATHER_S)
             return False
         return True
 
+    def _has_abandoned_polls(self) -> bool:
+        return any(exchange.abandoned for exchange in self._exchanges.values())
+
+    async def _send_reports(self, kept: Sequence[Job] = (), timeout_s: float = 0.0) -> None:
+        """Report all outcomes and abandoned polls, and renew the leases of `kept`."""
+        await self._send(self._stream, kept=kept, timeout_s=timeout_s)
+
+    def _drain_ended(self, stream: str) -> list[tuple[Job, Report]]:
+        """Remove and return the unsent outcomes that a request to `stream` can report."""
+        return _drain_deque(self._ended)
+
+    def _is_prefetch(self, take: int) -> bool:
+        # A job for a waiting loop counts as begun at once, unless it has only one attempt or other
+        # jobs may run: one of those might crash this process, and this job would be blamed.
+        is_ahead = self._attempts == 1 or take > 1 or not self._fetching or bool(self._held)
+        return is_ahead or self._suspects.shares_process()
+
     async def _send(
         self,
+        stream: str,
         *,
         kept: Sequence[Job] = (),
         begun: Sequence[Job] = (),
         take: int = 0,
+        wait_s: float = 0.0,
         timeout_s: float = 0.0,
     ) -> WorkResponse:
-        ended = _drain_deque(self._ended)
+        exchange = self._exchanges[stream]
+        ended = self._drain_ended(stream)
         for job, _ in ended:
             self._held.pop(job, None)
         reports = [each for _, each in ended]
         reports += [job.said("kept") for job in kept] + [job.said("begun") for job in begun]
-        # A job for a waiting loop counts as begun at once, unless it has only one attempt or other
-        # jobs may run: one of those might crash this process, and this job would be blamed.
-        is_ahead = self._attempts == 1 or take > 1 or not self._fetching or bool(self._held)
-        is_ahead = is_ahead or self._suspects.shares_process()
         ends_at = uptime_s() + self._ttl_s
-        wait_s = min(POLL_S, self._ttl_s / 3) if take else 0.0
         poll = os.urandom(8).hex() if take else None
-        abandoned = [*self._abandoned]
-        self._abandoned.clear()
+        abandoned = [*exchange.abandoned]
+        exchange.abandoned.clear()
         try:
-            taken = await self._exchange.send_reports(
+            taken = await exchange.send_reports(
                 reports,
                 take=take,
-                is_ahead=is_ahead,
+                is_ahead=self._is_prefetch(take),
                 wait_s=wait_s,
                 timeout_s=timeout_s,
                 poll=poll,
@@ -568,9 +619,9 @@ class Worker:
             )
         except BaseException:
             self._ended.extendleft(reversed(ended))
-            self._abandoned.extend(abandoned)
+            exchange.abandoned.extend(abandoned)
             if poll is not None:
-                self._abandoned.append(poll)
+                exchange.abandoned.append(poll)
             raise
         for job, _ in ended:
             job.is_noted = True
@@ -582,7 +633,7 @@ class Worker:
             _log.warning(
                 "worker of group %s on stream %s lost jobs to other workers: offsets %s",
                 self._group,
-                self._stream,
+                stream,
                 lost,
                 extra={"offsets": lost},
             )

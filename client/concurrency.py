@@ -1,0 +1,51 @@
+"""Concurrent tasks and requests that fail with one of the client's ordinary errors."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from typing import Any, TypeVar
+
+from .errors import CuteError
+
+REQUESTS_MAX = 16
+"""Maximum number of requests in flight for one step that covers many partitions."""
+
+T = TypeVar("T")
+
+
+async def run_together(works: Iterable[Coroutine[Any, Any, object]]) -> None:
+    """Run coroutines until all have ended or one fails; unlike a TaskGroup, raise its own error."""
+    tasks = [*map(asyncio.create_task, works)]
+    try:
+        await asyncio.gather(*tasks)
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+
+async def for_each(items: Iterable[T], request: Callable[[T], Awaitable[object]]) -> None:
+    """Await `request` for each item, `REQUESTS_MAX` at a time, and raise the first failure.
+
+    A refusal in one partition does not keep the others from their turn. A retryable failure does,
+    since each further request would probably wait for its timeout too.
+    """
+    pending = [*items][::-1]
+    failures: list[CuteError] = []
+
+    async def send_pending() -> None:
+        while pending:
+            try:
+                await request(pending.pop())
+            except CuteError as failure:
+                failures.append(failure)
+                if failure.retryable:
+                    pending.clear()
+
+    if len(pending) > 1:
+        await run_together(send_pending() for _ in pending[:REQUESTS_MAX])
+    else:
+        await send_pending()
+    if failures:
+        raise failures[0]

@@ -1,0 +1,191 @@
+"""The records of all partitions of a topic, merged so that each partition gets its turn."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable, Coroutine
+from contextlib import aclosing
+from dataclasses import dataclass, field
+from time import monotonic
+from typing import Any
+
+from msgspec.structs import replace
+
+from ...common.units import MiB
+from ..concurrency import REQUESTS_MAX
+from ..errors import Gap
+from ..models.groups import Lease
+from ..models.streams import Page
+from ..record import Record
+from ..tail.tail import Tail
+
+ROUND_RECORDS_MAX = 500
+"""Largest number of records in a round; a record that arrives meanwhile waits for the next one."""
+ROUND_S = 0.02
+"""Time that the program should need for a round."""
+BUFFERED_BYTES_MAX = 32 * MiB
+"""Size of the unwatched partitions' buffered pages at which no further one is requested."""
+_RECORD_BYTES = 200
+"""Approximate memory of a record without its key, value and headers."""
+
+OpenTail = Callable[[Lease, bool], Tail]
+"""A function that returns a tail from a lease's offset on; with True, it waits for records."""
+
+
+@dataclass(slots=True)
+class _Buffer:
+    """The rest of a partition's current page."""
+
+    partition: str
+    records: deque[Record]
+    drained: asyncio.Event = field(default_factory=asyncio.Event)
+
+
+@dataclass(slots=True)
+class _Unwatched:
+    """A partition that is read only while it is known to have records."""
+
+    tail: Tail
+    offset: int
+    """Offset below which all records were fetched."""
+    end: int = 0
+    """Largest high watermark seen."""
+
+
+class TopicPages:
+    """A reader and one buffered page for each partition; used on the event loop."""
+
+    def __init__(self, open_tail: OpenTail) -> None:
+        self._open_tail = open_tail
+        self._readers: dict[str, asyncio.Task[None]] = {}
+        self._unwatched: dict[str, _Unwatched] = {}
+        self._buffers: deque[_Buffer] = deque()
+        """The partitions that have records, the next to be served first."""
+        self._buffered_bytes = 0
+        self._has_room = asyncio.Event()
+        self._requests = asyncio.Semaphore(REQUESTS_MAX)
+        self._changed = asyncio.Event()
+        self._failure: BaseException | None = None
+        self._round_records = 1
+        self._round_at = 0.0
+
+    def __contains__(self, partition: str) -> bool:
+        return partition in self._readers or partition in self._unwatched
+
+    def add(self, lease: Lease, *, is_watched: bool) -> None:
+        """Read a partition from the lease's offset on; if it is not watched, up to `set_end`."""
+        tail = self._open_tail(lease, is_watched)
+        if is_watched:
+            self._start_reader(lease.stream, self._follow(tail, lease.stream))
+        else:
+            self._unwatched[lease.stream] = _Unwatched(tail, lease.offset or 0)
+
+    def set_end(self, partition: str, high_watermark: int) -> None:
+        """Fetch the records below `high_watermark`, if the partition was added as unwatched."""
+        if (state := self._unwatched.get(partition)) is None:
+            return
+        state.end = max(state.end, high_watermark)
+        if state.offset < state.end and partition not in self._readers:
+            self._start_reader(partition, self._catch_up(state, partition))
+
+    async def wait(self, *, until_idle: bool) -> bool:
+        """Wait for records; with `until_idle`, return False once no partition has a reader.
+
+        Raises the error of a reader, which has no buffered records then.
+        """
+        while self._failure is None:
+            if self._buffers or (until_idle and not self._readers):
+                return bool(self._buffers)
+            self._changed.clear()
+            await self._changed.wait()
+        raise self._failure
+
+    def take_round(self) -> list[Record]:
+        """Return an equal share of the next partitions' records, the fewer the slower the loop."""
+        now = monotonic()
+        growth = ROUND_S / max(now - self._round_at, ROUND_S / 2)
+        size = max(1, min(int(self._round_records * growth), ROUND_RECORDS_MAX))
+        share = max(1, size // min(len(self._buffers), REQUESTS_MAX))
+        records: list[Record] = []
+        while self._buffers and len(records) + share <= size:
+            buffer = self._buffers.popleft()
+            count, name = min(share, len(buffer.records)), buffer.partition
+            records += [replace(buffer.records.popleft(), stream=name) for _ in range(count)]
+            if buffer.records:
+                self._buffers.append(buffer)
+            else:
+                buffer.drained.set()
+        self._round_records, self._round_at = len(records), now
+        return records
+
+    def fail(self, error: BaseException) -> None:
+        """Make `wait` raise `error`, unless it has an earlier one."""
+        self._failure = self._failure or error
+        self._changed.set()
+
+    async def close(self) -> None:
+        readers = [*self._readers.values()]
+        for reader in readers:
+            reader.cancel()
+        await asyncio.gather(*readers, return_exceptions=True)
+
+    def _start_reader(self, partition: str, read: Coroutine[Any, Any, None]) -> None:
+        def on_end(reader: asyncio.Task[None]) -> None:
+            del self._readers[partition]
+            self._changed.set()
+            if reader.cancelled():
+                return
+            if (error := reader.exception()) is None:
+                self.set_end(partition, 0)  # the end may have moved since the reader returned
+            else:
+                self.fail(_with_partition(error, partition))
+
+        self._readers[partition] = asyncio.create_task(read)
+        self._readers[partition].add_done_callback(on_end)
+
+    async def _follow(self, tail: Tail, partition: str) -> None:
+        async with aclosing(tail.pages()) as pages:
+            async for page in pages:
+                await self._offer(partition, page)
+
+    async def _catch_up(self, state: _Unwatched, partition: str) -> None:
+        while state.offset < state.end:
+            async with self._requests, aclosing(state.tail.pages(until_empty=True)) as pages:
+                while self._buffered_bytes >= BUFFERED_BYTES_MAX:
+                    self._has_room.clear()
+                    await self._has_room.wait()
+                page = await anext(pages, None)
+            if page is None:  # the records were removed, or the node lags
+                state.offset = state.end = state.tail._offset or 0
+                return
+            state.offset = page.next_offset
+            state.end = max(state.end, page.high_watermark)
+            size = sum(map(_memory_of, page.records))
+            self._buffered_bytes += size
+            await self._offer(partition, page)
+            self._buffered_bytes -= size
+            self._has_room.set()
+
+    async def _offer(self, partition: str, page: Page) -> None:
+        """Queue a page's records, and wait until all are taken."""
+        buffer = _Buffer(partition, deque(page.records))
+        page.records.clear()  # the reader refers to the page until it has the next one
+        self._buffers.append(buffer)
+        self._changed.set()
+        await buffer.drained.wait()
+
+
+def _memory_of(record: Record) -> int:
+    size = _RECORD_BYTES + len(record.key or b"") + len(record.value or b"")
+    if record.headers:
+        size += sum(len(name) + len(value or "") for name, value in record.header_list)
+    return size
+
+
+def _with_partition(error: BaseException, partition: str) -> BaseException:
+    """Name the partition in a Gap, whose offsets mean nothing without it."""
+    if not isinstance(error, Gap):
+        return error
+    facts = {**error.facts, "stream": partition}
+    return Gap(error.start, error.end, facts=facts, detail=f"{partition}: {error.detail}")
