@@ -86,4 +86,4 @@ def test_kafka_campaign_fails_without_java(tmp_path):
         ["env", "MAKEFLAGS=", f"PATH={tmp_path}", *words], cwd=ROOT, capture_output=True, text=True
     )
     assert done.returncode != 0
-    assert "not run: needs Java" in done.stdout, done.stderr
+    assert "not run: missing program: java" in done.stdout, done.stderr

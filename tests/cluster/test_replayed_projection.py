@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import shutil
 from collections.abc import AsyncIterator, Iterable
 from contextlib import closing
 from itertools import groupby, islice
@@ -20,6 +19,7 @@ from support.command import cute_here
 from support.extent import beyond_sample
 from support.seaweed import seaweed
 from support.seeds import seeds
+from support.skips import require_programs
 
 STREAMS = ["orders-eu", "orders-us", "orders-kept"]
 OLD_MS = 1_700_000_000_000
@@ -30,8 +30,7 @@ async def location(request, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> 
     if request.param == "folder":
         yield str(tmp_path / "history")
         return
-    if not shutil.which("weed"):
-        pytest.skip("needs SeaweedFS")
+    require_programs("weed")
     s3fs = pytest.importorskip("s3fs")
     async with seaweed(tmp_path, "weed") as variables:
         for name, value in variables.items():

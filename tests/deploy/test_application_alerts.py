@@ -8,17 +8,16 @@ from __future__ import annotations
 import json
 import math
 import os
-import shutil
 import subprocess
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, TypeAlias
 
-import pytest
 import yaml
 
 from support.alerts import RULES
 from support.extent import extent
+from support.skips import require_programs
 
 HOUR = 60
 DAY = 24 * HOUR
@@ -94,8 +93,7 @@ class History:
 
     def check(self, folder: Path, evaluation_period: int = 1) -> None:
         """Fail unless the expected alerts fire, and no others."""
-        if shutil.which("promtool") is None:
-            pytest.skip("promtool is missing")
+        require_programs("promtool")
         fired = [f'last_over_time(ALERTS{{alertstate="firing"}}[{self._end}m])']
         fired += [f"last_over_time(ALERTS{labels}[{self._end}m])" for labels in self._expected]
         self._expect_empty(" unless ".join(fired), self._end)

@@ -16,6 +16,7 @@ from cute_logger.node.config_sources import load_config
 from support.machines import ROOT
 from support.manifests import build, by_name, copy_manifests, pod_of
 from support.pods import environment_of
+from support.skips import require_programs
 from tools.reference.alert_rules import CHART_ALERTS, chart_alerts
 from tools.reference.chart_settings import CHART_SETTINGS, chart_settings
 
@@ -40,8 +41,7 @@ ONLY_IN_CHART = ("Job/cute-check", "ConfigMap/cute-installed", "Job/cute-bind-",
 def helm(
     command: str, values: dict[str, Any], chart: Path = CHART
 ) -> subprocess.CompletedProcess[str]:
-    if not (shutil.which("helm") and shutil.which("kubectl")):
-        pytest.skip("helm or kubectl is missing")
+    require_programs("helm", "kubectl")
     words = ["helm", *command.split(), chart, "--namespace=default", "--values=-"]
     return subprocess.run(words, input=json.dumps(values), capture_output=True, text=True)
 

@@ -18,10 +18,9 @@ from campaigns.deployment.life import shorten_certificates
 from support.api_server import PROGRAMS, api_server
 from support.machines import ROOT
 from support.manifests import pod_of
+from support.skips import needs_programs
 
-pytestmark = pytest.mark.skipif(
-    not all(map(shutil.which, (*PROGRAMS, "helm"))), reason=f"needs helm, {', '.join(PROGRAMS)}"
-)
+pytestmark = needs_programs("helm", *PROGRAMS)
 CERTS = './manage.sh certs "$ns" cute-0 cute-1 cute-2'
 INSTALL = f"{CERTS}; echo token > secrets/root-token; kubectl apply --kustomize ."
 HELM_INSTALL = "./manage.sh secrets; helm install cute ../helm"

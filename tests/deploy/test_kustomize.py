@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 import subprocess
 from pathlib import Path
 from typing import Any
@@ -12,8 +11,9 @@ import pytest
 from support.machines import ROOT
 from support.manifests import build, copy_manifests
 from support.pods import environment_of
+from support.skips import needs_programs
 
-pytestmark = pytest.mark.skipif(shutil.which("kubectl") is None, reason="there is no kubectl")
+pytestmark = needs_programs("kubectl")
 MANIFESTS = ROOT / "deploy/kubernetes"
 OPTIONS = [
     "version-tag",

@@ -14,14 +14,14 @@ import yaml
 
 from support.machines import ROOT
 from support.runbooks import PAGES
+from support.skips import require_programs
 from tools.reference.alert_rules import RULES, prometheus_rule
 
 DEPLOY = ROOT / "deploy"
 
 
 def run(program: str, *arguments: str) -> str:
-    if shutil.which(program) is None:
-        pytest.skip(f"there is no {program}")
+    require_programs(program)
     done = subprocess.run([program, *arguments], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout
@@ -137,8 +137,7 @@ def test_a_hung_run_does_not_block_its_schedule(tmp_path: Path, name: str, limit
     hanging = tmp_path / "cute"
     hanging.write_text('#!/bin/sh\n[ "$2" = ls ] || exec sleep 600\necho cluster_id\n')
     hanging.chmod(0o755)
-    if shutil.which("timeout") is None:
-        pytest.skip("timeout is missing")
+    require_programs("timeout")
     preamble = f'PATH="{tmp_path}:$PATH"; {variable}=0.1; sleep() {{ :; }}\n'
     result = subprocess.run(["sh", "-c", preamble + script], capture_output=True, text=True)
     assert "TERM" in result.stderr

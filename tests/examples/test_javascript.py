@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import re
-import shutil
 from pathlib import Path
-
-import pytest
 
 from campaigns.languages.examples import EXAMPLES, JAVASCRIPT, kill_leader, running
 from campaigns.languages.rare_responses import check_rare_responses
+from support.skips import needs_programs
 
-needs_node = pytest.mark.skipif(shutil.which("node") is None, reason="needs Node.js")
+needs_node = needs_programs("node")
 
 
 @needs_node

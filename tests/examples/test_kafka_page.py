@@ -11,13 +11,13 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
 
-import pytest
 from kafka.admin import KafkaAdminClient
 
 from benchmarks.kafka.clients import CLIENTS, FOLDER, KAFKAJS_VERSION, NODE_MODULES, available
 from campaigns.kafka.java import POM
 from cute_logger.node.kafka.protocol.messages import MESSAGES
 from cute_logger.testing import CuteCluster
+from support.skips import require_programs
 
 DOCS = Path(__file__).parents[2] / "docs"
 PAGE, MOVING = (DOCS / "kafka.md").read_text().split("\n## Moving from Kafka\n")
@@ -96,8 +96,8 @@ def test_kafka_copier_is_exactly_once_across_rebalance_and_failover(
 
 
 def test_kafka_javascript_example_retries_without_a_duplicate(cute_cluster: CuteCluster) -> None:
-    if "kafkajs" not in available():
-        pytest.skip("there is no npm")
+    require_programs("npm")
+    assert "kafkajs" in available()  # installs it
     (program,) = re.findall(r"^```js\n(.*?)^```$", PAGE, re.MULTILINE | re.DOTALL)
     address = cute_cluster.urls[0].removeprefix("http://")
     done = subprocess.run(

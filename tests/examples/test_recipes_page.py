@@ -23,6 +23,7 @@ from cute_logger.testing.cluster import ProcessCluster
 from support.command import cute_here
 from support.ports import free_ports
 from support.postgres import postgres, programs
+from support.programs import MISSING
 from support.waiting import until_blocking
 
 PAGE = Path(__file__).parents[2] / "docs" / "recipes.md"
@@ -161,7 +162,7 @@ def test_postgresql_counts_each_record_once_regardless_of_group_offset(
 ) -> None:
     binaries = programs()
     if binaries is None:
-        pytest.skip("there is no PostgreSQL server")
+        pytest.skip(f"{MISSING}initdb")
     psycopg = pytest.importorskip("psycopg")
     (program,) = RECIPES["From a stream into PostgreSQL"]
     append_and_trim(log)

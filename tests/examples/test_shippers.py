@@ -5,16 +5,15 @@ from __future__ import annotations
 import asyncio
 from functools import partial
 
-import pytest
-
 from cute_logger import AsyncClient
 from cute_logger.testing.cluster import ProcessCluster
 from support.shippers import SYSLOG_NG, shipping, syslog_line, syslog_ng
+from support.skips import needs_programs
 
 ROOT = "the-root-token"
 
 
-@pytest.mark.skipif(not SYSLOG_NG, reason="needs syslog-ng")
+@needs_programs(SYSLOG_NG[0] if SYSLOG_NG else "syslog-ng")
 async def test_lines_arrive_after_odd_ones_and_a_restart(tmp_path) -> None:
     odd = [
         syslog_line(b'the "disk" failed', severity=3),

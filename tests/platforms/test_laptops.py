@@ -18,6 +18,7 @@ import pytest
 
 from cute_logger.commands.cli.main import COMMANDS, UNIX_COMMANDS
 from support.extent import extent
+from support.skips import require_programs
 from support.systems import CUTE, MACOS, TIMEOUT_S, WINDOWS, System, interrupt
 
 README = (Path(__file__).parents[2] / "README.md").read_text(encoding="utf-8")
@@ -336,8 +337,8 @@ def test_ship_waits_for_a_line_only_while_it_has_a_writer(
     if not has_lsof:
         os.symlink(shutil.which("false"), "lsof")
         monkeypatch.setenv("PATH", os.getcwd())
-    elif not shutil.which("lsof"):
-        pytest.skip("needs lsof")
+    else:
+        require_programs("lsof")
     with open("app.log", "wb", buffering=0) as file:
         file.write(b"one\ntw")
         written_at = time.time() - (600 if has_lsof else 3)

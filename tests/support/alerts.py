@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import re
-import shutil
 import ssl
 import subprocess
 import time
@@ -14,11 +13,11 @@ from pathlib import Path
 from typing import Final, TypeAlias
 
 import aiohttp
-import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from cute_logger.testing.cluster import ProcessCluster
 
+from .skips import require_programs
 from .waiting import DEADLINE_S
 
 RULES: Final = Path(__file__).parents[2] / "deploy/monitoring/alerts.yaml"
@@ -130,8 +129,7 @@ def describe_alert(folder: Path, alert: str, phase: Phase) -> str:
 def _run_promtool(
     folder: Path, cases: Mapping[str, object], phases: Sequence[Phase], look_minutes: int
 ) -> subprocess.CompletedProcess[str]:
-    if shutil.which("promtool") is None:
-        pytest.skip("all but the alerts was looked at: there is no promtool")
+    require_programs("promtool")
     names = sorted({name for phase in phases for name in phase.figures})
     series = [
         {"series": name, "values": " ".join(_values(name, phase) for phase in phases)}

@@ -10,13 +10,14 @@ import errno
 import fcntl
 import os
 import re
-import shutil
 import struct
 import subprocess
 import tempfile
 from contextlib import closing
 from pathlib import Path
 from typing import Final
+
+from .programs import why_missing
 
 MIB: Final = 1 << 20
 FS_IOC_SHUTDOWN: Final = 0x8004587D
@@ -31,9 +32,8 @@ def why_not() -> str | None:
     """Return the reason why such disks are unavailable here, or None."""
     if os.geteuid() != 0:
         return "loop devices need root"
-    for program in ("mount", "umount", "mkfs.ext4"):
-        if shutil.which(program) is None:
-            return f"there is no {program}"
+    if reason := why_missing("mount", "umount", "mkfs.ext4"):
+        return reason
     with tempfile.TemporaryDirectory() as folder:
         try:
             with closing(Disk(Path(folder), size_bytes=8 * MIB)) as disk:

@@ -9,19 +9,18 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
 
-import pytest
-
 from support.nginx import PAGE
 from support.ports import free_ports, is_free
 from support.waiting import until
+
+from .skips import require_programs
 
 
 @asynccontextmanager
 async def haproxy(folder: Path, nodes: Sequence[str]) -> AsyncIterator[str]:
     """Run HAProxy with the manual's settings in front of three nodes, and yield its URL."""
-    program = shutil.which("haproxy") or shutil.which("/usr/sbin/haproxy")
-    if program is None:
-        pytest.skip("haproxy is not installed")
+    program = shutil.which("haproxy") or "/usr/sbin/haproxy"
+    require_programs(program)
     (settings,) = re.findall(r"^```haproxy\n(.*?)^```$", PAGE.read_text(), re.MULTILINE | re.DOTALL)
     (port,) = free_ports(1)
     for number, url in enumerate(nodes, 1):

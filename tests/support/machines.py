@@ -20,6 +20,8 @@ from typing import Final
 
 from packaging.requirements import Requirement
 
+from .programs import why_missing
+
 ROOT: Final = Path(__file__).parents[2]
 PACKAGES: Final = ("client", "commands", "common", "node", "replication", "storage", "testing")
 PYTHON: Final = f"/usr/bin/python{sys.version_info.major}.{sys.version_info.minor}"
@@ -31,11 +33,8 @@ def why_not() -> str | None:
     """Return the reason why machines cannot run here, or None."""
     if os.geteuid() != 0:
         return "a machine in a container needs root"
-    for program in ("systemd-nspawn", "nsenter"):
-        if shutil.which(program) is None:
-            return f"there is no {program}"
-    if not os.path.exists(PYTHON):
-        return f"there is no {PYTHON}"
+    if reason := why_missing("systemd-nspawn", "nsenter", PYTHON):
+        return reason
     if "overlay" not in Path("/proc/filesystems").read_text():
         return "this kernel has no overlay file system"
     return None

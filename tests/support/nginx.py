@@ -10,10 +10,10 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-import pytest
-
 from support.ports import free_ports, is_free
 from support.waiting import DEADLINE_S
+
+from .skips import require_programs
 
 PAGE = Path(__file__).parents[2] / "deploy/reverse-proxy.md"
 DEFAULTS = (
@@ -31,9 +31,8 @@ def documented() -> str:
 @contextmanager
 def nginx(folder: Path, settings: str, nodes: Sequence[str]) -> Iterator[str]:
     """Run nginx with `settings`, and yield its URL; ports from 8101 on stand for `nodes`."""
-    program = shutil.which("nginx") or shutil.which("/usr/sbin/nginx")
-    if program is None:
-        pytest.skip("nginx is not installed")
+    program = shutil.which("nginx") or "/usr/sbin/nginx"
+    require_programs(program)
     (port,) = free_ports(1)
     ports = [url.rpartition(":")[2] for url in nodes]
     settings = re.sub(

@@ -10,7 +10,7 @@ import pytest
 OWNER = 10001, 10002
 """A user id and group id that are unused on this machine."""
 
-as_root = pytest.mark.skipif(os.geteuid() != 0, reason="gives files to another user")
+as_root = pytest.mark.skipif(os.geteuid() != 0, reason="giving files to another user needs root")
 
 
 def give_away(folder: Path) -> Path:

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import os
 import re
-import shutil
 import subprocess
 import sys
 import time
 from pathlib import Path
 from typing import Final
+
+from .programs import why_missing
 
 SYNCS: Final = "fdatasync,fsync"
 WRITES: Final = "pwritev,pwritev2,pwrite64"
@@ -19,8 +20,8 @@ _INJECTED: Final = re.compile(r"^\d+ +(\d+\.\d+) .*\((?:INJECTED|DELAYED)", re.M
 
 def why_not() -> str | None:
     """Return the reason why strace cannot inject faults here, or None."""
-    if shutil.which("strace") is None:
-        return "there is no strace"
+    if reason := why_missing("strace"):
+        return reason
     victim = subprocess.Popen([sys.executable, "-c", "input()"], stdin=subprocess.PIPE)
     try:
         Injection(victim.pid, SYNCS, "error=EIO", Path(os.devnull)).stop()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import shutil
 import statistics
 import subprocess
 import sys
@@ -18,6 +17,7 @@ from benchmarks.deployed.subjects import SUBJECTS
 from benchmarks.figures import check_idle, publish_table, shown
 from benchmarks.tools import report
 from benchmarks.tools.trial import Trial
+from support.programs import why_missing
 
 LOOPBACK, DELAYED = "loopback", "delays"
 ROUND_TRIP_MS = 2.0
@@ -90,10 +90,7 @@ def why_not() -> str | None:
     """Return the reason why the delays are unavailable here, or None."""
     if os.geteuid() != 0:
         return "the delays need root"
-    for program in "cc", "ip":
-        if shutil.which(program) is None:
-            return f"the delays need the program {program}"
-    return None
+    return why_missing("cc", "ip")
 
 
 def build_delays(folder: Path, round_trip_ms: float, fsync_ms: float) -> list[str]:

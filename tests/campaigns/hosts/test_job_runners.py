@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-import shutil
 import sys
 
 import pytest
+
+from support.skips import require_programs
 
 pytestmark = pytest.mark.beyond_sample
 
@@ -13,8 +14,7 @@ pytestmark = pytest.mark.beyond_sample
 @pytest.fixture
 def redis(host) -> None:
     pytest.importorskip("redis")
-    if shutil.which("redis-server") is None:
-        pytest.skip("needs redis-server")
+    require_programs("redis-server")
     host.serve("redis-server", "--bind", "127.0.0.1", "--port", host.port, "--save", "")
     host.variables["REDIS_URL"] = f"redis://{host.address}"
 

@@ -13,6 +13,7 @@ from contextlib import suppress
 import pytest
 
 from support.extent import beyond_sample
+from support.programs import why_missing
 from support.waiting import DEADLINE_S, until_blocking
 
 UWSGI = shutil.which(os.environ.get("UWSGI") or f"uwsgi_python3{sys.version_info.minor}")
@@ -21,7 +22,9 @@ FORK_HOOKS = "--enable-threads --py-call-uwsgi-fork-hooks"
 
 pytestmark = [
     pytest.mark.interpreter,
-    pytest.mark.skipif(UWSGI is None, reason="needs a uWSGI for this version of Python"),
+    pytest.mark.skipif(
+        UWSGI is None, reason=why_missing("uwsgi_python3") or "uWSGI has no plugin for this Python"
+    ),
 ]
 
 

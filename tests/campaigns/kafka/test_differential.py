@@ -17,6 +17,7 @@ from cute_logger.testing.cluster import ProcessCluster
 from support.extent import IS_WHOLE, extent
 from support.kafka import BY_NAME, kafka
 from support.seeds import SEED
+from support.skips import needs_programs
 from support.waiting import until
 
 SEQUENCES = extent(2, 60)
@@ -40,7 +41,7 @@ async def is_serving(port: int) -> bool:
 
 
 @pytest.mark.timeout(3600)
-@pytest.mark.skipif(not java.is_installed(), reason="needs Java 17 and Maven")
+@needs_programs("java", "mvn")
 async def test_responses_differ_from_kafka_only_as_documented(tmp_path: Path) -> None:
     with apache_kafka(tmp_path / "kafka") as brokers:
         async with (

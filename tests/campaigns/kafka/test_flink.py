@@ -12,11 +12,12 @@ from campaigns.kafka.brokers import HOST, servers_of
 from cute_logger import AsyncClient
 from cute_logger.testing.cluster import ProcessCluster
 from support.kafka import kafka
+from support.skips import needs_programs
 from support.waiting import until
 
 pytestmark = [
     pytest.mark.beyond_sample,
-    pytest.mark.skipif(not java.is_installed(), reason="needs Java 17 and Maven"),
+    needs_programs("java", "mvn"),
 ]
 SOURCE = Path(__file__).with_name("CopyWithFlink.java")
 SETTINGS = ("--kafka-transaction-timeout-max=1h",)

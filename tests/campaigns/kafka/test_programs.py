@@ -16,11 +16,12 @@ from campaigns.kafka import java
 from campaigns.kafka.brokers import apache_kafka, servers_of
 from cute_logger import Client, Record, UnknownStream
 from cute_logger.testing import CuteCluster
+from support.skips import needs_programs
 from support.waiting import DEADLINE_S, until_blocking
 
 pytestmark = [
     pytest.mark.beyond_sample,
-    pytest.mark.skipif(not java.is_installed(), reason="needs Java 17 and Maven"),
+    needs_programs("java", "mvn"),
 ]
 FOLDER = Path(__file__).parent
 WORDS = [b"%d" % (number % 10) for number in range(100)]

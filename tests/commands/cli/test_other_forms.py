@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 import subprocess
 from tempfile import TemporaryFile
 
@@ -13,13 +12,14 @@ from cute_logger.client import Record
 from cute_logger.commands.cli.transfer.importing import parse_record
 from cute_logger.commands.cli.transfer.rows import open_rows
 from cute_logger.commands.formats.detection import detect_format
+from support.skips import needs_programs
 
 pytestmark = pytest.mark.slow
 
 NOON = 1_769_860_800_000
 
 
-@pytest.mark.skipif(shutil.which("jq") is None, reason="the commands need jq")
+@needs_programs("jq")
 @pytest.mark.parametrize(
     ("name", "saved", "record"),
     [
@@ -89,7 +89,7 @@ def test_non_record_values_suggest_produce(text: bytes) -> None:
     assert (form.command, form.is_rows) == ("produce", True)
 
 
-@pytest.mark.skipif(shutil.which("jq") is None, reason="the commands need jq")
+@needs_programs("jq")
 @pytest.mark.parametrize(
     "first", [b"2026-01-31T12:00:00Z stdout F a", b'{"log":"a","time":"2026-01-31T12:00:00Z"}']
 )

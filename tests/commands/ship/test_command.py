@@ -24,7 +24,9 @@ from support.command import cute, cute_here
 from support.extent import extent
 from support.log_files import messages, numbered, rotate, write
 from support.ports import free_ports
+from support.programs import MISSING
 from support.seeds import seeds
+from support.skips import needs_programs
 from support.waiting import DEADLINE_S, until_blocking
 
 pytestmark = pytest.mark.slow
@@ -81,9 +83,7 @@ def test_every_line_is_stored_once_through_rotations_kills_and_failovers(
         assert [*filter(set(lines).__contains__, stored)] == lines
 
 
-@pytest.mark.skipif(
-    not all(map(shutil.which, ["nginx", "logrotate"])), reason="needs nginx and logrotate"
-)
+@needs_programs("nginx", "logrotate")
 def test_logs_of_nginx_through_logrotate(cute_cluster, start, tmp_path) -> None:
     log, (port,) = cute_cluster.client(), free_ports(1)
     kinds = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
@@ -224,7 +224,7 @@ async def test_a_preview_is_utf_8_in_any_locale() -> None:
     assert "Köln".encode() in done.stdout
 
 
-@pytest.mark.skipif(os.getuid() == 0 and not shutil.which("setpriv"), reason="needs setpriv")
+@pytest.mark.skipif(os.getuid() == 0 and not shutil.which("setpriv"), reason=f"{MISSING}setpriv")
 def test_unreadable_folders_and_links_are_named_without_failing_the_run(
     cute_cluster, tmp_path
 ) -> None:

@@ -16,11 +16,12 @@ from cute_logger.testing.cluster import CUTE
 from support.command import cute_here
 from support.journal_files import WRITER, JournalFiles
 from support.log_files import messages, numbered
+from support.skips import needs_programs
 from support.waiting import DEADLINE_S, until_blocking
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.skipif(not WRITER, reason="needs systemd-journal-remote"),
+    needs_programs(WRITER or "systemd-journal-remote"),
 ]
 
 TRACEBACK = [

@@ -24,11 +24,12 @@ from support.command import cute_here
 from support.journal_files import WRITER, JournalFiles
 from support.log_files import messages, numbered
 from support.seeds import seeds
+from support.skips import needs_programs
 from support.waiting import DEADLINE_S, until_blocking
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.skipif(not WRITER, reason="needs systemd-journal-remote"),
+    needs_programs(WRITER or "systemd-journal-remote"),
 ]
 
 TRACEBACK = ["Traceback (most recent call last):", '  File "a.py", line 7, in pay', "KeyError: 7"]

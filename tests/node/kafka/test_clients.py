@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-import shutil
 from collections.abc import Sequence
 from typing import Any
 
 import pytest
 from aiokafka import AIOKafkaConsumer, AIOKafkaProducer, TopicPartition
 from confluent_kafka import Consumer, KafkaError, Producer
+
+from support.skips import needs_programs
 
 DEADLINE_S = 60.0
 CODECS = ("none", "gzip", "snappy", "lz4", "zstd")
@@ -36,7 +37,7 @@ def follower(cluster: Sequence[Any]) -> Any:
     return cluster[1]
 
 
-@pytest.mark.skipif(shutil.which("kcat") is None, reason="kcat is not installed")
+@needs_programs("kcat")
 async def test_kcat(follower: Any) -> None:
     for codec in CODECS:
         await kcat(follower, "-P", "-t", "Orders", "-z", codec, stdin="a\nb\n")

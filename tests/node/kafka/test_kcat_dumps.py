@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import shutil
 import subprocess
 from random import Random
 from typing import Any
@@ -16,6 +15,7 @@ from cute_logger.client import Record
 from cute_logger.commands.cli.transfer.importing import parse_record
 from support.command import cute_here
 from support.kafka import DEADLINE_S
+from support.skips import needs_programs
 
 pytestmark = pytest.mark.slow
 
@@ -41,7 +41,7 @@ def write_and_dump(address: str) -> bytes:
     return subprocess.check_output(command, timeout=DEADLINE_S)
 
 
-@pytest.mark.skipif(shutil.which("kcat") is None, reason="kcat is not installed")
+@needs_programs("kcat")
 async def test_dump_is_imported_unchanged_and_once(node: Any) -> None:
     address = ":".join(map(str, node.config.http))
 
