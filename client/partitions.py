@@ -21,12 +21,14 @@ told: set[str] = set()
 """Streams for which the warning about partitions has been logged, or is not needed."""
 _warned_groups: dict[str, set[str]] = {}
 """The streams that are in `told` because of a warning, with the groups that have had theirs."""
-_is_covering_all = ContextVar("is_covering_all", default=False)
+_is_silenced = ContextVar("is_partition_warning_silenced", default=False)
 _APPEND_ADVICE = "to spread keys over all, append to log.partition(stream, key)"
 _READ_ADVICE = "read_log and tail_log cover all"
+_DEAD_LETTER_ADVICE = "workers put all dead letters there, unless they name another partition"
 _ADVICE = {
     "counts": "count covers all",
-    "dead-letters": "workers append dead letters only to the partition that they name",
+    "dead-letters": _DEAD_LETTER_ADVICE,
+    "dismiss": _DEAD_LETTER_ADVICE,
     "idempotency": "ask the partition that got the append, as log.partition names it",
     "indexes": "`cute index` with --all-partitions covers all",
     "jobs": 'work and wait_for_jobs with partition="all" cover all',
@@ -34,6 +36,7 @@ _ADVICE = {
     "lease": 'consume with partition="all" covers all',
     "offset": 'consume, work and wait_for_jobs with partition="all" cover all, and so do'
     " log.group and `cute group commit --all`",
+    "resend": _DEAD_LETTER_ADVICE,
     "search": 'search and query with partition="all" cover all',
     "trim": "`cute stream trim` with a time or `latest` covers all",
 }
@@ -44,15 +47,15 @@ _MASK = 0xFFFFFFFF
 
 
 @contextmanager
-def covering_all() -> Iterator[None]:
+def no_partition_warning() -> Iterator[None]:
     """Omit the warning in this block and in the tasks that it starts; on the event loop only."""
-    previous = _is_covering_all.get()
-    _is_covering_all.set(True)
+    previous = _is_silenced.get()
+    _is_silenced.set(True)
     try:
         yield
     finally:
         # Not `reset`, which fails if the garbage collector closes the coroutine.
-        _is_covering_all.set(previous)
+        _is_silenced.set(previous)
 
 
 def warn_of_partitions(
@@ -66,7 +69,7 @@ def warn_of_partitions(
     addresses all partitions, so it causes no warning. Nor does a stream in `expected`, except for a
     group: that a program chooses the partitions of its keys says nothing about its consumers.
     """
-    if count == 1 or _is_covering_all.get():
+    if count == 1 or _is_silenced.get():
         return
     prefix, _, place = about.rpartition("/streams/")
     stream, _, rest = place.partition("/")
@@ -110,6 +113,10 @@ def _is_first_warning(stream: str, group: str | None) -> bool:
         return False
     groups.add(group)
     return True
+
+
+def partition_name(topic: str, number: int) -> str:
+    return f"{topic}@{number}" if number else topic
 
 
 def partition_of(key: bytes, count: int, partitioner: Partitioner = "murmur2") -> int:

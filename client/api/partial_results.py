@@ -19,7 +19,7 @@ from ..errors import CuteError, Gap, OffsetTrimmed, UnknownStream
 from ..loggers import get_logger
 from ..models.log import log_page_from
 from ..models.streams import Page, StreamInfo, parse_page, stream_info_from
-from ..partitions import EXPECTED_MAX
+from ..partitions import no_partition_warning
 from ..protocol import wire
 from ..transport.call import Call
 from ..transport.caller import ClusterCaller
@@ -183,10 +183,11 @@ class PartialResults:
         return trim.has_history
 
     async def _first_page(self, info: StreamInfo, deadline: float, **query: int) -> Page:
-        if info.partitions and len(self._caller.partitioned) < EXPECTED_MAX:
-            self._caller.partitioned.add(info.name)  # this read is not the caller's
+        await self._caller.lifetime.switch_to_loop()
         decode = partial(parse_page, stream=info.name)
-        return await self._get(deadline, decode, "streams", info.name, "records", limit=1, **query)
+        path = ("streams", info.name, "records")
+        with no_partition_warning():  # this read is not the caller's
+            return await self._get(deadline, decode, *path, limit=1, **query)
 
     async def _get(
         self, deadline: float, decode: Callable[[Any], T], *path: str, **query: int | str

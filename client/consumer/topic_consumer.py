@@ -19,7 +19,7 @@ from ..api.groups import GroupCalls
 from ..errors import CuteError
 from ..loggers import get_logger
 from ..models.groups import GroupPosition, Lease, TxCommit
-from ..partitions import covering_all
+from ..partitions import no_partition_warning
 from ..record import Record
 from ..topic import Topic
 from .consumer import LEAVING_S, Consumer, Progress, RecordPage
@@ -72,7 +72,7 @@ class TopicConsumer(Consumer):
     # ---- leases
 
     async def __aenter__(self) -> Self:
-        with covering_all():
+        with no_partition_warning():
             while (taken := await self._try_to_enter()) is not None:
                 await self._held.wait_for_partition(taken, lambda: self.is_stopped)
         return self
@@ -109,7 +109,7 @@ class TopicConsumer(Consumer):
             leases[name] = replace(leases[name], offset=end)
 
     async def __aexit__(self, *error: Any) -> None:
-        with covering_all():
+        with no_partition_warning():
             await super().__aexit__(*error)
 
     async def _commit_last(self) -> None:
@@ -159,7 +159,7 @@ class TopicConsumer(Consumer):
             try:
                 await self._topic.refresh()
                 await self._held.acquire_missing()
-                with covering_all():
+                with no_partition_warning():
                     return await self._start_readers(pages)
             except CuteError as failure:
                 if not failure.retryable:
@@ -215,7 +215,7 @@ class TopicConsumer(Consumer):
     async def _transaction_commits(self, done: Progress) -> list[TxCommit]:
         if self._transaction is None or self._transaction[0] != done:
             if len(self._commits_up_to(done)) > COMMITS_MAX:
-                with covering_all():
+                with no_partition_warning():
                     await self._commit()  # the records before the current batch
             self._transaction = done, self._commits_up_to(done)
         return self._transaction[1]

@@ -157,7 +157,7 @@ class TopicPages:
                     await self._has_room.wait()
                 page = await anext(pages, None)
             if page is None:  # the records were removed, or the node lags
-                state.offset = state.end = state.tail._offset or 0
+                state.offset = state.end = state.tail.offset or 0
                 return
             state.offset = page.next_offset
             state.end = max(state.end, page.high_watermark)

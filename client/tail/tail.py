@@ -53,6 +53,11 @@ class Tail:
         self._backoff = Backoff()
         self._consistency = "local"
 
+    @property
+    def offset(self) -> int | None:
+        """The offset of the next page; before the first one, the tail's `start`."""
+        return self._offset
+
     async def pages(
         self, *, progress: bool = False, until_empty: bool = False
     ) -> AsyncGenerator[Page, None]:

@@ -174,7 +174,8 @@ class Exchange:
             hedge="write" if may_repeat_early else None,
         )
         deadline = monotonic() + (timeout_s or self._timeout_s) + wait_s
-        return await self._caller.call(call, Attempts(deadline), self._parse_response)
+        attempts = Attempts(deadline, is_patient="take" in body)
+        return await self._caller.call(call, attempts, self._parse_response)
 
     def _parse_response(self, shape: Any) -> WorkResponse:
         response = convert_response(_Response, shape)

@@ -23,7 +23,7 @@ from ..api.jobs import JobCalls
 from ..concurrency import REQUESTS_MAX, for_each, run_together
 from ..errors import CuteError
 from ..models.groups import GroupPosition
-from ..partitions import covering_all
+from ..partitions import no_partition_warning
 from ..topic import WATCHED_MAX, Topic
 from ..transport.retry import Backoff
 from .exchange import Exchange, Report
@@ -56,11 +56,11 @@ class TopicWorker(Worker):
         """The partitions that are in `_idle`, or have a long poll in flight."""
 
     async def __aexit__(self, *error: Any) -> None:
-        with covering_all():
+        with no_partition_warning():
             await super().__aexit__(*error)
 
     async def _run(self) -> None:
-        with covering_all():
+        with no_partition_warning():
             await super()._run()
 
     def _take_ready(self) -> Job | None:
