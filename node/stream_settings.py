@@ -12,7 +12,12 @@ from typing import Final, TypeAlias
 
 from ..common.units import GiB, KiB, MiB
 from ..replication.model.types import StreamConfig
-from ..replication.state.settings import DELETE_IDLE, conflicting_setting
+from ..replication.state.settings import (
+    DELETE_IDLE,
+    LATER_SETTINGS,
+    conflicting_setting,
+    without_later_defaults,
+)
 from ..storage.batches.batch import BATCH_BYTES_MAX
 from ..storage.batches.codec import CODECS
 from .setting_values import Choice, Number, duration, size
@@ -70,14 +75,11 @@ def with_defaults(kept: StreamConfig) -> dict[str, int | str | bool]:
 
 
 def whole_stream_config(kept: StreamConfig) -> StreamConfig:
-    """Return the settings that clients see: `with_defaults`, but `delete.idle.ms` only if set.
+    """Return the settings that clients see: `with_defaults`, but `LATER_SETTINGS` only if set.
 
-    A client may pass them on to a node of an older version, which would refuse that name.
+    A client may pass them on to a node of an older version, which would refuse those names.
     """
-    config = with_defaults(kept)
-    if config[DELETE_IDLE] == -1:
-        del config[DELETE_IDLE]
-    return config
+    return without_later_defaults(with_defaults(kept))
 
 
 def format_setting(name: str, value: int | str | bool) -> str:
@@ -173,7 +175,7 @@ STREAM_SETTINGS: Final[Mapping[str, StreamSetting]] = {
         "The oldest segment is deleted when the others hold this many records; -1: no limit.",
     ),
     DELETE_IDLE: StreamSetting(
-        -1,
+        LATER_SETTINGS[DELETE_IDLE].default,
         duration(-1, _EVER),
         "The stream is deleted once it has been empty and unused"
         " for this long; -1: never. A stream's description lists it only if it is set.",

@@ -156,9 +156,7 @@ def _restored_settings(
                 f"{target} exceeds its {key}={stream.config[key]}, so retention may remove its"
                 " oldest records at once; --as NAME keeps them all"
             )
-    config = {**stream.config, **dict.fromkeys(lifted, -1)}
-    if policy.DELETE_IDLE in lifted:
-        del config[policy.DELETE_IDLE]
+    config = policy.without_later_defaults({**stream.config, **dict.fromkeys(lifted, -1)})
     if lifted and not is_trimmed:
         old = ", ".join(f"{key}={stream.config[key]}" for key in lifted)
         warn(f"{target} does not get {old}, which would soon remove what is restored")

@@ -50,7 +50,7 @@ from ..state.duplicates import FirstReceipt, may_be_duplicate
 from ..state.idempotency_keys import body_digest
 from ..state.level_checks import check_level
 from ..state.machine import StateMachine
-from ..state.settings import DELETE_IDLE
+from ..state.settings import LATER_SETTINGS, without_later_defaults
 from ..state.stream import stream_number
 from ..state.transactions import TxRecord
 from .batch_reads import resolve
@@ -252,7 +252,8 @@ class Writes:
         """
         if partitions is not None:
             check_kafka_level(self._engine.machine)
-        command = CreateStream(name, self._storable_settings(config), self.wall_ms(), partitions)
+        stored = self._storable_settings(without_later_defaults(config))
+        command = CreateStream(name, stored, self.wall_ms(), partitions)
         return cast("tuple[StreamInfo, bool]", await self._create(command, timeout_s))
 
     async def add_partitions(self, name: str, partitions: int, *, timeout_s: float) -> None:
@@ -288,20 +289,22 @@ class Writes:
         self, name: str, changes: StreamConfig, *, timeout_s: float
     ) -> StreamInfo:
         """Change some of a stream's settings, from the next append on. Raises UnknownStream."""
-        if self._engine.machine.feature_level < levels.IDLE_DELETION:
-            changes = self._storable_settings(changes)
-        command = AlterStream(name, dict(changes), self.wall_ms())
+        command = AlterStream(name, self._storable_settings(changes), self.wall_ms())
         return cast("StreamInfo", await self.call(command, timeout_s))
 
     def _storable_settings(self, config: StreamConfig) -> dict[str, int | str | bool]:
-        """Return settings without a default `delete.idle.ms`, which older builds do not know.
+        """Return `config` without the settings that the cluster's feature level lacks.
 
-        Raises NotReady for another value below its feature level.
+        Raises NotReady if one of those has another value than its default.
         """
-        if config.get(DELETE_IDLE, -1) == -1:
-            return {name: value for name, value in config.items() if name != DELETE_IDLE}
-        check_level(self._engine.machine, levels.IDLE_DELETION, DELETE_IDLE)
-        return dict(config)
+        machine = self._engine.machine
+        storable = dict(config)
+        for name, setting in LATER_SETTINGS.items():
+            if config.get(name, setting.default) != setting.default:
+                check_level(machine, setting.level, name)
+            elif machine.feature_level < setting.level:
+                storable.pop(name, None)
+        return storable
 
     async def trim(
         self,

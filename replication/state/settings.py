@@ -8,9 +8,10 @@ compacted or deleted, and neither that flag nor the related settings can be chan
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Final
+from typing import Final, NamedTuple
 
 from ...storage.batches.batch import BODY_BYTES_MAX
+from .. import levels
 from ..model.types import StreamConfig
 
 IMMUTABLE: Final = "immutable"
@@ -30,6 +31,30 @@ KEPT: Final = (
 APPEND_BYTES: Final = 4 << 20
 """Size limit of an append's or a transaction's body, until a stream allows larger records."""
 _FRAMING_BYTES: Final = 64 << 10
+
+
+class LaterSetting(NamedTuple):
+    """A stream setting that nodes below the feature level `level` do not know."""
+
+    level: int
+    default: int | str | bool
+
+
+LATER_SETTINGS: Final[Mapping[str, LaterSetting]] = {
+    DELETE_IDLE: LaterSetting(levels.IDLE_DELETION, default=-1),
+}
+"""Every new setting belongs here. A stream is created and described without their defaults, so its
+settings remain valid for an older node.
+"""
+
+
+def without_later_defaults(config: StreamConfig) -> dict[str, int | str | bool]:
+    """Return `config` without the `LATER_SETTINGS` that have their default value."""
+    kept = dict(config)
+    for name, setting in LATER_SETTINGS.items():
+        if kept.get(name) == setting.default:
+            del kept[name]
+    return kept
 
 
 def has_compact_policy(config: StreamConfig) -> bool:

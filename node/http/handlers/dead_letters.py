@@ -30,7 +30,7 @@ from ...requests.reads.freshness import stream_or_catch_up
 from ...requests.reads.pages import R
 from ...requests.writes.jobs import dismiss_dead_letters, resend_dead_letter
 from ..listings import ListingEncoder, respond_with_listing
-from ..request import Request, wait_for_consistency
+from ..request import Request
 from ..responses import deliver_records, respond
 from .reads import records_for_response
 
@@ -133,7 +133,6 @@ class Dismissed(msgspec.Struct):
 
 async def count_letters(request: Request, query: LevelQuery) -> web.StreamResponse:
     """Count the open dead letters of all streams."""
-    await wait_for_consistency(request, query)
     replica = request.context.live_replica()
     replica.reads.check_synced()
     counts = replica.letter_counts
@@ -159,7 +158,6 @@ async def count_letters(request: Request, query: LevelQuery) -> web.StreamRespon
 async def list_letters(request: Request, query: LetterQuery) -> web.Response:
     """List the dead letters of a stream, by default the open ones."""
     name, context, caller = request.match_info["stream"], request.context, request.caller
-    await wait_for_consistency(request, query)
     await stream_or_catch_up(context, name, query.stream_id)
     replica = context.live_replica()
     stream, calls = replica.reads.find(name, query.stream_id), replica.dead_letters

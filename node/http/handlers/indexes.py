@@ -92,7 +92,6 @@ async def delete_index(request: Request, query: WriteQuery) -> web.Response:
 async def get_index(request: Request, query: LevelQuery) -> web.Response:
     """Describe a secondary index on this node."""
     stream, name = _stream_and_index(request)
-    await wait_for_consistency(request, query)
     context = request.context
     await stream_or_catch_up(context, stream)
     find = partial(context.live_replica().indexes.info, stream, name)
@@ -103,7 +102,6 @@ async def get_index(request: Request, query: LevelQuery) -> web.Response:
 async def list_indexes(request: Request, query: LevelQuery) -> web.Response:
     """List a stream's secondary indexes on this node."""
     stream = request.match_info["stream"]
-    await wait_for_consistency(request, query)
     context = request.context
     await stream_or_catch_up(context, stream)
     infos = context.live_replica().indexes.of_stream(stream)

@@ -28,7 +28,7 @@ from ...requests.reads.freshness import find_or_catch_up, stream_or_catch_up
 from ...requests.reads.pages import R, TextRecord
 from ...requests.writes.jobs import DeadLetters, FailedJobs, Polls, WorkerCall
 from ..listings import ListingEncoder, respond_with_listing
-from ..request import Request, long_poll, wait_for_consistency
+from ..request import Request, long_poll
 from ..responses import deliver_records
 from .groups import TTL_MS_DEFAULT, TTL_MS_MAX, Member
 from .reads import records_for_response
@@ -243,7 +243,6 @@ async def list_jobs(request: Request, query: OpenQuery) -> web.StreamResponse:
     an earlier record with the same key.
     """
     group, stream = request.match_info["group"], request.match_info["stream"]
-    await wait_for_consistency(request, query)
     context = request.context
     await stream_or_catch_up(context, stream, query.stream_id)
     replica = context.live_replica()

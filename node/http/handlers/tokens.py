@@ -19,7 +19,7 @@ from ...requests.listings.body import ListingBody
 from ...requests.problems import invalid
 from ...requests.queries import Count, LevelQuery, WriteQuery
 from ..listings import ListingEncoder, respond_with_listing
-from ..request import Request, wait_for_consistency
+from ..request import Request
 from ..responses import respond
 
 _TOKENS_PER_STEP: Final = 500
@@ -126,7 +126,6 @@ async def create_token(request: Request, query: WriteQuery, body: TokenBody) -> 
 
 async def list_tokens(request: Request, query: LevelQuery) -> web.StreamResponse:
     """List all tokens, without their secrets."""
-    await wait_for_consistency(request, query)
 
     async def build(encoder: ListingEncoder) -> ListingBody:
         tokens = map(_describe, request.context.live_replica().tokens.all())
