@@ -32,13 +32,9 @@ _Read: TypeAlias = Callable[[Path], str]
 
 class LimitReading(NamedTuple):
     limit_bytes: int | None
+    """The bytes that the container, the service and the machine allow; None if unknown."""
     texts: Mapping[Path, str]
     """The contents of the files from which the limit was found."""
-
-
-def system_memory_limit(root: Path = Path("/")) -> int | None:
-    """Return the bytes that the container, the service and the machine allow; None if unknown."""
-    return read_limit(root, {}).limit_bytes
 
 
 def read_limit(root: Path, last_texts: Mapping[Path, str]) -> LimitReading:

@@ -8,10 +8,10 @@ import pytest
 
 from cute_logger.client import AsyncClient, Refused
 from cute_logger.client.api.backups import BackupCalls
-from cute_logger.replication.state.sections import log_states
 from cute_logger.storage.folder import checkpoint
 from cute_logger.testing.cluster import HOST, ProcessCluster, Site
 from support.builds import LEVEL_6, command_of
+from support.checkpoints import log_states
 
 
 async def test_older_node_serves_a_copy_without_a_hold(tmp_path: Path) -> None:

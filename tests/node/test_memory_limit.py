@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
@@ -17,7 +18,7 @@ from cute_logger.node.setting_values import parse_memory_limit
 from cute_logger.replication import errors
 from cute_logger.replication.engine.engine import TICK_S
 from cute_logger.replication.engine.state_size import StateSize
-from cute_logger.replication.runtime.system_memory import system_memory_limit
+from cute_logger.replication.runtime.system_memory import read_limit
 from support import door, kafka, otlp
 from support.activity import refusals
 from support.command import cute
@@ -303,7 +304,7 @@ async def test_shipping_a_pipe_waits_for_room(node) -> None:
 
 async def test_the_smallest_member_decides_until_it_is_removed(cluster) -> None:
     leader, small, other = cluster
-    assert usage(leader).limit == system_memory_limit()
+    assert usage(leader).limit == read_limit(Path("/"), {}).limit_bytes
     set_limit(leader, 0)
     set_limit(other, 0)
     set_limit(small, FULL)

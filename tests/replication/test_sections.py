@@ -16,11 +16,11 @@ from cute_logger.replication.state.sections import (
     BadCheckpoint,
     Snapshot,
     decode_meta,
-    log_states,
     restore,
 )
 from cute_logger.storage.log.log import LogState
 from support.applied import Applied
+from support.checkpoints import log_states
 
 pytestmark = pytest.mark.quick_core
 

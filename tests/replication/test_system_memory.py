@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from cute_logger.replication.runtime.system_memory import system_memory_limit
+from cute_logger.replication.runtime.system_memory import read_limit
 
 LIMIT = 200 << 20
 NO_LIMIT_V1 = 9223372036854771712
@@ -61,7 +61,7 @@ def detect(root: Path, groups: str, mounts: str, files: dict[str, object]) -> in
     for name, text in {"proc/self/cgroup": groups, "proc/self/mountinfo": mounts, **files}.items():
         (root / name).parent.mkdir(parents=True, exist_ok=True)
         (root / name).write_text(f"{text}\n")
-    return system_memory_limit(root)
+    return read_limit(root, {}).limit_bytes
 
 
 def machine_bytes() -> int:
@@ -79,6 +79,6 @@ def test_without_a_limit_the_machine_decides(tmp_path: Path, case: str) -> None:
 
 
 def test_a_system_without_proc(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert system_memory_limit(tmp_path) == machine_bytes()
+    assert read_limit(tmp_path, {}).limit_bytes == machine_bytes()
     monkeypatch.setattr(os, "sysconf", {"SC_PHYS_PAGES": -1, "SC_PAGE_SIZE": 4096}.get)
-    assert system_memory_limit(tmp_path) is None
+    assert read_limit(tmp_path, {}).limit_bytes is None

@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pytest
 
-from cute_logger.replication.state.sections import log_states
 from cute_logger.replication.streams.inspection.verification import Verification
 from cute_logger.replication.streams.snapshots.catchup import UNSYNCED_BYTES_MAX
 from cute_logger.replication.streams.snapshots.staging import Staging, plan_pieces
@@ -18,7 +17,9 @@ from cute_logger.storage.inspection.log_scan import FilePart, LocatedBatch, LogS
 from cute_logger.storage.inspection.stopped_folder import StoppedFolder
 from cute_logger.storage.inspection.wal_scan import LocatedFrame, WalScan
 from cute_logger.storage.wal.frame import FRAME_HEADER_SIZE
+from support.checkpoints import log_states
 from support.data_folders import contents, copied, facts_of, flip
+from support.installs import run_steps
 
 pytestmark = pytest.mark.slow
 
@@ -212,7 +213,7 @@ class TestStaged:
     def commit(self, path: Path) -> None:
         with DataFolder.open(str(path), "n2") as folder:
             staging = Staging(OS_FILES, folder)
-            for path in staging.unsynced_paths():
+            for path in run_steps(staging.unsynced_paths_steps()):
                 staging.make_durable(path, UNSYNCED_BYTES_MAX)
             staging.commit(plan_pieces(log_states(staging.checkpoint_sections()), {}), {})
 

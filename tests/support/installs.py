@@ -29,6 +29,8 @@ from cute_logger.testing.sim.engine.world.disk import SimDisk
 from support.applied import Applied
 from support.in_turn import AtOnce, InTurn
 
+from .checkpoints import log_states
+
 HERE, THERE = 20, 60
 """The node's applied index, and the snapshot's index."""
 SEGMENT_BYTES = 16 << 10
@@ -104,7 +106,7 @@ def fetched(seed: int) -> tuple[SimDisk, Staging, list[Piece], dict[int, LocalEx
     staging = Staging(disk, node.folder)
     staging.begin()
     staging.write_checkpoint(0, read_all(source, checkpoint.path_in(leader.folder.path)))
-    wanted = snapshot.log_states(staging.checkpoint_sections())
+    wanted = log_states(staging.checkpoint_sections())
     local = node.stream_files.local_extents(wanted)
     pieces = plan_pieces(wanted, local)
     for piece in pieces:

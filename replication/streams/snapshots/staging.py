@@ -192,10 +192,6 @@ class Staging:
                 size -= cut_bytes
                 yield
 
-    def unsynced_paths(self) -> list[str]:
-        """Like `unsynced_paths_steps`, in one step."""
-        return [path for path in _pieces(self._files, self._folder) if path not in self._sure]
-
     def unsynced_paths_steps(self) -> DiskSteps[list[str]]:
         """Return the paths of pieces left by an earlier process, which may not be durable.
 

@@ -15,10 +15,10 @@ from cute_logger.client import AsyncClient, Refused
 from cute_logger.client.api import backups as client_backups
 from cute_logger.client.api.backups import BackupCalls
 from cute_logger.replication.api import backups
-from cute_logger.replication.state.sections import log_states
 from cute_logger.replication.streams.disk import holds
 from cute_logger.replication.streams.disk.checkpoints import Persistence
 from cute_logger.storage.folder import checkpoint
+from support.checkpoints import log_states
 from support.data_folders import flip
 from support.waiting import until
 

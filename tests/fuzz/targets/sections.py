@@ -12,11 +12,11 @@ from cute_logger.replication.state.sections import (
     Section,
     Snapshot,
     decode_meta,
-    log_states,
     restore,
 )
 from fuzz.choices import Choices, edited, packed, type_of
 from fuzz.targets.commands import check_snapshot, new_machine
+from support.checkpoints import log_states
 
 _SECTION = type_of(Section)
 _FIELDS = {kind.tag: kind.fields for kind in _SECTION.types}

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from cute_logger.client.api.backups import BackupCalls
-from cute_logger.replication.state.sections import log_states
 from cute_logger.storage.folder import checkpoint
+from support.checkpoints import log_states
 
 from ..model import require
 from ..run import Run, operation

@@ -1,4 +1,4 @@
-"""Every route that accepts `after` or `stream_id` acts on it, including routes yet to be written."""
+"""Every route that accepts `after` or `stream_id` acts on it, including a new one."""
 
 from __future__ import annotations
 

@@ -97,7 +97,7 @@ def test_invalid_snapshot_is_discarded_without_another_offer(
     monkeypatch.setattr(f"{Staging.__module__}.STEP_FILES", 1)
     case = Interrupted(has_wrong_piece=True)
     assert not case.fetching.attempt()
-    assert Staging(case.disk, case.node.folder).unsynced_paths() == []
+    assert run_steps(Staging(case.disk, case.node.folder).unsynced_paths_steps()) == []
 
 
 @pytest.mark.parametrize("seed", range(5))

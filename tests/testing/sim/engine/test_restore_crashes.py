@@ -15,12 +15,12 @@ from cute_logger.commands.backup.progress import NO_PROGRESS
 from cute_logger.commands.backup.restoring import BUILDING, build
 from cute_logger.replication.engine.forced_recovery import EVENTS
 from cute_logger.replication.engine.recovery import open_folder
-from cute_logger.replication.state.sections import log_states
 from cute_logger.storage.errors import WrongFormat
 from cute_logger.storage.folder import checkpoint
 from cute_logger.storage.segments.names import store_path
 from cute_logger.testing.sim.engine.world.disk import SimDisk, Stopped
 from support.backups import newest_backup
+from support.checkpoints import log_states
 from support.installs import CONFIG, THERE, grown, read_all, values
 
 CLUSTER = {name: (name, 1) for name in ("n1", "n2", "n3")}
