@@ -23,7 +23,7 @@ from .test_doctor import finds
 
 SETTINGS = {
     "plain": {},
-    "compacted": {"cleanup.policy": "compact", "min.cleanable.dirty.ratio": 0.01},
+    "compacted": {"cleanup.policy": "compact", "min.cleanable.dirty.ratio": "0.01"},
     "immutable": {"immutable": True},
 }
 COUNT = 100
