@@ -10,7 +10,7 @@ import sys
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Sequence
 from contextlib import AsyncExitStack, aclosing, contextmanager, nullcontext, suppress
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, get_args
 
 import click
 
@@ -21,8 +21,10 @@ from ...client import (
     Record,
     StreamExists,
 )
+from ...client.partitions import Partitioner
 from ..admin.calls import advisory
-from ..admin.keys import Records, partitions_for_keys, split_by_key, tombstone_caveats
+from ..admin.keys import KeyRouter, Records, router_for
+from ..admin.tombstones import compaction_caveat, partitions_with_value, tombstone_caveats
 from ..platforms.console import END_OF_INPUT_KEYS
 from ..platforms.paths import with_slashes
 from .changes import advice_on_partitions, print_note
@@ -30,7 +32,14 @@ from .connect import async_command, connected_client, json_option, server_option
 from .lines import open_input, read_lines
 from .option_types import LocalPath
 from .output import Counter, progress
-from .produce_plan import BATCH_RECORDS_MAX, AtomicAppend, ProduceOptions, ProducePlan, plan_produce
+from .produce_plan import (
+    BATCH_RECORDS_MAX,
+    AtomicAppend,
+    ProduceOptions,
+    ProducePlan,
+    header_notes,
+    plan_produce,
+)
 from .produce_totals import ProduceTotals
 from .transfer.fields import FieldExtractor
 from .transfer.line_records import LineRecords
@@ -41,6 +50,8 @@ ATOMIC_BYTES_MAX = 16 * 1024 * 1024
 _CREATE_EMPTY_S = 5.0
 _UNFLUSHED_BYTES_MAX = 16 * 1024 * 1024
 """Bound on the input that the producers of several partitions hold together."""
+_KEY_ADVICE = "to send each key to its partition, use --by-key"
+_TOMBSTONE_ADVICE = "to delete the key in every partition, use --all-partitions"
 _DATA_FILE = re.compile(
     r"""[^\s.]\.(?:[ct]sv|(?:nd)?json|jsonl(?:ines)?|txt|log|xml|ya?ml|xlsx?|parquet|avro
                  |gz|zst|bz2|xz|lz4|zip)(?:\.\d+|\*)?$""",
@@ -77,7 +88,7 @@ def _value_advice(text: str) -> str:
 @click.command(
     epilog="Examples: cute produce orders two apples        printf 'a\\nb\\n' | cute produce orders"
     "        cute produce clicks --key c7 --by-key --header shop=north --value hello"
-    "        cute produce flags --key maintenance --tombstone"
+    "        cute produce flags --key maintenance --tombstone --all-partitions"
 )
 @stream_argument
 @click.argument("file", type=_PathOrText(dir_okay=False, allow_dash=True), default="-")
@@ -104,10 +115,21 @@ def _value_advice(text: str) -> str:
     help="Delete the key in --key: append a record without a value. Reads no input.",
 )
 @click.option(
+    "--all-partitions",
+    is_flag=True,
+    help="With --tombstone: search every partition, and delete the key wherever it has a value.",
+)
+@click.option(
     "is_by_key",
     "--by-key",
     is_flag=True,
-    help="Send each record to its key's partition, as Kafka's Java client does, not to the first.",
+    help="Send each record to its key's partition, not to the first; see --partitioner.",
+)
+@click.option(
+    "--partitioner",
+    type=click.Choice(get_args(Partitioner), case_sensitive=False),
+    help="The hash of --by-key: murmur2 as in Kafka's Java client (the default), or crc32 as in"
+    " librdkafka, confluent-kafka and kcat.",
 )
 @click.option(
     "--key-sep",
@@ -158,26 +180,33 @@ async def produce(stream: str, server: str | None, as_json: bool, **given: Any) 
     Input can be gzipped or UTF-16, and can have a byte-order mark or Windows line ends. These are
     decoded or removed, with a note on stderr; --raw keeps every byte.
 
-    Prints the count and the first and last offset of the acknowledged records. If --by-key
-    spreads them over several partitions, only --json has their offsets.
+    Prints the count and the first and last offset of the acknowledged records. If they are
+    in several partitions, only --json has their offsets.
     """
     options = ProduceOptions(**given)
     plan = plan_produce(options)
+    for note in header_notes(options.headers):
+        print_note(note)
     notes: list[str] = []
     texts = () if options.is_tombstone else _argument_texts(options, notes.append)
     tally = ProduceTotals(stream)
     async with connected_client(server) as client:
-        partitions = [stream]
+        if options.all_partitions:
+            await _delete_everywhere(client, plan, tally, as_json=as_json)
+            return
+        router = KeyRouter([stream])
         if options.is_by_key:
-            partitions = await partitions_for_keys(client, stream, plan.key)
+            router = await router_for(client, stream, plan.key, options.partitioner or "murmur2")
         with (
-            advice_on_partitions(stream, "to send each key to its partition, use --by-key"),
+            advice_on_partitions(
+                stream, _TOMBSTONE_ADVICE if options.is_tombstone else _KEY_ADVICE
+            ),
             _open_records(options, plan, texts) as portions,
             progress("produced") as count_more,
         ):
             try:
                 async with aclosing(portions):
-                    await _append(client, plan, partitions, portions, tally, count_more)
+                    await _append(client, plan, router, portions, tally, count_more)
             finally:
                 if notes and not tally.found_no_stream:
                     print_note(*notes)
@@ -186,8 +215,33 @@ async def produce(stream: str, server: str | None, as_json: bool, **given: Any) 
         if tally.failure is not None:
             raise tally.failure
         if options.is_tombstone and plan.key is not None:
-            for caveat in await advisory(tombstone_caveats(client, partitions[0], plan.key)) or ():
+            for caveat in await tombstone_caveats(client, router.partitions[0], plan.key):
                 print_note(caveat)
+
+
+async def _delete_everywhere(
+    client: AsyncClient, plan: ProducePlan, tally: ProduceTotals, *, as_json: bool
+) -> None:
+    """Append a tombstone to each partition in which the key has a value.
+
+    The others get none: if the key is written again, a consumer could read such a tombstone last.
+    """
+    assert plan.key is not None
+    partitions = await partitions_with_value(client, tally.stream, plan.key)
+    try:
+        with progress("produced") as count_more:
+            for name in partitions:
+                await _append(client, plan, KeyRouter([name]), _tombstone(plan), tally, count_more)
+                if tally.failure is not None:
+                    raise tally.failure
+    finally:
+        tally.print(as_json=as_json)
+        if left := [name for name in partitions if name not in tally.partitions]:
+            print_note(f"the key may still have a value in {', '.join(left)}")
+    if not partitions:
+        print_note(f"the key has no value in {tally.stream}, so no tombstone was appended")
+    if (info := await advisory(client.stream(tally.stream))) and (note := compaction_caveat(info)):
+        print_note(note)
 
 
 class _Portion(NamedTuple):
@@ -314,22 +368,23 @@ async def _argument_lines(texts: Sequence[str]) -> AsyncGenerator[list[bytes], N
 async def _append(
     client: AsyncClient,
     plan: ProducePlan,
-    partitions: list[str],
+    router: KeyRouter,
     portions: AsyncIterator[_Portion],
     tally: ProduceTotals,
     count_more: Counter,
 ) -> None:
     """Append the records as planned, and add the outcomes to `tally`."""
     if isinstance(plan.appends, AtomicAppend):
+        (partition,) = router.partitions
         receipt = await client.produce(
-            partitions[0],
+            partition,
             (await anext(portions)).records,
             if_offset=plan.appends.if_offset,
             idempotency_key=plan.appends.idempotency_key,
             compression=plan.compression,
             create=plan.create,
         )
-        tally.add(partitions[0], range(receipt.first_offset, receipt.last_offset + 1))
+        tally.add(partition, range(receipt.first_offset, receipt.last_offset + 1))
     else:
         new_producer = partial(
             client.producer,
@@ -337,7 +392,7 @@ async def _append(
             compression=plan.compression,
             create=plan.create,
         )
-        await _append_each(new_producer, partitions, portions, tally, count_more)
+        await _append_each(new_producer, router, portions, tally, count_more)
         if plan.create and not tally.count and tally.failure is None:
             await _create_empty(client, tally.stream)
 
@@ -356,7 +411,7 @@ async def _create_empty(client: AsyncClient, stream: str) -> None:
 
 async def _append_each(
     new_producer: Callable[[str], BatchingProducer],
-    partitions: list[str],
+    router: KeyRouter,
     portions: AsyncIterator[_Portion],
     tally: ProduceTotals,
     count_more: Counter,
@@ -366,7 +421,7 @@ async def _append_each(
     async with AsyncExitStack() as stack:
         stack.callback(tally.collect)
         producers = {
-            name: await stack.enter_async_context(new_producer(name)) for name in partitions
+            name: await stack.enter_async_context(new_producer(name)) for name in router.partitions
         }
 
         async def flush() -> None:
@@ -375,7 +430,7 @@ async def _append_each(
             tally.collect()
 
         async for records, size in portions:
-            for name, batch in split_by_key(records, partitions).items():
+            for name, batch in router.split(records).items():
                 tally.wait_for(name, len(batch), await producers[name].send_many(batch))
             count_more(len(records), size)
             unflushed_bytes += size

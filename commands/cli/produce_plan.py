@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
+import re
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Final
 
 import click
 
+from ...client.partitions import Partitioner
 from ...client.record import Record, build_record
 from .transfer.line_records import parse_separator
 
 BATCH_RECORDS_MAX: Final = 10_000
+_NEXT_HEADER: Final = re.compile(r", ?[\w.-]+=")
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,6 +40,8 @@ class ProduceOptions:
     headers: tuple[str, ...] = ()
     is_tombstone: bool = False
     is_by_key: bool = False
+    partitioner: Partitioner | None = None
+    all_partitions: bool = False
 
     @property
     def has_fields(self) -> bool:
@@ -83,6 +88,10 @@ def plan_produce(options: ProduceOptions) -> ProducePlan:
         _check_tombstone(options)
     if options.is_by_key:
         _check_by_key(options, appends)
+    elif options.partitioner is not None:
+        raise click.UsageError("--partitioner needs --by-key")
+    if options.all_partitions:
+        _check_all_partitions(options, appends)
     return ProducePlan(
         appends,
         compression=options.compression,
@@ -124,6 +133,31 @@ def _plan_headers(texts: tuple[str, ...]) -> Mapping[str, str]:
         return build_record(Record(None, header_list=pairs)).headers
     except ValueError as error:
         raise click.UsageError(f"--header: {error}") from error
+
+
+def header_notes(texts: tuple[str, ...]) -> Iterator[str]:
+    """Yield a note for each --header that is valid, but probably not what was meant."""
+    for text in texts:
+        name, _, value = text.partition("=")
+        if ": " in name or (":" in name and ";" in name):
+            advice = "a name ends at the first '=', not at ':'"
+        elif name != name.strip() or value != value.lstrip():
+            advice = "the spaces are kept"
+        elif _NEXT_HEADER.search(value):
+            advice = "for several headers, repeat --header"
+        else:
+            continue
+        yield f"--header: sending one header {name!r} with the value {value!r}; {advice}"
+
+
+def _check_all_partitions(options: ProduceOptions, appends: AtomicAppend | BatchedAppends) -> None:
+    if not options.is_tombstone:
+        raise click.UsageError("--all-partitions needs --tombstone; for values, use --by-key")
+    if options.is_by_key or options.create or isinstance(appends, AtomicAppend):
+        raise click.UsageError(
+            "--all-partitions cannot be used with --by-key, --create, --if-offset or"
+            " --idempotency-key"
+        )
 
 
 def _check_tombstone(options: ProduceOptions) -> None:

@@ -24,6 +24,8 @@ _STRING: Final = re.compile(r'"(?:[^"\\]|\\.)*"')
 _LITERAL: Final = re.compile(
     r"true|false|null|-?(?:0|[1-9][0-9]*)(?:\.[0-9]+)?(?:[eE][-+]?[0-9]+)?"
 )
+_COMMENT: Final = r"(?:#|//|/\*|--|;).*+"
+_JSON_AFTER_COMMENT: Final = re.compile(rf"({_COMMENT})\s++(?:{_COMMENT}\s++)*+[{{\[]")
 _BETWEEN: Final = re.compile(r"[ \t\r\n]*")
 _BETWEEN_ELEMENTS: Final = re.compile(r"[ \t\r\n,]*")
 _LINE_END: Final = re.compile(r"[\r\n][ \t\r\n]*")
@@ -61,9 +63,22 @@ def parse_rows(
 
     With `as_records`, rows that have a column of values get the format of `cute export`.
     """
-    beginning = text.read(CHUNK_BYTES).lstrip()
+    start = text.read(CHUNK_BYTES)
+    beginning = start.lstrip()
     text.seek(0)
-    return _json_values(text) if _is_json(beginning) else _csv_rows(text, note, as_records)
+    if _is_json(beginning):
+        yield from _json_values(text)
+        return
+    try:
+        yield from _csv_rows(text, note, as_records)
+    except InvalidRows as error:
+        if not (found := _JSON_AFTER_COMMENT.match(beginning)):
+            raise
+        number = start.count("\n") - beginning.count("\n") + 1
+        raise InvalidRows(
+            f"line {number}, {found[1].rstrip()!r:.100}, is not JSON: remove the comments above the"
+            " first value"
+        ) from error
 
 
 def _is_json(beginning: str) -> bool:

@@ -45,15 +45,49 @@ async def test_every_record_gets_the_headers(client, shell, options: str) -> Non
     assert [[*record.header_list] for record in await client.read("s")] == [expected] * 2
 
 
-async def test_keys_keep_their_partition_and_order(client, shell, monkeypatch) -> None:
+@pytest.mark.parametrize(
+    ("header", "note"),
+    [
+        ("a=1,b=2", "repeat --header"),
+        ("Content-Type: text/plain; charset=utf-8", "not at ':'"),
+        ("a = 1", "spaces are kept"),
+        ("Content-Type=text/plain; charset=utf-8", ""),
+        ("dc:tags=a, b", ""),
+        ("url=https://example.com/?a=1&b=2", ""),
+    ],
+)
+async def test_doubtful_header_is_sent_with_a_note(client, shell, header: str, note: str) -> None:
+    done = await shell(f"produce s --create --value v --header '{header}'")
+    assert note in done.stderr if note else not done.stderr
+    (record,) = await client.read("s")
+    assert ["=".join(pair) for pair in record.header_list] == [header]
+
+
+@pytest.mark.parametrize("comment", [b"# orders", b"// orders, 2026\r\n// more"])
+async def test_comment_above_json_rows_is_named(shell, comment: bytes) -> None:
+    done = await shell("produce s --rows", comment + b'\n{"a":1,"b":2}\n{"a":3,"b":4}\n')
+    assert done.code == 1
+    assert "line 1, " in done.stderr
+    assert "remove the comments" in done.stderr
+
+
+@pytest.mark.parametrize(
+    ("option", "partitioner"), [("", "murmur2"), ("--partitioner CRC32", "crc32")]
+)
+async def test_keys_keep_their_partition_and_order(
+    client, shell, monkeypatch, option: str, partitioner: str
+) -> None:
     monkeypatch.setattr(produce_command, "_UNFLUSHED_BYTES_MAX", 10)
     await client.create_stream("s", partitions=3)
     lines = ["no key"]
     expected = {"s": [b"no key"], "s@1": [], "s@2": []}
     for number in range(40):
         lines.append(f"k{number % 9}:{number}")
-        expected[await client.partition("s", f"k{number % 9}")].append(b"%d" % number)
-    done = await shell("produce s --key-sep : --by-key --batch 4 --json", "\n".join(lines).encode())
+        name = await client.partition("s", f"k{number % 9}", partitioner=partitioner)
+        expected[name].append(b"%d" % number)
+    done = await shell(
+        f"produce s --key-sep : --by-key {option} --batch 4 --json", "\n".join(lines).encode()
+    )
     totals = json.loads(done.stdout)
     assert (totals["count"], totals["last_offset"]) == (41, None)
     for name, values in expected.items():
