@@ -24,6 +24,7 @@ from ...client.tail.tail import OnGap
 from ...common.moments import END_MS
 from ...common.units import MiB
 from ..platforms.console import on_interrupt
+from .added_partitions import follow_partitions
 from .connect import (
     async_command,
     connected_client,
@@ -436,6 +437,8 @@ async def tail(
 ) -> None:
     """Print the records of STREAM as they arrive, until interrupted.
 
+    It follows all partitions, including those that are added meanwhile.
+
     Terms such as level=ERROR service!=mail 'ms>2000' filter by fields, as in `cute search`.
 
     A pattern such as 'orders-*' follows several streams in commit order, including streams created
@@ -449,7 +452,9 @@ async def tail(
     source = click.get_current_context().get_parameter_source("start")
     pages_max = TAIL_PAGES_MAX if source is ParameterSource.DEFAULT else inf
 
-    async def follow(client: AsyncClient, told_as: str | None, part: Range) -> None:
+    async def follow(
+        client: AsyncClient, told_as: str | None, part: Range, since: int | None
+    ) -> None:
         async with aclosing(
             _tail_pages(client, part, since, filters, on_gap, append_time=append_time)
         ) as pages:
@@ -490,7 +495,12 @@ async def tail(
                     return
                 ranges |= newest
             try:
-                await asyncio.gather(*(follow(client, *each) for each in ranges.items()))
+                await follow_partitions(
+                    client,
+                    stream,
+                    [follow(client, *each, since) for each in ranges.items()],
+                    lambda name: follow(client, name, Range(name, 0, None), None),
+                )
             except BeyondHighWatermark as refusal:
                 if len(names) == 1:
                     raise
