@@ -13,6 +13,7 @@ from ...client.api.indexes import IndexCalls
 from ...client.api.streams import StreamCalls
 from ...client.errors import UnknownIndex
 from ...client.partitions import told
+from .changes import advice_on_partitions
 from .connect import async_command, json_option, responding_client, server_option, stream_argument
 from .output import print_json, print_result, print_table
 
@@ -63,10 +64,12 @@ async def create(
     'header:tags[]' and 'value:/tags/*' index every element of a JSON array.
     """
     async with responding_client(_Calls, server) as client:
-        made = [
-            await client.create_index(each, name, on, kind=kind, replace=replace)
-            for each in await _partition_names(client, stream, all_partitions=all_partitions)
-        ]
+        names = await _partition_names(client, stream, all_partitions=all_partitions)
+        with advice_on_partitions(stream, "to index every partition, add --all-partitions"):
+            made = [
+                await client.create_index(each, name, on, kind=kind, replace=replace)
+                for each in names
+            ]
     _print_indexes(made[:1], as_json=as_json)
 
 
@@ -78,7 +81,8 @@ async def create(
 async def ls(stream: str, server: str | None, as_json: bool) -> None:
     """List the indexes of STREAM and their coverage on the node that is queried."""
     async with responding_client(IndexCalls, server) as client:
-        found = await client.indexes(stream)
+        with advice_on_partitions(stream, f"each has its own indexes: cute index ls {stream}@1"):
+            found = await client.indexes(stream)
     if as_json:
         print_json({"indexes": [asdict(each) for each in found]})
     else:
@@ -101,7 +105,10 @@ async def rm(
         for each in others:
             with suppress(UnknownIndex):
                 await client.drop_index(each, name)
-        await client.drop_index(first, name)
+        with advice_on_partitions(
+            stream, "to remove it from every partition, use --all-partitions"
+        ):
+            await client.drop_index(first, name)
     print_result(
         {"stream": stream, "name": name, "deleted": True}, f"{name} deleted", as_json=as_json
     )

@@ -15,7 +15,7 @@ import msgspec
 from msgspec import inspect
 
 from ..requests.problems import Problem, invalid
-from ..requests.queries import OFFSET_HINTS
+from ..requests.queries import OFFSET_HINTS, AppendQuery, ReadQuery
 from ..suggestions import closest_name, is_similar, unknown_name_message
 
 EXPECTED_TIME: Final = "Expected int (ms) or a time with a zone, such as 2026-01-31T12:00:00Z"
@@ -65,6 +65,8 @@ def validation_problem(
             )
         name, near = _format_path([*steps, found["name"]]), closest_name(found["name"], known)
         detail = unknown_name_message(what, found["name"], known)
+        if (what, name) == ("parameter", "partition"):
+            return invalid(name, f"unknown parameter. {_partition_advice(wanted)}", nearest=near)
         if not steps and (instead := getattr(wanted, "INSTEAD", None)):  # where it may belong
             if not (near and is_similar(found["name"], near)):
                 return invalid(name, f"unknown {what}. {instead}")
@@ -86,6 +88,15 @@ def validation_problem(
     if value is not NOTHING:
         detail += f"; got {_excerpt(value)}"
     return invalid(_format_path(steps) or "body", detail)
+
+
+def _partition_advice(query: type) -> str:
+    advice = "A partition is addressed as a stream: NAME, NAME@1 and so on"
+    if issubclass(query, ReadQuery):
+        return f"{advice}. GET /v1/log?streams=NAME reads or follows all of them"
+    if issubclass(query, AppendQuery):
+        return f"{advice}. Choose one by a hash of the key"
+    return f"{advice}. GET /v1/streams/NAME lists them"
 
 
 def _describe_type_error(

@@ -137,7 +137,24 @@ async def transact(request: Request, query: WriteQuery, body: JsonTx | MsgpackTx
     receipt = await context.live_replica().groups.transact(
         transaction, timeout_s=query.timeout_ms / 1000
     )
-    return respond(request, receipt)
+    response = respond(request, receipt)
+    response.headers.update(_topic_headers(request, appends))
+    return response
+
+
+def _topic_headers(request: Request, appends: Sequence[Append]) -> dict[str, str]:
+    """Return the headers about the first append that went to the first of several partitions."""
+    replica = request.context.replica
+    if replica is None:
+        return {}
+    for append in appends:
+        if (count := replica.reads.partition_count(append.stream)) > 1:
+            headers = {"Cute-Topic": f"{append.stream}={count}"}
+            # Python clients before 0.13.0 would log a warning with a name taken from the path.
+            if not request.wants_msgpack:
+                headers["Cute-Partitions"] = str(count)
+            return headers
+    return {}
 
 
 def _check_access(
