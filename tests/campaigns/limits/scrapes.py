@@ -20,6 +20,7 @@ import aiohttp
 
 from cute_logger.node.http.handlers.tx import PARTS_MAX
 from cute_logger.replication.model.limits import LIMITS
+from cute_logger.replication.model.partitions import partition_name
 from cute_logger.testing.cluster import ProcessCluster
 
 from .calls import Append, NodeCalls, packed
@@ -34,13 +35,24 @@ RECORDS = 20
 TRIMMED_STREAMS = 5
 
 
-async def fill(leader: NodeCalls, names: list[str]) -> None:
-    await leader.create(names)
+async def fill(leader: NodeCalls, names: list[str], partitions: int) -> None:
+    """Write to all partitions, and give the groups positions in the first of each topic."""
+    await leader.write_all(
+        "PUT", ((f"/v1/streams/{name}", {"partitions": partitions}) for name in names)
+    )
     batch = packed(count=RECORDS)
-    await leader.append(Append(name, batch) for name in names)
+    await leader.append(
+        Append(partition_name(name, number), batch)
+        for name in names
+        for number in range(partitions)
+    )
     groups = min(LIMITS["positions_in_all"].most // len(names), LIMITS["positions"].most)
     commits = (
-        {"group": f"group-{number}", "stream": name, "offset": number % RECORDS}
+        {
+            "group": f"group-{number}",
+            "stream": name,
+            "offset": RECORDS if partitions > 1 else number % RECORDS,
+        }
         for name in names
         for number in range(groups)
     )
@@ -53,10 +65,12 @@ def cpu_seconds(pid: int) -> float:
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
-async def measure(leader: NodeCalls, pid: int, stream_count: int, scrapes: int) -> bool:
+async def measure(
+    leader: NodeCalls, pid: int, stream_count: int, partitions: int, scrapes: int
+) -> bool:
     """Print the figures, and return whether they are within the bounds."""
-    names = [f"orders-{number}" for number in range(stream_count)]
-    await fill(leader, names)
+    names = [f"orders-{number}" for number in range(stream_count // partitions)]
+    await fill(leader, names, partitions)
     print("  filled", flush=True)
     await asyncio.sleep(SETTLE_S)
     costs_s = []
@@ -83,14 +97,16 @@ async def measure(leader: NodeCalls, pid: int, stream_count: int, scrapes: int) 
     return waits > 0 and share < CORE_SHARE_MAX and longest_ms <= ITERATION_MS_MAX
 
 
-async def run(folder: Path, stream_count: int, scrapes: int) -> bool:
+async def run(folder: Path, stream_count: int, partitions: int, scrapes: int) -> bool:
     cluster = ProcessCluster(folder, 1)
     cluster.start()
     try:
         name = await cluster.leader(READY_S)
         async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=READY_S)) as http:
             leader = NodeCalls(http, cluster.url(name))
-            return await measure(leader, cluster.processes[name].pid, stream_count, scrapes)
+            return await measure(
+                leader, cluster.processes[name].pid, stream_count, partitions, scrapes
+            )
     finally:
         cluster.kill(*cluster.processes)
         for log in folder.glob("*.log"):
@@ -105,9 +121,16 @@ def main() -> int:
     parser.add_argument(
         "--scrapes", type=int, default=14, help="default: 14, which share one ranking"
     )
+    parser.add_argument(
+        "--partitions",
+        type=int,
+        default=1,
+        help="of each topic; the groups have read only the first",
+    )
     options = parser.parse_args()
     with TemporaryDirectory(prefix="cute-scrapes-") as folder:
-        return 0 if asyncio.run(run(Path(folder), options.streams, options.scrapes)) else 1
+        measuring = run(Path(folder), options.streams, options.partitions, options.scrapes)
+        return 0 if asyncio.run(measuring) else 1
 
 
 if __name__ == "__main__":

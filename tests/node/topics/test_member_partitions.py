@@ -8,6 +8,7 @@ import struct
 import confluent_kafka
 import pytest
 
+from cute_logger.client import AsyncClient
 from cute_logger.replication.model.group_metadata import GroupMetadata, MemberRow, partitions_in
 from support.waiting import DEADLINE_S
 
@@ -39,6 +40,21 @@ async def test_members_have_their_partitions_before_any_commit(node, log, shell,
         assert "; assigned orders, orders@1, orders@2" in shown
     finally:
         await asyncio.to_thread(consumer.close)
+
+
+@pytest.mark.parametrize("cluster", [{"root_token": "the-root-token"}], indirect=True)
+async def test_follower_shows_a_token_only_its_partitions(cluster) -> None:
+    leader, follower, _ = cluster
+    row = MemberRow("m", None, "client", "host", 600_000, 1, {"range": b""}, ASSIGNMENT)
+    metadata = GroupMetadata(1, "consumer", "range", "m", members={"m": row})
+    await leader.replica.group_metadata.put("billing", metadata, after=None, timeout_s=DEADLINE_S)
+    async with AsyncClient([leader.config.http_url], token="the-root-token") as root:
+        for stream, visible in (("orders", ["orders@2", "orders@10"]), ("stock", [])):
+            token = await root.create_token(stream, "read", streams=[stream], groups=["billing"])
+            async with AsyncClient([follower.config.http_url], token=token) as log:
+                index = leader.replica.status.applied_index
+                (member,) = (await log.group("billing", waits=True, after=index)).members
+            assert member.partitions == visible
 
 
 def test_only_a_consumers_assignment_is_parsed() -> None:
