@@ -35,7 +35,8 @@ CODES: Final = (
     "links_full",
     "dead_letters",
     "internal_addresses",
-    *("two_voters", "log_lines", "log_retention", "group_gap", "group_retention", "group_waiting"),
+    *("two_voters", "log_lines", "log_retention"),
+    *("group_gap", "group_partitions", "group_retention", "group_waiting"),
     *("never_verified", "verified"),
 )
 """All kinds of findings and notes, in the order in which they are listed: causes first."""
