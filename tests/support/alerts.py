@@ -22,7 +22,6 @@ from .waiting import DEADLINE_S
 
 RULES: Final = Path(__file__).parents[2] / "deploy/monitoring/alerts.yaml"
 USED: Final = frozenset(re.findall(r"\bcute_\w+", RULES.read_text()))
-_USED_PREFIXES: Final = tuple(USED)
 OF_THE_MACHINE: Final = ("slow_network", "few_files")
 """Findings that a busy or limited test machine causes."""
 BEFORE_MINUTES: Final = 10
@@ -36,12 +35,15 @@ async def scrape(cluster: ProcessCluster) -> Scrape:
     return await scrape_all({name: cluster.url(name) for name in cluster.http}, cluster.trust)
 
 
-async def scrape_all(urls: Mapping[str, str], trust: ssl.SSLContext | bool = True) -> Scrape:
-    """Scrape the nodes at these URLs.
+async def scrape_all(
+    urls: Mapping[str, str], trust: ssl.SSLContext | bool = True, metrics: frozenset[str] = USED
+) -> Scrape:
+    """Scrape `metrics` from the nodes at these URLs.
 
     Timestamp metrics are made relative to now, because promtool's clock starts at 0.
     """
     figures: Scrape = {}
+    prefixes = tuple(metrics)
     async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=DEADLINE_S)) as session:
         for node, url in urls.items():
             target = {"job": "cute", "instance": node}
@@ -51,12 +53,12 @@ async def scrape_all(urls: Mapping[str, str], trust: ssl.SSLContext | bool = Tru
             except (OSError, aiohttp.ClientError):
                 text = ""
             figures[_series("up", target)] = bool(text)
-            used = "\n".join(line for line in text.split("\n") if line.startswith(_USED_PREFIXES))
+            used = "\n".join(line for line in text.split("\n") if line.startswith(prefixes))
             for family in text_string_to_metric_families(used):  # the parser is slow
                 for name, labels, value, *_ in family.samples:
                     if name.endswith("_timestamp_seconds"):
                         value -= time.time()
-                    if name in USED and labels.get("code") not in OF_THE_MACHINE:
+                    if name in metrics and labels.get("code") not in OF_THE_MACHINE:
                         figures[_series(name, {**labels, **target})] = value
     return figures
 
@@ -113,6 +115,14 @@ def check_history(folder: Path, alerts: set[str], *phases: Phase, look_minutes: 
     expected = [{"labels": f'{{alertname="{name}"}}', "value": 1} for name in sorted(alerts)]
     case = {"expr": raised, "eval_time": f"{minutes}m", "exp_samples": expected}
     done = _run_promtool(folder, {"promql_expr_test": [case]}, phases, look_minutes)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+def check_have_results(folder: Path, queries: Sequence[str], phase: Phase) -> None:
+    """Fail unless each query has a result at the end of `phase`, between two scrapes."""
+    at = f"{60 * phase.minutes - 30}s"
+    cases = [{"expr": f"absent({query})", "eval_time": at, "exp_samples": []} for query in queries]
+    done = _run_promtool(folder, {"promql_expr_test": cases}, [phase], 1)
     assert done.returncode == 0, done.stdout + done.stderr
 
 
