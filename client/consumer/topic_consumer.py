@@ -16,9 +16,10 @@ from operator import attrgetter
 from typing import Any, NamedTuple, Self
 
 from ..api.groups import GroupCalls
+from ..arguments import checked_count
 from ..errors import CuteError
 from ..loggers import get_logger
-from ..models.groups import GroupPosition, Lease, TxCommit
+from ..models.groups import TxCommit
 from ..partitions import no_partition_warning
 from ..record import Record
 from ..topic import Topic
@@ -62,6 +63,8 @@ class TopicConsumer(Consumer):
         self._open_tail = open_tail
         self._starts_at_end = starts_at_end
         self._until_empty = until_empty
+        self._merged = TopicPages(open_tail)
+        self._refreshing = asyncio.Lock()
         self._received = 0
         """Number of records that have been added to `_unread`."""
         self._uncommitted: deque[tuple[str, int]] = deque()
@@ -88,7 +91,9 @@ class TopicConsumer(Consumer):
             await self._topic.refresh()
             await self._held.acquire_missing()
             if not (missing := self._held.missing):
-                await self._choose_start()
+                is_new = all(lease.offset is None for lease in self._held.leases.values())
+                if is_new and self._starts_at_end:
+                    await self._commit_starts([*self._held.leases], at_end=True)
                 return None
         except BaseException as error:
             await self.__aexit__(type(error), error, error.__traceback__)
@@ -96,17 +101,21 @@ class TopicConsumer(Consumer):
         await self.__aexit__(None, None, None)
         return missing[0]
 
-    async def _choose_start(self) -> None:
-        """Commit the end of each partition, if a group that is new to the topic starts there."""
-        leases = self._held.leases
-        if not self._starts_at_end or any(each.offset is not None for each in leases.values()):
-            return
-        positions = await self._topic.positions("linearizable")
-        ends = {name: positions[name].high_watermark for name in leases if name in positions}
-        for names in batched(ends, COMMITS_MAX):
-            await self._log.transact(commits=[self._commit_of(name, ends[name]) for name in names])
-        for name, end in ends.items():
-            leases[name] = replace(leases[name], offset=end)
+    async def _commit_starts(self, partitions: list[str], *, at_end: bool = False) -> None:
+        """Commit the group's first offsets, without which its positions would end with the leases.
+
+        Where records are being trimmed, the beginning is left to the first read.
+        """
+        positions, leases = await self._topic.positions("linearizable"), self._held.leases
+        commits = []
+        for position in filter(None, map(positions.get, partitions)):
+            start = position.high_watermark if at_end else position.log_start_offset
+            if start in (0, position.high_watermark):
+                commits.append(self._commit_of(position.stream, start))
+        for part in batched(commits, COMMITS_MAX):
+            await self._log.transact(commits=part)
+            for commit in part:
+                leases[commit.stream] = replace(leases[commit.stream], offset=commit.offset)
 
     async def __aexit__(self, *error: Any) -> None:
         with no_partition_warning():
@@ -125,42 +134,44 @@ class TopicConsumer(Consumer):
     # ---- reading
 
     async def _rounds(self) -> AsyncGenerator[RecordPage, None]:
-        pages = TopicPages(self._open_tail)
-        refreshing = asyncio.create_task(self._refresh_periodically(pages))
+        self._merged = TopicPages(self._open_tail)
+        refreshing = asyncio.create_task(self._refresh_periodically())
         try:
-            while await self._wait_for_records(pages):
-                yield _Round(pages.take_round())
+            while await self._wait_for_records():
+                yield _Round(self._merged.take_round())
         finally:
             refreshing.cancel()
-            await asyncio.gather(refreshing, pages.close(), return_exceptions=True)
+            await self._merged.close()
+            await asyncio.gather(refreshing, return_exceptions=True)
 
-    async def _wait_for_records(self, pages: TopicPages) -> bool:
+    async def _wait_for_records(self) -> bool:
         """Return False if a consumer with `until_empty` is at the end of every partition."""
-        while not await pages.wait(until_idle=self._until_empty):
-            await self._refresh(pages)
-            if await pages.wait(until_idle=True):
+        while not await self._merged.wait(until_idle=self._until_empty):
+            await self._refresh()
+            if await self._merged.wait(until_idle=True):
                 break
             if not self._held.missing:
                 return False
             await asyncio.sleep(self._topic.refresh_s)
         return True
 
-    async def _refresh_periodically(self, pages: TopicPages) -> None:
+    async def _refresh_periodically(self) -> None:
         try:
             while True:
-                await self._refresh(pages)
+                await self._refresh()
                 await asyncio.sleep(self._topic.refresh_s)
         except Exception as error:
-            pages.fail(error)
+            self._merged.fail(error)
 
-    async def _refresh(self, pages: TopicPages) -> None:
+    async def _refresh(self) -> None:
         """Begin to read added partitions, and the unwatched ones that have new records."""
         while True:
             try:
-                await self._topic.refresh()
-                await self._held.acquire_missing()
-                with no_partition_warning():
-                    return await self._start_readers(pages)
+                async with self._refreshing:
+                    await self._topic.refresh()
+                    await self._held.acquire_missing()
+                    with no_partition_warning():
+                        return await self._start_readers()
             except CuteError as failure:
                 if not failure.retryable:
                     raise
@@ -172,16 +183,27 @@ class TopicConsumer(Consumer):
                 )
             await asyncio.sleep(POLL_S)
 
-    async def _start_readers(self, pages: TopicPages) -> None:
-        watched = set() if self._until_empty else set(self._topic.watched)
-        leases = self._held.leases.copy()
-        positions = await self._topic.positions() if leases.keys() - watched else {}
-        for name, lease in leases.items():
-            position = positions.get(name)
-            if name not in pages:
-                pages.add(_pinned(lease, position), is_watched=name in watched)
-            if position is not None:
-                pages.set_end(name, position.high_watermark)
+    async def _start_readers(self) -> None:
+        leases = self._held.leases
+        added = [name for name in leases if name not in self._merged]
+        if without_offset := [name for name in added if leases[name].offset is None]:
+            await self._commit_starts(without_offset)
+        watched = [] if self._until_empty else self._topic.watched
+        for name in added:
+            self._merged.add(leases[name], is_watched=name in watched)
+        if self._until_empty or self._topic.unwatched:
+            for name, position in (await self._topic.positions()).items():
+                self._merged.set_end(name, position.high_watermark)
+
+    async def _wait_for_batch(self, size: int, timeout: float | None) -> None:
+        """Take buffered records at once: a short timeout would allow only one round."""
+        checked_count("size", size, least=1)
+        if self._next_page is not None and self._next_page.done() and not self.is_stopped:
+            self._finish_record()
+            await self._fetch_page()  # its records come first
+        while len(self._unread) < size and self._merged.has_records:
+            self._receive(_Round(self._merged.take_round()))
+        await super()._wait_for_batch(size, timeout)
 
     def _receive(self, page: RecordPage) -> None:
         super()._receive(page)
@@ -224,9 +246,3 @@ class TopicConsumer(Consumer):
         super()._mark_committed(done)
         for _ in range(self._uncommitted_count(done)):
             self._uncommitted.popleft()
-
-
-def _pinned(lease: Lease, position: GroupPosition | None) -> Lease:
-    """Fix a new group's start in an untrimmed partition: a trim before its first read is a gap."""
-    is_untrimmed = position is not None and position.log_start_offset == 0
-    return replace(lease, offset=0) if lease.offset is None and is_untrimmed else lease

@@ -73,6 +73,11 @@ class TopicPages:
     def __contains__(self, partition: str) -> bool:
         return partition in self._readers or partition in self._unwatched
 
+    @property
+    def has_records(self) -> bool:
+        """True if `wait` would return True at once."""
+        return bool(self._buffers) and self._failure is None
+
     def add(self, lease: Lease, *, is_watched: bool) -> None:
         """Read a partition from the lease's offset on; if it is not watched, up to `set_end`."""
         tail = self._open_tail(lease, is_watched)
@@ -125,6 +130,8 @@ class TopicPages:
         self._changed.set()
 
     async def close(self) -> None:
+        self._buffers.clear()
+        self._unwatched.clear()  # a reader that has just ended must not start another
         readers = [*self._readers.values()]
         for reader in readers:
             reader.cancel()

@@ -77,7 +77,8 @@ class TopicWorker(Worker):
                 await self._topic.refresh()
                 added = [name for name in self._topic.partitions if name not in self._served_at]
                 await for_each(added, self._join)
-                if added or self._topic.unwatched:
+                is_listed = len(self._log_starts) == len(self._topic.partitions)
+                if self._topic.unwatched or not is_listed:
                     self._find_due(await self._topic.positions())
             except CuteError as failure:
                 await self._wait_or_raise(failure, 0.0)
@@ -89,6 +90,7 @@ class TopicWorker(Worker):
             self._exchanges[partition] = self._new_exchange(partition)
         await self._send(partition)
         self._served_at[partition] = 0.0
+        self._wanted.set()
 
     def _find_due(self, positions: dict[str, GroupPosition]) -> None:
         for name in self._topic.partitions:

@@ -153,7 +153,8 @@ def _traced_take(
         if item is not None:
             record = item.record if isinstance(item, Job) else item
             attempt = f", attempt {item.attempt}" if isinstance(item, Job) else ""
-            _log(f"gets {source._stream}[{record.offset}] {_brief(record)}{attempt}")
+            partition = record.stream if record.index is None else None  # not the global order
+            _log(f"gets {partition or source._stream}[{record.offset}] {_brief(record)}{attempt}")
             kernel.process.before_step("handles a record")
         return item
 

@@ -13,6 +13,7 @@ import pytest
 from cute_logger.client import (
     AsyncClient,
     Client,
+    ClusterUnreachable,
     Gap,
     Job,
     LeaseLost,
@@ -177,7 +178,7 @@ async def test_batch_is_committed_in_all_its_partitions_or_in_none(log) -> None:
     await fill(log, 2)
     async with log.consume("orders", **ALL) as orders:
         assert len(await orders.batch(8)) == 8
-    assert await offsets(log) == [None] * 4
+    assert await offsets(log) == [0] * 4
     async with log.consume("orders", **ALL) as orders:
         await orders.transact([TxAppend("results", await orders.batch(8))])
         assert await offsets(log) == [2] * 4
@@ -243,10 +244,41 @@ async def test_successor_ends_the_leases_of_a_crashed_consumer(log) -> None:
 
 async def test_loss_of_one_partition_ends_the_consumer(log, monkeypatch) -> None:
     monkeypatch.setattr(topic_lease, "TTL_MS", 600)
-    async with log.consume("orders", member="m", **ALL) as orders:
-        async with log.consume("orders@2", group="g", member="m"):
-            with pytest.raises(LeaseLost):
-                await anext(orders)
+    async with (
+        log.consume("orders", member="m", **ALL) as orders,
+        log.consume("orders@2", group="g", member="m"),
+    ):
+        with pytest.raises(LeaseLost):
+            await anext(orders)
+
+
+async def test_empty_partitions_keep_their_positions(log) -> None:
+    await fill(log, 1, ["orders"])
+    await drain(log, "consume")
+    assert await offsets(log) == [1, 0, 0, 0]
+
+
+async def test_batch_without_a_wait_has_all_buffered_records(log) -> None:
+    await fill(log, 100, ["orders"])
+    async with log.consume("orders", **ALL) as orders:
+        await anext(orders)
+        assert [each.offset for each in await orders.batch(timeout=0)] == [*range(1, 100)]
+
+
+@both_kinds
+async def test_failed_listing_is_retried(log, monkeypatch, kind) -> None:
+    await fill(log, 1, ["orders@1"])
+    positions = topic.Topic.positions
+
+    async def fail_once(*_: object) -> None:
+        monkeypatch.setattr(topic.Topic, "positions", positions)
+        raise ClusterUnreachable("no node is reachable")
+
+    monkeypatch.setattr(topic, "WATCHED_MAX", 4)
+    monkeypatch.setattr(topic, "REFRESH_S", 0.05)
+    monkeypatch.setattr(topic.Topic, "positions", fail_once)
+    async with getattr(log, kind)("orders", **ALL) as items:
+        assert finish(await anext(items)) == ("orders@1", 0)
 
 
 async def test_full_buffer_only_delays_partitions(log, monkeypatch) -> None:
