@@ -20,9 +20,12 @@ from typing import Any, NamedTuple, NoReturn, TypeVar
 
 from cute_logger.client import NoLeader, Refused
 from cute_logger.client.api.backups import BackupCalls
-from cute_logger.client.api.base import DEFAULT_TIMEOUT_S
+from cute_logger.client.api.base import DEFAULT_TIMEOUT_S, Calls
+from cute_logger.client.internal import caller_of
 from cute_logger.client.models.cluster import ClusterInfo, NodeInfo
+from cute_logger.client.transport.urls import base_url, without_password
 from cute_logger.common.health.resources import FSYNC_SLOW_MS
+from cute_logger.common.health.status import member_of
 from cute_logger.common.units import count_text
 from cute_logger.replication.streams.inspection.survey import extents
 from cute_logger.storage.errors import StorageError
@@ -71,6 +74,10 @@ LOOK_S = 1.0
 """Interval between leader checks while waiting for the checkpoint."""
 SLOW_RATIO = 4
 """Factor by which a follower's disk must be slower than the fastest node's to be avoided."""
+IDENTIFY_S = 1.0
+"""Time for a given URL to name its node."""
+BEHIND_MS = 2_000
+"""Replication lag from which a node is avoided: a backup would wait for it to catch up."""
 
 
 T = TypeVar("T")
@@ -92,18 +99,61 @@ class BackupResult:
     """Faults of the location or of earlier backups, none of which affects this backup."""
 
 
-def preferred_nodes(info: ClusterInfo) -> list[str]:
-    """Return the URLs to ask first: those of the followers, which have less to do than the leader.
+async def identify_nodes(client: Calls, urls: Sequence[str], info: ClusterInfo) -> dict[str, str]:
+    """Return the id of the node at each of the `urls` that `client` was given, in their order.
 
-    The leader replaces those with a markedly slow disk, since a checkpoint takes several fsyncs.
+    A URL that no member advertises is asked, and is left out if it does not respond.
+    """
+    caller = caller_of(client)
+    advertised = {node.http: node.id for node in info.nodes}
+
+    async def node_at(url: str) -> str | None:
+        # The client has chosen the scheme of a bare HOST:PORT.
+        forms = (without_password(base_url(url, scheme)) for scheme in ("https", "http"))
+        known = next(form for form in forms if form in caller.urls)
+        if known in advertised:
+            return advertised[known]
+        with suppress(ConnectionError):
+            view = await caller.fetch_cluster_view(known, IDENTIFY_S)
+            return None if view is None else view.node
+        return None
+
+    found = await asyncio.gather(*map(node_at, urls))
+    return {url: node for url, node in zip(urls, found, strict=True) if node is not None}
+
+
+def preferred_nodes(info: ClusterInfo, given: Mapping[str, str] | None = None) -> list[str]:
+    """Return the URLs to ask first. `given` has the id of the node at each of the user's URLs.
+
+    Those nodes come first, and then the voters that follow, which have less to do than the leader.
+    Other learners may be far away. The leader replaces a follower that lags, or has a markedly slow
+    disk, since a checkpoint takes several fsyncs.
     """
     nodes = {node.http: node for node in info.nodes if node.connected and node.http}
     limit_ms = max(FSYNC_SLOW_MS, SLOW_RATIO * min(map(_disk_ms, nodes.values()), default=0))
-    followers = [url for url, node in nodes.items() if node.state == "follower"]
-    fast = [url for url in followers if _disk_ms(nodes[url]) <= limit_ms]
-    if fast != followers:
-        fast += [url for url, node in nodes.items() if node.state == "leader"]
-    return fast
+    followers = {url: node for url, node in nodes.items() if node.state == "follower"}
+    suitable = {
+        node.id: url
+        for url, node in followers.items()
+        if _is_current(node, info) and _disk_ms(node) <= limit_ms
+    }
+    urls = []
+    for url, node_id in (given or {}).items():
+        if node_id in suitable:
+            urls += [suitable[node_id], url]  # the given one may be a load balancer's
+    voters = [node.id for node in followers.values() if node.role == "voter"]
+    urls += [suitable[voter] for voter in voters if voter in suitable]
+    if not voters or not suitable.keys() >= set(voters):
+        urls += [url for url, node in nodes.items() if node.state == "leader"]
+    return list(dict.fromkeys(urls))
+
+
+def _is_current(node: NodeInfo, info: ClusterInfo) -> bool:
+    if node.id == info.node:  # it knows its lag only from the leader's reports
+        leader = member_of(info, info.leader)
+        if leader is None or not leader.connected:
+            return False
+    return node.has_caught_up is not False and (node.behind_ms or 0) < BEHIND_MS
 
 
 def _disk_ms(node: NodeInfo) -> float:

@@ -97,21 +97,23 @@ async def create(
 
     The backup is read from a follower while the cluster keeps serving, and contains everything
     acknowledged before it started: records, settings, groups, idempotency keys and tokens. The
-    cluster must have a leader.
+    cluster must have a leader. The first follower or learner in --server that is current serves
+    it, and otherwise a voter.
 
     Several clusters can share one URL.
     """
     from cute_logger.client.api.backups import BackupCalls
     from cute_logger.replication.levels import NEWEST_LEVEL
 
-    from ...backup.create import create_backup, preferred_nodes, remove_older
+    from ...backup.create import create_backup, identify_nodes, preferred_nodes, remove_older
 
     began = time.monotonic()
     with report_errors():
         location = parse_location(url)
         async with connected_client(server) as client:
             info = await client.cluster()
-        urls = [*preferred_nodes(info), *server_urls(server)]
+            given = await identify_nodes(client, server_urls(server), info)
+        urls = [*preferred_nodes(info, given), *server_urls(server)]
         async with connected_client(",".join(urls)) as client:
             await check_predecessors(client, predecessors)
             with byte_progress("copying") as bar:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from cute_logger.client.models.cluster import ClusterInfo, NodeInfo
@@ -28,3 +30,33 @@ def test_markedly_slow_follower_is_not_preferred(figures: tuple, expected: str) 
         for name, state, each in zip("abc", ["leader", *["follower"] * 2], figures, strict=True)
     ]
     assert preferred_nodes(ClusterInfo("id", "a", "a", 1, 1, 1, nodes=nodes)) == [*expected]
+
+
+MEMBERS = {
+    "a": NodeInfo("a", "a", None, "learner", "follower", 1, True, 0),
+    "b": NodeInfo("b", "b", None, "voter", "leader", 1, True, 0),
+    "c": NodeInfo("c", "c", None, "voter", "follower", 1, True, 0),
+    "d": NodeInfo("d", "d", None, "voter", "follower", 1, True, 0),
+}
+
+
+@pytest.mark.parametrize(
+    ("given", "changes", "expected"),
+    [
+        ({"a": "a"}, {}, "acd"),
+        ({"x": "a"}, {}, "axcd"),
+        ({"b": "b"}, {}, "cd"),
+        ({"b": "b", "d": "d", "a": "a"}, {}, "dac"),
+        ({"a": "a"}, {"a": {"behind_ms": 2000}}, "cd"),
+        ({"a": "a"}, {"a": {"has_caught_up": False}}, "cd"),
+        ({"a": "a"}, {"a": SLOW}, "cd"),
+        ({"a": "a"}, {"b": {"connected": False}}, "cd"),
+        ({"c": "c"}, {"c": {"behind_ms": 2000}}, "db"),
+        ({"b": "b"}, {"c": {"role": "learner"}, "d": {"role": "learner"}}, "b"),
+    ],
+)
+def test_given_node_serves_if_it_is_current_and_otherwise_a_voter(
+    given: dict[str, str], changes: dict[str, dict], expected: str
+) -> None:
+    nodes = [replace(node, **changes.get(name, {})) for name, node in MEMBERS.items()]
+    assert preferred_nodes(ClusterInfo("id", "a", "b", 1, 1, 1, nodes=nodes), given) == [*expected]
