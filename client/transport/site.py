@@ -36,6 +36,10 @@ class Learner:
     cut_off_since: float = inf
     """Time since which it has received nothing, while this client has reached the leader."""
 
+    @property
+    def is_behind(self) -> bool:
+        return (self.node.behind_ms or 0) >= BEHIND_MS
+
     def is_cut_off(self, now: float) -> bool:
         return now - self.cut_off_since >= LEAVE_S
 
@@ -43,8 +47,7 @@ class Learner:
         """Return whether a read that needs `index` must wait for longer than a node waits."""
         if not self.node.is_receiving:
             return False
-        is_behind = (self.node.behind_ms or 0) >= BEHIND_MS
-        return not self.node.has_caught_up or (is_behind and self.applied_index < index)
+        return not self.node.has_caught_up or (self.is_behind and self.applied_index < index)
 
 
 class Site:

@@ -15,6 +15,7 @@ from typing import Any, TypeVar
 from ..errors import ClientUnusable, CuteError, NoLeader, NotCaughtUp
 from ..loggers import get_logger
 from ..models.cluster import ClusterInfo
+from . import selection
 from .endpoints import FAR_S, Endpoints
 from .leader_watch import ASKED_MAX, LeaderWatch, probe_from
 from .lifetime import Lifetime
@@ -27,7 +28,7 @@ PERIOD_S = 1.0
 """Interval between two probes of a nearby learner."""
 RESPONSE_S = 3.0
 """Time limit of a probe."""
-IDLE_S = 10.0
+IDLE_S = 3.0
 """Time without a subscription's request or page after which the probes end."""
 SEARCH_S = 2 * FAR_S
 """Duration of a client's first subscription request after which it looks for a nearer learner."""
@@ -73,9 +74,7 @@ class SiteWatch:
         """
         while True:
             await self._wait_for_learner(index)
-            if not self._has_searched:
-                self._has_searched = True
-                self._start("search", self._search)
+            search = self._schedule_search()
             try:
                 async with asyncio.timeout(None) as interruption:
                     self._requests.add(interruption)
@@ -85,6 +84,8 @@ class SiteWatch:
                     raise
             finally:
                 self._requests.discard(interruption)
+                if search is not None:
+                    search.cancel()
 
     async def _wait_for_learner(self, index: int) -> None:
         warn_at = monotonic() + WARNING_S
@@ -111,7 +112,9 @@ class SiteWatch:
         if self.learner_url is not None:
             return url != self.learner_url
         learner = self._site.learners.get(url)
-        return True if learner is not None and learner.is_cut_off(monotonic()) else None
+        if learner is not None and (learner.is_behind or learner.is_cut_off(monotonic())):
+            return selection.candidates(self._endpoints)[0] != url
+        return None
 
     def record_view(self, url: str, view: ClusterInfo | None, latency_s: float) -> None:
         if self._endpoints.read_from != "leader":
@@ -150,13 +153,16 @@ class SiteWatch:
             task = self._tasks[name] = asyncio.create_task(work())
             task.add_done_callback(lambda _: self._tasks.pop(name))
 
+    def _schedule_search(self) -> asyncio.TimerHandle | None:
+        """Have the nodes probed if the first request is slow, before a far one sends a backlog."""
+        if self._has_searched or len(self._endpoints.by_url) == 1:
+            return None
+        self._has_searched = True
+        return asyncio.get_running_loop().call_later(SEARCH_S, self._start, "search", self._search)
+
     async def _search(self) -> None:
-        """Probe the nodes if the first request is slow, before a far one sends a backlog."""
-        if len(self._endpoints.urls) > 1:
-            await asyncio.sleep(SEARCH_S)
-            if self._requests:
-                new = [node.url for node in self._endpoints.by_url.values() if not node.is_probed]
-                await asyncio.gather(*map(self._probe, new[:ASKED_MAX]))
+        new = [node.url for node in self._endpoints.by_url.values() if not node.is_probed]
+        await asyncio.gather(*map(self._probe, new[:ASKED_MAX]))
 
     async def _watch_learners(self) -> None:
         while self._requests or monotonic() - self._used_at < IDLE_S:

@@ -30,6 +30,12 @@ async def test_site_failover_and_failback(tmp_path: Path, round_trip_s: float | 
     async with two_sites(tmp_path, round_trip_s) as sites:
         story = Story(sites, Runbook("site-lost", sites.cluster))
         await story.play(mib=1, steady_s=0, cut_s=0.5, has_disks=True)
+        # A planned switch-over, and the runbook's way back over a narrow link.
+        server = "--server", ",".join(sites.cluster.urls)
+        moved = await cute_here("cluster", "failback", f"{FAR}={sites.raft_of(FAR)}", *server)
+        assert moved.code == 0, moved.stderr
+        assert "voters: n1; " in await story.book.do()
+        assert "voters: n1, n2, n3; learners: n4" in await story.book.do()
     assert story.figures["the metric had said, s"] > 0
 
 

@@ -412,3 +412,23 @@ def test_lag_is_no_warning_at_the_end_of_a_catch_up(caplog: pytest.LogCaptureFix
     update(is_started=True, is_lagging=False)
     update(is_started=True, is_lagging=True)
     assert "WARNING" in caplog.text
+
+
+async def test_tail_logs_that_there_is_no_leader(
+    cluster: list[Node], caplog: pytest.LogCaptureFixture
+) -> None:
+    leader, survivor, other = cluster
+    await leader.create("s")
+    await leader.append("s", "old")
+    await survivor.read("s", consistency="linearizable")
+    url = survivor.config.http_url
+    async with AsyncClient(url) as log, aclosing(log.tail("s", 0)) as records:
+        await anext(records)
+        for node in leader, other:
+            await node.stop()
+            node.context.replica = None
+        reading = asyncio.ensure_future(anext(records))
+        await until(lambda: f"retrying: {url}: " in caplog.text)
+        reading.cancel()
+        await asyncio.wait([reading])
+    assert f"retrying: {url}: the cluster has no leader" in caplog.text

@@ -11,6 +11,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from cute_logger.node.config import NodeConfig
 from cute_logger.node.replica_settings import replica_config
 from cute_logger.replication.replica import Replica
@@ -81,6 +83,36 @@ async def test_failback_promotes_no_node_until_all_have_caught_up_and_can_be_rep
             "learners": ["n1"],
         }
         assert [each["value"] for each in (await n3.read("s"))["records"]] == ["a"]
+
+
+@pytest.mark.slow
+async def test_failback_that_times_out_names_the_runbook_whose_steps_then_work(
+    node: Node, joining: Callable[..., Any], tmp_path: Path
+) -> None:
+    await node.create("s")
+    async with (
+        joining(node.config, "n2", tmp_path) as n2,
+        joining(node.config, "n3", tmp_path) as n3,
+    ):
+        one, both = f"n2={raft_of(n2)}", f"n2={raft_of(n2)},n3={raft_of(n3)}"
+        server = "--server", node.config.http_url
+        for each in n2, n3:
+            config = each.config
+            await node.replica.members.add(config.id, config.raft, "learner", timeout_s=60)
+        await node.until(lambda: n2.replica.status.ready and n3.replica.status.ready)
+        core = node.replica._engine.core
+        core.hold_promotions(lambda _: True)
+        late = await cute_here("cluster", "failback", both, *server, "--timeout", "2")
+        assert late.code == 3, late.stderr
+        assert "site-lost.md#failback-over-a-narrow-link" in late.stderr
+
+        removed = await cute_here("cluster", "remove", "n3", *server)
+        assert removed.code == 0, removed.stderr
+        core.hold_promotions(lambda _: False)
+        for nodes in one, both:
+            done = await cute_here("cluster", "failback", nodes, *server)
+            assert done.code == 0, done.stderr
+        assert roles_in(n2) == {"n1": "learner", "n2": "voter", "n3": "voter"}
 
 
 @asynccontextmanager
