@@ -25,6 +25,7 @@ from cute_logger import Record
 from cute_logger.testing import CuteCluster
 from support.extent import sampled
 from support.postgres import postgres, programs
+from support.programs import MISSING
 from support.scenarios import DOCS, blocks
 from support.waiting import until_blocking
 
@@ -187,7 +188,7 @@ def app(
     }
     with ExitStack() as stack:
         if RECIPES[name].database == POSTGRESQL:
-            binaries = programs() or pytest.skip("there is no PostgreSQL server")
+            binaries = programs() or pytest.skip(f"{MISSING}initdb")
             variables |= stack.enter_context(postgres(binaries))
         for variable, value in variables.items():
             monkeypatch.setenv(variable, value)
