@@ -12,6 +12,7 @@ from .admission.access import ANYBODY, STRANGER
 from .admission.fitness import GRACE_S
 from .context import Context
 from .slot import ConnectionSlot
+from .slow_clients import PROGRESS_BYTES, delivered_bytes
 
 HEAD_BYTES_MAX: Final = 64 * KiB
 """Bytes by which a request may exceed `body_bytes_max`; also the limit before authentication."""
@@ -37,6 +38,8 @@ class BinaryConnection(asyncio.Protocol, ABC):
         """Count of whole requests received, plus times that the client drained the write buffer."""
         self._seen = (-1, 0)
         """The values of `_moves` and `_partial_progress` at the watchdog's last check."""
+        self._delivered_bytes = 0
+        """The value of `delivered_bytes` at that check."""
         self._idle_s = 0.0
         self._opened_at = asyncio.get_running_loop().time()
 
@@ -114,7 +117,10 @@ class BinaryConnection(asyncio.Protocol, ABC):
         partial = self._partial_progress()
         before, self._seen = self._seen, (self._moves, partial)
         awaits_client = self._is_write_paused or self._is_closing or self._transport.is_closing()
-        if self._seen != before or (self._is_in_use() and not awaits_client):
+        delivered = delivered_bytes(self._transport)
+        is_reading = delivered - self._delivered_bytes >= PROGRESS_BYTES
+        self._delivered_bytes = delivered
+        if self._seen != before or is_reading or (self._is_in_use() and not awaits_client):
             self._idle_s = 0.0
         elif awaits_client:
             self._transport.abort()  # `close` would wait for the buffer that nobody reads
