@@ -1,6 +1,6 @@
 """Forward frames between two tap devices with a delay, to simulate a link between sites.
 
-    python long_line.py TAP TAP SECONDS
+    python long_line.py TAP TAP SECONDS [BYTES_PER_SECOND]
 
 It needs no netem. With frames of 64 KB it takes a few percent of a core at 10 MB/s.
 """
@@ -11,13 +11,17 @@ import select
 import struct
 import sys
 import time
-from collections import deque
 from contextlib import suppress
+from heapq import heappop, heappush
+from itertools import count
+from math import inf
 
 TUNSETIFF = 0x400454CA
 IFF_TAP_NO_PI = 0x1002
 FRAMES_MAX = 10_000
 """Maximum number of frames in flight; further ones are dropped, as by a router."""
+QUEUE_S = 0.1
+"""Longest wait of a frame for a link with a rate; a frame that would wait longer is dropped."""
 
 
 def attach(name: str) -> int:
@@ -26,18 +30,22 @@ def attach(name: str) -> int:
     return tap
 
 
-def relay(one: int, other: int, delay_s: float) -> None:
-    across, under_way = {one: other, other: one}, deque[tuple[float, int, bytes]]()
+def relay(one: int, other: int, delay_s: float, bytes_per_s: float = inf) -> None:
+    across = {one: other, other: one}
+    free_at = dict.fromkeys(across, 0.0)
+    under_way: list[tuple[float, int, int, bytes]] = []
+    numbers = count()
     while True:
         wait_s = max(0.0, under_way[0][0] - time.monotonic()) if under_way else None
         for tap in select.select([one, other], [], [], wait_s)[0]:
-            frame = os.read(tap, 1 << 16)
-            if len(under_way) < FRAMES_MAX:
-                under_way.append((time.monotonic() + delay_s, across[tap], frame))
+            frame, now = os.read(tap, 1 << 16), time.monotonic()
+            if len(under_way) < FRAMES_MAX and free_at[tap] < now + QUEUE_S:
+                free_at[tap] = max(free_at[tap], now) + len(frame) / bytes_per_s
+                heappush(under_way, (free_at[tap] + delay_s, next(numbers), across[tap], frame))
         while under_way and under_way[0][0] <= time.monotonic():
             with suppress(OSError):
-                os.write(*under_way.popleft()[1:])
+                os.write(*heappop(under_way)[2:])
 
 
 if __name__ == "__main__":
-    relay(attach(sys.argv[1]), attach(sys.argv[2]), float(sys.argv[3]))
+    relay(attach(sys.argv[1]), attach(sys.argv[2]), *map(float, sys.argv[3:]))

@@ -56,7 +56,7 @@ class Network:
         self._hub = f"{token}-hub"
         self._spaces = {name: f"{token}-{name}" for name in self.hosts}
         self._losses: dict[tuple[str, str], float] = {}
-        self._line: subprocess.Popen[bytes] | None = None
+        self._lines: list[subprocess.Popen[bytes]] = []
         try:
             self._build()
         except BaseException:
@@ -96,18 +96,45 @@ class Network:
             self._in_hub("link", "set", f"port{number}", "mtu", FRAME_BYTES, "master", bridge)
             _run("ip", "-n", space, "link", "set", "eth0", "mtu", FRAME_BYTES)
         self._in_hub("link", "set", "far", "up")
+        self._start_line("near-end", "far-end", str(round_trip_s / 2))
+
+    def slow_down(self, name: str, mbit: float, round_trip_s: float) -> None:
+        """Put a namespace behind a link of its own, with this rate each way and TCP's CUBIC."""
+        far, port = f"{name}-far", f"port{[*self.hosts].index(name) + 1}"
+        self._in_hub("link", "add", far, "up", "type", "bridge")
+        self._in_hub("link", "set", port, "master", far)
+        for tap, bridge in ((f"{name}-up", "bridge"), (f"{name}-down", far)):
+            self._in_hub("tuntap", "add", tap, "mode", "tap")
+            self._in_hub("link", "set", tap, "master", bridge, "up")
+        cubic = ("congctl", "cubic")
+        self._in_hub("route", "add", self.hosts[name], "dev", "bridge", *cubic)
+        _run("ip", "-n", self._spaces[name], "route", "add", "10.77.0.254", "dev", "eth0", *cubic)
+        self._start_line(f"{name}-up", f"{name}-down", str(round_trip_s / 2), str(mbit * 125_000))
+
+    def _start_line(self, *arguments: str) -> None:
         program = (sys.executable, "-P", str(Path(__file__).with_name("long_line.py")))
-        ends = ("near-end", "far-end", str(round_trip_s / 2))
-        self._line = subprocess.Popen([*self.prefix(), *program, *ends])
+        self._lines.append(subprocess.Popen([*self.prefix(), *program, *arguments]))
+
+    def allow_only_port(self, name: str, port: int) -> None:
+        """Drop the namespace's TCP packets to all other ports of other hosts."""
+        rule = f"-A OUTPUT -o eth0 -p tcp ! --dport {port} -j DROP"
+        _run(*self.prefix(name), "iptables-restore", stdin=f"*filter\n{rule}\nCOMMIT\n")
 
     def let_line_yield(self) -> None:
         """Run the link's delay program at idle priority."""
-        assert self._line is not None
-        os.sched_setscheduler(self._line.pid, os.SCHED_IDLE, os.sched_param(0))
+        for line in self._lines:
+            os.sched_setscheduler(line.pid, os.SCHED_IDLE, os.sched_param(0))
 
     def bytes_from_afar(self) -> int:
         """Return the number of bytes received over the high-latency link so far."""
-        asked = ("ip", "-n", self._hub, "-json", "-stats", "link", "show", "near-end")
+        return self._received_bytes("near-end")
+
+    def bytes_carried(self, name: str) -> tuple[int, int]:
+        """Return the bytes that a slow link has carried from its namespace, and to it."""
+        return self._received_bytes(f"{name}-up"), self._received_bytes(f"{name}-down")
+
+    def _received_bytes(self, tap: str) -> int:
+        asked = ("ip", "-n", self._hub, "-json", "-stats", "link", "show", tap)
         (link,) = json.loads(subprocess.run(asked, check=True, capture_output=True).stdout)
         return int(link["stats64"]["rx"]["bytes"])
 
@@ -134,9 +161,9 @@ class Network:
 
     def close(self) -> None:
         """Remove the namespaces; the veth pairs and the bridge go with them."""
-        if self._line is not None:
-            self._line.kill()
-            self._line.wait()
+        for line in self._lines:
+            line.kill()
+            line.wait()
         for space in [*self._spaces.values(), self._hub]:
             if os.path.exists(f"/run/netns/{space}"):
                 subprocess.run(["ip", "netns", "del", space], check=False, capture_output=True)
@@ -144,7 +171,8 @@ class Network:
     def _build(self) -> None:
         _run("ip", "netns", "add", self._hub)
         self._in_hub("link", "set", "lo", "up")
-        self._in_hub("link", "add", "bridge", "type", "bridge")
+        # Without an address of its own, a bridge changes it as ports come and go.
+        self._in_hub("link", "add", "bridge", "address", "02:00:00:00:00:fe", "type", "bridge")
         self._in_hub("addr", "add", "10.77.0.254/24", "dev", "bridge")
         self._in_hub("link", "set", "bridge", "up")
         for number, (name, host) in enumerate(self.hosts.items(), 1):

@@ -1,0 +1,1 @@
+"""Transfers and failovers over slow links."""
