@@ -11,6 +11,7 @@ from typing import Any
 from ..errors import CuteError, InvalidRequest
 from ..models.groups import Lease
 from ..protocol import wire
+from ..transfer_size import TransferWindow
 from ..transport.call import Affinity, Call
 from ..transport.freshness import NO_SESSION
 from .base import Calls
@@ -37,6 +38,7 @@ class BackupCalls(Calls):
         self._timeout = client._timeout
         self._holder: Affinity | None = None
         """The node that serves segments during `held_checkpoint`."""
+        self._window = TransferWindow()
 
     async def checkpoint(self) -> bytes:
         """Return a checkpoint that covers everything acknowledged before this call."""
@@ -109,20 +111,24 @@ class BackupCalls(Calls):
         path = wire.build_path("v1", "backup", "segment")
         freshness = NO_SESSION if self._holder is None else None
         call = Call("GET", path, query, affinity=self._holder, freshness=freshness)
-        return await self._caller.call(call, self._new_attempts(None), bytes)
+        async with self._window.hold(max_bytes):
+            return await self._caller.call(call, self._new_attempts(None), bytes)
 
     async def log(
         self, first: int, *, digest: bool = False, timeout: float, node_id: str | None = None
     ) -> bytes:
         """Return committed entries from Raft index `first` on, from a node that is up to date.
 
-        The member `node_id` is asked first; another one responds if it does not.
+        The member `node_id` is asked first; another one responds if it does not. A response
+        that keeps arriving may outlast `timeout`.
         """
         query: dict[str, Any] = {"first": first, "digest": int(digest)}
         call = Call.read(wire.build_path("v1", "backup", "log"), query, NO_SESSION)
         if node_id is not None:
             call.affinity = Affinity(node_id=node_id, is_forced=True)
-        return await self._caller.call(call, self._new_attempts(timeout), bytes)
+        attempts = self._new_attempts(timeout)
+        attempts.is_patient = True
+        return await self._caller.call(call, attempts, bytes)
 
     @property
     def node_count(self) -> int:

@@ -177,9 +177,11 @@ def create_client(kind: Callable[..., C], server: str | None) -> C:
 
     A `kind` with only the calls that the command needs is faster to import.
     """
+    from ...client.internal import caller_of
+
     try:
         strict = click.get_current_context().meta.get("strict", False)
-        return kind(
+        client = kind(
             server_urls(server),
             ca=os.environ.get("CUTE_CA"),
             strict=strict,
@@ -187,6 +189,8 @@ def create_client(kind: Callable[..., C], server: str | None) -> C:
         )
     except ValueError as error:
         raise click.UsageError(str(error)) from error
+    caller_of(client).finish_slow_transfers()
+    return client
 
 
 @asynccontextmanager

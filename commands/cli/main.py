@@ -380,7 +380,7 @@ def _error_hint(error: Exception) -> str | None:
         if str(error.facts["stream"]).startswith("_"):
             return "a system stream exists once the cluster has written its first record"
         return f"`cute stream create {error.facts['stream']}` creates it; see also `cute stream ls`"
-    if not isinstance(error, ClusterUnreachable):
+    if not isinstance(error, ClusterUnreachable) or "arrived_bytes" in error.facts:
         return None
     reason = str(error)
     if "certificate verification failed" in reason:

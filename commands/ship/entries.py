@@ -9,7 +9,9 @@ from datetime import tzinfo
 from enum import IntEnum
 from typing import Any
 
+from cute_logger.client.api.base import DEFAULT_TIMEOUT_S
 from cute_logger.client.record import Record
+from cute_logger.client.transfer_size import TransferSize
 from cute_logger.common.units import MiB
 from cute_logger.storage.batches.record import Row
 
@@ -60,13 +62,15 @@ class Batch:
         self.record_bytes_max = record_bytes_max
         self.window = min(MiB, 200 * record_bytes_max)
         """Most bytes of input in one entry. The size of a batch derives from it."""
+        self.size = TransferSize(MiB, DEFAULT_TIMEOUT_S)
+        """The limit of a batch on a slow link. Unlike `window`, it cuts no entry."""
         self.records: list[Record] = []
         self.counts: Counter[str] = Counter()
         self._bytes = 0
 
     @property
     def is_full(self) -> bool:
-        return self._bytes >= self.window or len(self.records) >= 4000
+        return self._bytes >= min(self.window, self.size.bytes) or len(self.records) >= 4000
 
     def add(self, row: Row) -> bool:
         _, value, headers, ms = row

@@ -49,8 +49,13 @@ class PipeSender(Sender):
 
     def _append(self, records: list[Record]) -> None:
         key = secrets.token_hex(16)
+
+        def attempt() -> None:
+            with self._batch.size.measuring():
+                self._log.produce(self._stream, records, idempotency_key=key)
+
         try:
-            self._retry(lambda: self._log.produce(self._stream, records, idempotency_key=key))
+            self._retry(attempt)
         except BatchTooLarge:
             if not (half := len(records) // 2):
                 raise

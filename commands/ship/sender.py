@@ -123,7 +123,8 @@ class ResumingSender(Sender):
             self._batch.clear()
 
     def _commit(self) -> None:
-        self._positions.commit(self._batch.records)
+        with self._batch.size.measuring():
+            self._positions.commit(self._batch.records)
         self._count_batch()
 
     def _warn_once(self, text: str) -> None:

@@ -14,9 +14,10 @@ import msgspec
 import xxhash
 
 from cute_logger.client import AsyncClient, IdempotencyConflict, Record, UnknownIdempotencyKey
-from cute_logger.client.internal import treat_trace_headers_as_data
+from cute_logger.client.internal import default_timeout_s, treat_trace_headers_as_data
 from cute_logger.client.protocol.wire import MalformedResponse, decode_record
 from cute_logger.client.record import build_record
+from cute_logger.client.transfer_size import TransferSize
 from cute_logger.common.moments import is_ambiguous_number, moment_text, parse_moment
 
 from ...formats.columns import FIELDS
@@ -175,6 +176,7 @@ class _Target:
         self._client = client
         self._stream = stream
         self._count_more = count_more
+        self._batch_size = TransferSize(BATCH_BYTES, default_timeout_s(client))
         self._lines = xxhash.xxh3_128()
         self._keys: list[str] = []
         """The idempotency key for each buffered record: a digest of all lines up to and including
@@ -203,7 +205,7 @@ class _Target:
         self._keys.append(f"import-{self._lines.hexdigest()}")
         self._batch.append(record)
         self.size += size
-        if len(self._batch) == BATCH_RECORDS or self.size >= BATCH_BYTES:
+        if len(self._batch) == BATCH_RECORDS or self.size >= self._batch_size.bytes:
             await self.send()
 
     async def send(self) -> None:
@@ -221,7 +223,8 @@ class _Target:
         key = keys[0] + self._suffix if keys else ""
         while batch:
             try:
-                there = await self._client.produce(self._stream, batch, idempotency_key=key)
+                with self._batch_size.measuring():
+                    there = await self._client.produce(self._stream, batch, idempotency_key=key)
             except IdempotencyConflict:
                 there, is_same = await self._client.idempotency_receipt(self._stream, key), False
             else:
