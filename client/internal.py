@@ -23,12 +23,18 @@ if TYPE_CHECKING:  # a command imports only the parts of the client that it uses
     from .models.indexes import IndexInfo
     from .models.log import LogGap, LogPage
     from .models.streams import Receipt
+    from .sync_client import Client
     from .transport.caller import ClusterCaller
 
 
 def caller_of(client: Calls) -> ClusterCaller:
     """Return the client's connections and session, for requests that it has no method for."""
     return client._caller
+
+
+def blocking_caller_of(client: Client) -> ClusterCaller:
+    """Return the `caller_of` a blocking client, to configure it before its first call."""
+    return client._client._caller
 
 
 def default_timeout_s(client: Calls) -> float:

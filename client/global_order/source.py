@@ -14,8 +14,9 @@ from ..api.reads import request_page
 from ..arguments import checked_patterns, checked_timeout
 from ..errors import InvalidRequest, Refused, SessionLost
 from ..models.log import LogPage, log_page_from
-from ..models.streams import Page
+from ..models.streams import READ_BYTES, Page
 from ..protocol import wire
+from ..transfer_size import TransferSize
 from ..transport.call import Call
 from ..transport.caller import ClusterCaller
 from ..transport.freshness import Freshness
@@ -67,12 +68,20 @@ class NodePages:
     async def log_pages(
         self, options: LogOptions, timeout: float | None = None
     ) -> AsyncGenerator[LogPage, None]:
+        seconds = self._timeout if timeout is None else checked_timeout(timeout)
+        bytes_max = READ_BYTES if options.max_bytes is None else options.max_bytes
+        page_size = TransferSize(bytes_max, seconds + options.wait_ms / 1000)
+
+        async def read(wanted: LogOptions, size: int) -> LogPage:
+            sized = wanted if size == bytes_max else replace(wanted, max_bytes=size)
+            return await self.log_page(sized, timeout)
+
         while True:
-            page = await self.log_page(options.for_request(), timeout)
+            page = await page_size.fetch(partial(read, options.for_request()))
             since, before = options.times
             if since and options.timestamp is None and page.after > options.after:
                 # `from_time` has moved the start past removed records, which may be a gap.
-                page = await self.log_page(replace(options, times=(None, before)), timeout)
+                page = await page_size.fetch(partial(read, replace(options, times=(None, before))))
             yield page
             options = options.next_options(page)
 
@@ -101,6 +110,7 @@ class NodePages:
         session, wait_s = self._caller.session, options.wait_ms / 1000
         attempts = self._new_attempts(timeout, wait_s)
         attempts.cluster = options.cluster
+        attempts.is_patient = options.is_endless
         report = partial(self.report_mismatches, options.streams)
         decode = partial(log_page_from, is_down=options.order == "desc", report=report)
         token = session.index

@@ -30,7 +30,7 @@ from ..ship.journal import Journal, JournalError, preview_journal
 from ..ship.journal_sender import UNITS_MAX, JournalSender
 from ..ship.pipes import PipeSender, preview
 from ..ship.positions import positions_stream
-from ..ship.sender import Sender
+from ..ship.sender import Sender, prepare_for_slow_links
 from ..ship.text_fields import Pattern, compile_pattern, parse_field
 from .connect import (
     FIRST_CONTACT_S,
@@ -190,6 +190,7 @@ def ship(
         )
     except ValueError as error:
         raise click.UsageError(str(error)) from error
+    prepare_for_slow_links(log)
     sender: FileSender | PipeSender | JournalSender
     with log, byte_progress("sending") as bar:
         if not follow:

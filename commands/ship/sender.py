@@ -6,6 +6,7 @@ import time
 from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import Final, TypeVar
 
 from cute_logger.client.errors import (
@@ -17,11 +18,14 @@ from cute_logger.client.errors import (
     StreamExists,
     UnknownStream,
 )
+from cute_logger.client.internal import blocking_caller_of
 from cute_logger.client.models.streams import StreamInfo
 from cute_logger.client.sync_client import Client
+from cute_logger.client.transport.compression import BodyCompression
 from cute_logger.common.health.status import MEMORY_LIMIT
 from cute_logger.common.log_lines import LOG_STREAM_CONFIG
 from cute_logger.common.units import KiB
+from cute_logger.storage.batches.compression import zstd
 
 from .entries import Batch, Source
 from .files import FileChanged
@@ -35,6 +39,13 @@ CHECK_S: Final = 30.0
 _RELOAD_S: Final = 3600.0
 _WARNINGS_MAX: Final = 10_000
 _Result = TypeVar("_Result")
+
+
+def prepare_for_slow_links(log: Client) -> None:
+    """Make a new client compress its requests, and finish each one that makes progress."""
+    caller = blocking_caller_of(log)
+    caller.compression = BodyCompression("zstd", partial(zstd().compress, level=1))
+    caller.finish_slow_transfers()
 
 
 class Sender:

@@ -171,7 +171,7 @@ class Campaign:
             source = (await self._backed_up_id(), "--as", stream)
             await cute_at(self.cluster, "backup", "restore-stream", copy, "events", *source)
         elif case.kind == "history":
-            await cute_at(self.cluster, "import", stream, copy / "events", "--create")
+            await cute_at(self.cluster, "import", stream, copy / "stream=events", "--create")
         records = [record async for record in self.log.read_iter(stream)]
         is_shipped = "ship" in case.program
         values = [each.json()["message"].encode() if is_shipped else each.value for each in records]

@@ -41,7 +41,12 @@ class Balancer(TcpProxy):
 
 
 async def measure(
-    network: Network, cluster: ProcessCluster, balancer: Balancer, fault: str, program: str, python: str
+    network: Network,
+    cluster: ProcessCluster,
+    balancer: Balancer,
+    fault: str,
+    program: str,
+    python: str,
 ) -> float:
     """Return the seconds from the fault to the end of the program's call."""
     leader = await cluster.leader()
@@ -72,7 +77,9 @@ async def measure(
     cluster.signal(signal.SIGCONT, victim)
     await cluster.leader()
     async with AsyncClient(cluster.urls) as log:
-        assert [each.value async for each in log.read_iter(stream, consistency="linearizable")] == BATCH
+        assert [
+            each.value async for each in log.read_iter(stream, consistency="linearizable")
+        ] == BATCH
     return seconds
 
 
@@ -84,13 +91,17 @@ async def run_all(options: argparse.Namespace, folder: Path) -> None:
             network.allow_only_port("balanced", balancer.port)
             await log.produce("batch", BATCH, create=True)
             for case in product(options.faults, options.programs, options.pythons):
-                times = [await measure(network, cluster, balancer, *case) for _ in range(options.rounds)]
+                times = [
+                    await measure(network, cluster, balancer, *case) for _ in range(options.rounds)
+                ]
                 print(*case, *(f"{seconds:.1f} s" for seconds in sorted(times)), flush=True)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--pythons", nargs="+", default=[sys.executable], help="the clients' builds")
+    parser.add_argument(
+        "--pythons", nargs="+", default=[sys.executable], help="the clients' builds"
+    )
     parser.add_argument("--faults", nargs="+", choices=FAULTS, default=FAULTS)
     parser.add_argument("--programs", nargs="+", choices=PROGRAMS, default=PROGRAMS)
     parser.add_argument("--rounds", type=int, default=3)
