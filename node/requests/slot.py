@@ -76,6 +76,11 @@ class ConnectionSlot:
         """Mark the connection as active, which exempts it from eviction."""
         self._context.connections.idle.pop(self, None)
         if self._silence is not None:
+            self.end_first_wait()
+
+    def end_first_wait(self) -> None:
+        """Lift the time limit of the first request."""
+        if self._silence is not None:
             self._silence.cancel()
             self._silence = None
 
