@@ -341,6 +341,7 @@ class LogCalls(GroupCalls):
         self._caller.subscriptions.leave_leaderless_node()
 
     async def _log_page(self, options: LogOptions, timeout: float | None = None) -> LogPage:
+        options = replace(options, is_single=True)
         async with aclosing(self._source.log_pages(options, timeout)) as pages:
             return await anext(pages)
 

@@ -58,6 +58,8 @@ class LogOptions:
     """True for a tail or a consumer, whose range grows with the log."""
     min_index: int = 0
     """Raft index that the node must have applied, besides the session token."""
+    is_single: bool = False
+    """True for one page whose size and deadline are the user's, so that it is never shrunk."""
 
     def __post_init__(self) -> None:
         checked_choice("consistency", self.consistency, CONSISTENCIES)

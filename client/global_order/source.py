@@ -72,16 +72,21 @@ class NodePages:
         bytes_max = READ_BYTES if options.max_bytes is None else options.max_bytes
         page_size = TransferSize(bytes_max, seconds + options.wait_ms / 1000)
 
-        async def read(wanted: LogOptions, size: int) -> LogPage:
+        async def read_sized(wanted: LogOptions, size: int) -> LogPage:
             sized = wanted if size == bytes_max else replace(wanted, max_bytes=size)
             return await self.log_page(sized, timeout)
 
+        async def read(wanted: LogOptions) -> LogPage:
+            if wanted.is_single:
+                return await self.log_page(wanted, timeout)
+            return await page_size.fetch(partial(read_sized, wanted))
+
         while True:
-            page = await page_size.fetch(partial(read, options.for_request()))
+            page = await read(options.for_request())
             since, before = options.times
             if since and options.timestamp is None and page.after > options.after:
                 # `from_time` has moved the start past removed records, which may be a gap.
-                page = await page_size.fetch(partial(read, replace(options, times=(None, before))))
+                page = await read(replace(options, times=(None, before)))
             yield page
             options = options.next_options(page)
 

@@ -366,7 +366,9 @@ class LeaderWatch:
             spared = self._spared_nodes(now)
             for node in islice(everybody, ASKED_MAX):
                 if node not in spared:
-                    self._start_probe(node, SILENT_S)
+                    # A timeout costs a slow link a new connection.
+                    usual_s = min(self._probe_durations(node), default=0.0)
+                    self._start_probe(node, max(SILENT_S, min(STALL_S, STALL_LATENCIES * usual_s)))
         self._schedule_probe(max(late_at, now + PERIOD_S))
 
     def _spared_nodes(self, now: float) -> set[str]:
@@ -375,7 +377,7 @@ class LeaderWatch:
         awaited = {each.node for each in self._waiting if now >= each.since + WAITED_S}
         spared = steady if awaited <= steady else set()
         views = self._steady_views.items()
-        responsive = {node for node, (at, _) in views if now - at < OVERDUE_S}
+        responsive = {node for node, (at, took_s) in views if now - at < max(OVERDUE_S, 2 * took_s)}
         if awaited <= responsive and not any(each.needs_leader_index for each in self._waiting):
             rested = {node for node, (at, took_s) in views if now - at < SPARED_LATENCIES * took_s}
             spared |= rested - awaited
@@ -444,15 +446,20 @@ class LeaderWatch:
         """Return whether the attempt's download is slow, and the node of `view` seems faster."""
         if not isinstance(progress, Download) or view.node not in self._steady_at:
             return False
-        unanswered_s = now - max(waiting.since, self._heard_at.get(waiting.node, 0.0))
-        if unanswered_s >= max(SILENT_S, slow_links.SLOWER_FACTOR * view.latency_s):
+        rate = waiting.rate = waiting.rate or slow_links.DownloadRate(now, progress.arrived_bytes)
+        rate.update(progress, now)
+        elapsed_s = now - waiting.since
+        unanswered_s = min(elapsed_s, now - self._heard_at.get(waiting.node, 0.0))
+        is_jammed = unanswered_s >= max(SILENT_S, slow_links.JAMMED_FACTOR * view.latency_s)
+        if is_jammed and elapsed_s < slow_links.REMAINING_S:
             return True
-        waiting.rate = waiting.rate or slow_links.DownloadRate(now, progress.arrived_bytes)
-        waiting.rate.update(progress, now)
-        far = self._endpoints.far
-        is_nearer = waiting.node in far and view.node not in far
-        seems_faster = is_nearer or view.latency_s < slow_links.PROMPT_S
-        return seems_faster and waiting.rate.is_worth_restarting(now - waiting.since)
+        own_s = min(self._probe_durations(waiting.node), default=0.0)
+        is_faster = view.latency_s < max(slow_links.PROMPT_S, own_s / slow_links.SLOWER_FACTOR)
+        return (is_jammed or is_faster) and rate.is_worth_restarting(elapsed_s)
+
+    def _probe_durations(self, node: str) -> tuple[float, ...]:
+        endpoint = self._endpoints.by_url.get(node)
+        return () if endpoint is None else endpoint.probes_s
 
     async def close(self) -> None:
         if self._timer is not None:

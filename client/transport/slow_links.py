@@ -18,7 +18,9 @@ REMAINING_S: Final = 4.0
 """Remaining time of a download above which another node is worth a try."""
 PROMPT_S: Final = 0.02
 """Duration of a probe that cannot have waited in the queue of a full link."""
-SLOWER_FACTOR: Final = 20
+SLOWER_FACTOR: Final = 3
+"""Multiple of another node's latency above which the sender's probes blame its own link."""
+JAMMED_FACTOR: Final = 20
 """Multiple of another node's latency for which the sender may leave its own probes unanswered."""
 REMEMBERED_S: Final = 120.0
 """Time for which a node counts as slow."""

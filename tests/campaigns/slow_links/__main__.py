@@ -13,7 +13,7 @@ import subprocess
 import sys
 import tempfile
 from contextlib import closing
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal
 
@@ -29,6 +29,8 @@ from .sites import far_program, hub_cluster
 ROUND_TRIP_S = 0.15
 RATIO_MAX = 1.5
 CASE_S = 400
+START_S = 3
+"""Time between the starts of two cases, which take most of their CPU time."""
 SMALL_STREAMS = 50
 """Number of further streams in a backup, which it fetches concurrently."""
 SMALL = VALUES[:40]
@@ -107,6 +109,7 @@ class Campaign:
     """A second cluster, which does not grow with the other cases."""
     is_through_follower: bool
     turns: asyncio.Semaphore
+    starts: asyncio.Lock = field(default_factory=asyncio.Lock)
 
     async def prepare(self, backed_up_log: AsyncClient) -> None:
         await fill(self.log, "events")
@@ -122,6 +125,8 @@ class Campaign:
     async def run(self, link: str, case: Case, mbit: float) -> bool:
         """Run a case, print its line of the report, and return whether it passed."""
         async with self.turns:
+            async with self.starts:
+                await asyncio.sleep(START_S)
             try:
                 seconds = await asyncio.wait_for(self._transfer(link, case, mbit), CASE_S)
                 await self._check_data(link, case)

@@ -22,7 +22,8 @@ from urllib.parse import urlsplit
 
 from cute_logger import Client, LogHandler, Record, TxAppend
 
-VALUES = [b"v" + base64.b64encode(Random(n).randbytes(750))[1:] for n in range(6000)]
+_random = Random(0)
+VALUES = [b"v" + base64.b64encode(_random.randbytes(750))[1:] for _ in range(6000)]
 """Lines of 1,000 bytes, which compress to three quarters."""
 BATCH = VALUES[:3900]
 """One batch, which takes more than 30 s at 1 Mbit/s."""
@@ -131,7 +132,7 @@ class Programs:
 
     def work(self) -> None:
         with self.log.work(self.stream, group=self.folder.name, until_empty=True) as jobs:
-            assert sorted(job.value for job in jobs) == sorted(self.values)
+            assert sorted(job.record.value for job in jobs) == sorted(self.values)
 
     def librdkafka_consumer(self) -> None:
         from confluent_kafka import Consumer, TopicPartition

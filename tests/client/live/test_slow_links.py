@@ -1,0 +1,150 @@
+"""Large transfers through a proxy that makes them outlast the timeout of an attempt."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import aclosing
+from random import Random
+from typing import Any
+
+import pytest
+
+from cute_logger.client import AsyncClient, Client, ClusterUnreachable, OutcomeUnknown, TxAppend
+from cute_logger.client.internal import caller_of
+from cute_logger.client.transport import connections, overtime, subscriptions
+from cute_logger.node.http import encodings
+from support.command import cute
+from support.slow_proxy import SlowProxy
+from support.waiting import DEADLINE_S
+
+pytestmark = pytest.mark.slow
+
+VALUES = [Random(number).randbytes(10_000) for number in range(60)]
+SIZE = 600_000
+LIMIT_S = 1.0
+"""The limits of silence in these tests. A transfer of `VALUES` takes at least twice as long."""
+
+
+@pytest.fixture
+async def link(start_node: Any, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[SlowProxy]:
+    """The only way to a node whose stream `batch` has `VALUES` as one batch."""
+    async with SlowProxy() as proxy:
+        node = await start_node(http_advertise=proxy.url)
+        proxy.node = node.config.http
+        async with AsyncClient(proxy.url, timeout=DEADLINE_S) as log:
+            await log.produce("batch", VALUES, create=True)
+            await log.create_stream("empty")
+        monkeypatch.setattr(connections, "ATTEMPT_S", LIMIT_S)
+        monkeypatch.setattr(subscriptions, "PATIENCE_S", LIMIT_S)
+        proxy.bytes_per_s = SIZE / (2 * LIMIT_S)
+        proxy.carried.clear()
+        yield proxy
+
+
+async def values_of(records: Any) -> list[bytes]:
+    async with asyncio.timeout(DEADLINE_S), aclosing(records):
+        return [(await anext(records)).value for _ in VALUES]
+
+
+async def test_arriving_response_is_downloaded_once(link: SlowProxy) -> None:
+    def read_blocking() -> list[Any]:
+        with Client(link.url, timeout=DEADLINE_S) as blocking:
+            for _ in range(5):  # these open the calling thread's own connection
+                blocking.read("empty")
+            return blocking.read("batch")
+
+    async with AsyncClient(link.url, timeout=DEADLINE_S) as log:
+        for records in await asyncio.gather(log.read("batch"), asyncio.to_thread(read_blocking)):
+            assert [record.value for record in records] == VALUES
+    assert link.carried["down"] < 2.3 * SIZE
+
+
+async def test_page_of_a_tail_may_take_any_time(link: SlowProxy) -> None:
+    async with AsyncClient(link.url, timeout=LIMIT_S) as log:
+        tails = log.tail("batch", 0), log.tail_log("batch")
+        assert await asyncio.gather(*map(values_of, tails)) == [VALUES] * 2
+    assert link.carried["down"] < 2.3 * SIZE
+
+
+async def test_large_write_is_uploaded_once(link: SlowProxy) -> None:
+    async with AsyncClient(link.url, timeout=DEADLINE_S) as log:
+        await log.produce("empty", VALUES)
+        await log.transact([TxAppend("empty", VALUES)])
+        assert (await log.stream("empty")).high_watermark == 2 * len(VALUES)
+    assert link.carried["up"] < 2.3 * SIZE
+
+
+async def test_response_that_stops_is_requested_again(link: SlowProxy) -> None:
+    link.stalls_at = SIZE / 10
+    async with AsyncClient(link.url, timeout=DEADLINE_S) as log:
+        assert [record.value for record in await log.read("batch")] == VALUES
+
+
+async def test_deadline_ends_a_transfer_and_blames_the_link(link: SlowProxy) -> None:
+    link.bytes_per_s = 50_000
+    async with AsyncClient(link.url, timeout=3) as log:
+        *reads, write = await asyncio.gather(
+            log.read("batch", consistency="linearizable"),
+            log.read_log_page("batch"),
+            values_of(log.read_iter("batch")),
+            log.produce("empty", VALUES),
+            return_exceptions=True,
+        )
+    for error in reads:
+        assert isinstance(error, ClusterUnreachable)
+        assert f"the link is slow: {error.facts['arrived_bytes']} of " in str(error)
+        assert 0 < error.facts["arrived_bytes"] < SIZE < error.facts["total_bytes"]
+        assert "leader" not in str(error)
+    assert isinstance(write, OutcomeUnknown)
+    assert "slow" in str(write)
+
+
+async def test_iterators_shrink_pages_that_miss_their_timeout(link: SlowProxy) -> None:
+    link.bytes_per_s = float("inf")
+    async with AsyncClient(link.url, timeout=DEADLINE_S) as log:
+        for value in VALUES:
+            await log.produce("empty", value)
+        link.bytes_per_s = SIZE / 4
+        ascending, descending, ordered = await asyncio.gather(
+            values_of(log.read_iter("empty", timeout=3)),
+            values_of(log.read_iter("empty", order="desc", timeout=3)),
+            log.read_log("empty", timeout=3),
+        )
+    assert ascending == descending[::-1] == [record.value for record in ordered] == VALUES
+
+
+async def test_transfer_of_a_command_outlasts_its_timeout(link: SlowProxy, monkeypatch) -> None:
+    monkeypatch.setattr(overtime, "BRIEF_S", 0)
+    async with AsyncClient(link.url, timeout=1.8) as log:
+        caller_of(log).finish_slow_transfers()
+        assert [record.value for record in await log.read("batch")] == VALUES
+
+
+@pytest.mark.parametrize(("source", "is_accepted"), [("file", True), ("-", True), ("file", False)])
+async def test_ship_compresses_if_the_node_accepts_that(
+    link: SlowProxy, tmp_path, monkeypatch, source: str, is_accepted: bool
+) -> None:
+    if not is_accepted:
+        monkeypatch.delitem(encodings.DECODERS, "zstd")
+    link.bytes_per_s = float("inf")
+    lines = [f"request {number} finished with {'nothing ' * 40}to report" for number in range(1000)]
+    text = "".join(f"{line}\n" for line in lines).encode()
+    (tmp_path / "file").write_bytes(text)
+    path, stdin = ("-", text) if source == "-" else (str(tmp_path / source), b"")
+    await cute("ship", "empty", path, "--server", link.url, stdin=stdin)
+    assert (link.carried["up"] < len(text) / 3) == is_accepted
+    async with AsyncClient(link.url, timeout=DEADLINE_S) as log:
+        assert [record.json()["message"] async for record in log.read_iter("empty")] == lines
+
+
+async def test_reader_leaves_a_node_whose_own_link_is_slow(cluster: Any) -> None:
+    urls = [str(node.url("")) for node in cluster]
+    async with AsyncClient(urls, timeout=DEADLINE_S) as log:
+        receipt = await log.produce("batch", VALUES, create=True)
+    async with (
+        SlowProxy(cluster[1].config.http, SIZE / (2 * DEADLINE_S)) as slow,
+        AsyncClient([slow.url, *urls], timeout=DEADLINE_S) as log,
+    ):
+        assert [record.value for record in await log.read("batch", after=receipt.index)] == VALUES
+    assert 0 < slow.carried["down"] < SIZE

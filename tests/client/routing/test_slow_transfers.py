@@ -1,0 +1,132 @@
+"""The rules by which a transfer gets more time, another size or another node."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from cute_logger.client import ClusterUnreachable, transfer_size
+from cute_logger.client.transfer_size import TransferSize, TransferWindow
+from cute_logger.client.transport import overtime
+from cute_logger.client.transport.diagnosis import Cause
+from cute_logger.client.transport.leader_watch import View, Waiting, is_saved_by
+from cute_logger.client.transport.overtime import Overtime, OvertimeRules
+from cute_logger.client.transport.progress import Download, Upload
+from cute_logger.client.transport.retry import Attempts
+from cute_logger.client.transport.slow_links import DownloadRate, SlowNodes
+from cute_logger.common.units import KiB, MiB
+
+
+@pytest.fixture
+def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
+    clock = SimpleNamespace(now=10.0)
+    for module in overtime, transfer_size:
+        monkeypatch.setattr(module, "monotonic", lambda: clock.now)
+    return clock
+
+
+def end_of(
+    clock: Any, progress: Any, attempts: Attempts, cause: Cause | None = None, url: str = "node"
+) -> float:
+    """Return the time at which an attempt ends whose timeout passes at 10 s."""
+    diagnosis: Any = SimpleNamespace(poll=lambda _: cause)
+    extension = Overtime(OvertimeRules(diagnosis, "balancer".__eq__), url, attempts, 10)
+    while extra_s := extension.extra_s(progress(clock.now)):
+        clock.now += extra_s
+    return clock.now
+
+
+@pytest.mark.parametrize(
+    ("stops_at", "is_patient", "end"),
+    [(2, False, 10), (20, False, 23), (99, False, 30), (99, True, 102)],
+)
+def test_download_ends_at_a_pause_or_the_users_deadline(clock, stops_at, is_patient, end) -> None:
+    attempts = Attempts(30, is_patient=is_patient)
+    assert end_of(clock, lambda now: Download(1, 2, min(now, stops_at)), attempts) == end
+    assert (attempts.slow_transfer is not None) == (end == 30)
+    assert (attempts.deadline > end) == (end != 30)
+
+
+@pytest.mark.parametrize(
+    ("url", "cause", "end"),
+    [
+        ("node", Cause.SILENT_FOLLOWER, 42),
+        ("balancer", Cause.UNEXPLAINED, 42),
+        ("balancer", Cause.SILENT_FOLLOWER, 10),
+        ("balancer", Cause.SLOW_CLUSTER, 10),
+    ],
+)
+def test_upload_gets_time_by_size_unless_it_may_be_at_a_failed_node(clock, url, cause, end) -> None:
+    assert end_of(clock, lambda _: Upload(None, MiB), Attempts(60), cause, url) == end
+
+
+def test_patient_upload_keeps_its_deadline_if_no_probe_is_answered(clock) -> None:
+    assert end_of(clock, lambda _: Upload(None, MiB), Attempts(30, is_patient=True)) == 30
+
+
+@pytest.mark.parametrize(
+    ("progress", "view", "is_saved"),
+    [
+        (Download(1, 2, 9.9), View("b", 1, "a"), True),
+        (Download(1, 2, 8.5), View("b", 1, "a"), False),
+        (Download(1, 2, 8.5), View("b", 1, "a", latency_s=0.25), True),
+        (Download(1, 2, 9.9), View("b", 2, "b"), True),
+        (Download(1, 2, 9.9), View("b", 2, "b", ["a"]), False),
+        (Upload(1, 2, 9.9), View("b", 1, "a"), True),
+        (Upload(1, 2, 9.9), View("b", 2, "b"), False),
+        (Upload(1, 2, 9.9), View("b", 1, "b", ["a"]), False),
+    ],
+)
+def test_moving_bytes_outweigh_silence_until_the_leader_loses_the_node(
+    progress, view, is_saved
+) -> None:
+    waiting = Waiting("a", 0, 1, isinstance(progress, Upload), pytest.fail)
+    assert is_saved_by(progress, waiting, view, 0, 10) == is_saved
+
+
+def test_download_restarts_only_early_and_at_one_node() -> None:
+    rate = DownloadRate(0, 0)
+    rate.update(Download(100, 1000, 1), 1)
+    assert rate.is_worth_restarting(1)
+    rate.update(Download(500, 1000, 5), 5)
+    assert not rate.is_worth_restarting(5)
+    slow = SlowNodes()
+    assert [slow.add(node, 0) for node in "aaba"] == [True, True, False, False]
+    assert slow.add("a", 1000)
+
+
+def test_size_shrinks_after_a_timeout_and_grows_again(clock) -> None:
+    size = TransferSize(4 * MiB, 30)
+    with suppress(ClusterUnreachable), size.measuring():
+        raise ClusterUnreachable("no node")
+    assert size.bytes == 4 * MiB
+    with suppress(ClusterUnreachable), size.measuring():
+        raise ClusterUnreachable("slow", facts={"arrived_bytes": 3 * MiB, "total_bytes": 4 * MiB})
+    sizes = []
+    for seconds in 10, 40, 1, 1, 1, 1, 1:
+        with size.measuring():
+            clock.now += seconds
+        sizes.append(size.bytes // KiB)
+    assert sizes == [1024, 256, 512, 1024, 2048, 4096, 4096]
+
+
+@pytest.mark.parametrize(("seconds", "concurrency"), [(0, 8), (5, 1)])
+async def test_window_widens_only_on_a_fast_link(clock, seconds: int, concurrency: int) -> None:
+    window, running, counts = TransferWindow(), set(), []
+
+    async def fetch(name: int) -> None:
+        for _ in range(10):
+            async with window.hold(MiB):
+                running.add(name)
+                for _ in range(30):
+                    await asyncio.sleep(0)
+                counts.append(len(running))
+                clock.now += seconds
+                running.remove(name)
+
+    await asyncio.gather(*map(fetch, range(8)))
+    assert max(counts) == concurrency
