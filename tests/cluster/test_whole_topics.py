@@ -35,6 +35,19 @@ with Client(sys.argv[2], timeout=120) as log:
 """
 
 
+async def add_partitions(port: int, total: int) -> None:
+    admin = AdminClient({"bootstrap.servers": f"127.0.0.1:{port}"})
+    added = admin.create_partitions([NewPartitions("orders", total)])["orders"]
+    await asyncio.to_thread(added.result)
+
+
+def check_results(results: list[Record], written: list[int]) -> None:
+    assert sorted(int(each.value) for each in results) == written
+    for key in {each.key for each in results}:
+        values = [int(each.value) for each in results if each.key == key]
+        assert values == sorted(values)
+
+
 async def test_each_result_is_written_once(cluster: ProcessCluster) -> None:
     leader, numbers, written = await cluster.leader(), count(), list[int]()
     programs: dict[str, asyncio.subprocess.Process] = {}
@@ -62,11 +75,6 @@ async def test_each_result_is_written_once(cluster: ProcessCluster) -> None:
         await until(has_results, f"{results} results of the {kind}")
         await restart(kind)
 
-    async def add_partitions(total: int) -> None:
-        admin = AdminClient({"bootstrap.servers": f"127.0.0.1:{cluster.http[leader]}"})
-        added = admin.create_partitions([NewPartitions("orders", total)])["orders"]
-        await asyncio.to_thread(added.result)
-
     async with AsyncClient(cluster.urls, timeout=120) as log:
         await log.create_stream("orders", partitions=6)
         await append(20)
@@ -75,7 +83,7 @@ async def test_each_result_is_written_once(cluster: ProcessCluster) -> None:
                 await log.create_stream(kind)
                 await restart(kind)
             await asyncio.gather(*(restart_after(kind, 20) for kind in KINDS))
-            await add_partitions(WATCHED_MAX + 4)
+            await add_partitions(cluster.http[leader], WATCHED_MAX + 4)
             await append(4)
             cluster.kill(leader)
             await append(2)
@@ -87,8 +95,4 @@ async def test_each_result_is_written_once(cluster: ProcessCluster) -> None:
                 await kill(kind)
         assert len(written) == 6 * 20 + (WATCHED_MAX + 4) * 6
         for kind in KINDS:
-            results = await log.read(kind, consistency="linearizable")
-            assert sorted(int(each.value) for each in results) == written
-            for key in {each.key for each in results}:
-                values = [int(each.value) for each in results if each.key == key]
-                assert values == sorted(values)
+            check_results(await log.read(kind, consistency="linearizable"), written)
