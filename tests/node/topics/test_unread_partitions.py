@@ -86,6 +86,20 @@ async def test_groups_that_chose_their_partitions_are_not_reported(node, log) ->
     assert await reported(node, log) == {}
 
 
+async def test_jobs_on_all_partitions_are_not_reported_between_runs(
+    node, log, shell, tmp_path
+) -> None:
+    async with log.consume("orders", group="billing", partition="all", until_empty=True) as records:
+        assert [record.stream async for record in records]
+    async with log.work("orders", group="packers", partition="all", until_empty=True) as jobs:
+        async for job in jobs:
+            async with job:
+                pass
+    assert (await shell(f"history copy orders {tmp_path / 'history'}")).code == 0
+    await log.produce("orders@3", "the first in its partition")
+    assert await reported(node, log) == {}
+
+
 @pytest.mark.parametrize("node", [1], indirect=True)
 async def test_series_goes_to_a_loss_before_unread_partitions(node, log, monkeypatch) -> None:
     monkeypatch.setattr(names, "KEPT_S", 0)
