@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection, Generator
-from pathlib import Path
 from typing import Final, TypeAlias
 
 import pytest
@@ -60,7 +59,6 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--no-skips", action="store_true", help="fail the tests that cannot run here")
     parser.addoption(
         "--excused-skips",
-        type=Path,
         metavar="FILE",
         help="like --no-skips, but accept the skips that CI excuses, and append them to FILE",
     )
@@ -91,7 +89,7 @@ def _judge(report: Report, config: pytest.Config) -> Report:
     reason = report.longrepr[2].removeprefix("Skipped: ")
     excused = config.getoption("excused_skips")
     if excused and (excuse := excuse_for(reason, config.getoption("without_installer"))):
-        with excused.open("a") as file:
+        with open(excused, "a") as file:
             file.write(f"{report.fspath}: {reason.splitlines()[0]} ({excuse})\n")
     elif excused or config.getoption("no_skips"):
         report.outcome, report.longrepr = "failed", f"not run: {reason}"
