@@ -54,6 +54,8 @@ class ReadOptions:
     append_time: bool = False
     min_index: int = 0
     """Raft index that the node must have applied. Unlike `after`, it adds to the session token."""
+    link_bytes: int | None = None
+    """A smaller `max_bytes` for the node alone; the client still decompresses up to `max_bytes`."""
     is_subscription: bool = False
     """True for a page of a tail or consumer, which a learner with `keep_readers` may keep."""
 
@@ -131,7 +133,7 @@ class ReadOptions:
             query["timestamp"] = moment_ms("timestamp", self.timestamp, parse_position)
         query["limit"] = self.limit
         if self.max_bytes is not None:
-            query["max_bytes"] = self.max_bytes
+            query["max_bytes"] = self.link_bytes or self.max_bytes
         if self.until is not None:
             query["until"] = self.until
         if self.wait_ms:
