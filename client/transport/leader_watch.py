@@ -63,6 +63,8 @@ OVERDUE_S = 0.65
 STALL_LATENCIES = 10
 """Multiple of another node's latency for which a transfer may pause, since full links drop packets.
 """
+PROBE_LATENCIES = 4
+"""Multiple of another node's latency within which a working node answers some probe."""
 DOUBT_MS = 150
 """Time without a heartbeat, or a response of the leader's disk, that may precede an election."""
 WAKE_S = 1.0
@@ -167,7 +169,8 @@ def is_saved_by(
         return False
     paused_s = now - progress.moved_at
     if view.has_lost(waiting.node):
-        return is_download and now - heard_at < SILENT_S and paused_s < NO_CONTACT_MS / 1000
+        answers_probes = now - heard_at < max(SILENT_S, PROBE_LATENCIES * view.latency_s)
+        return answers_probes and paused_s < max(NO_CONTACT_MS / 1000, 2 * view.latency_s)
     return paused_s < max(SILENT_S, min(STALL_S, STALL_LATENCIES * view.latency_s))
 
 
