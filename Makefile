@@ -32,7 +32,7 @@ export PYTHONDONTWRITEBYTECODE =
 PEER_LOADS := figures deployed paths calls peers small many
 
 .PHONY: help up test test-core test-slow test-fast test-all lint shellcheck docs site dist record-release load figures \
-	peers-installed screenshots alerts buckets hosts hours model chaos mutations languages generated-clients \
+	peers-installed screenshots alerts buckets slow-links slow-link-failovers hosts hours model chaos mutations languages generated-clients \
 	contract fuzz kafka takeover linearizability properties memory-limit replacement saturation overload limits senders deployment constraints clean
 
 help:
@@ -153,6 +153,12 @@ limits: $(STAMP)
 
 deployment: $(STAMP)
 	$(MODULE) campaigns.deployment $(BENCH)
+
+slow-links: $(STAMP)
+	$(MODULE) campaigns.slow_links $(BENCH)
+
+slow-link-failovers: $(STAMP)
+	$(MODULE) campaigns.slow_links.failovers $(BENCH)
 
 buckets: $(STAMP)
 	$(MODULE) campaigns.buckets $(BENCH)
