@@ -26,7 +26,7 @@ ABANDONED_MAX = 100
 """Maximum number of unreported abandoned polls; the jobs of older ones return after `ttl`."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)  # not frozen, which would cost a microsecond for each job
 class Report:
     """A worker's report on one job."""
 
