@@ -58,11 +58,10 @@ def summary_text(loss: Loss) -> str:
     whole = count_text(loss.total, "record")
     if loss.partitions:
         whole += f" in {', '.join(loss.partitions)}"
+    share = f"{_qualifier(loss)}{loss.records} of {whole}"
     if not loss.is_exact:
-        share = f"{_qualifier(loss)}{loss.records} of {whole} (an estimate)"
-    else:
-        share = f"{loss.records} of {whole}"
-    if loss.records == loss.total:
+        share += " (an estimate)"
+    elif loss.records == loss.total:
         share += ", which is all of them"
     return "; ".join([f"loses {share}", *unread_texts(loss)])
 
