@@ -52,6 +52,11 @@ async def move_group(run: Run) -> None:
     for partition, move in zip(partitions, moves, strict=True):
         expect("old offset", move["old_offset"], partition.offsets.get("replayer"))
         _check_offset(partition, move["offset"], timestamp)
+        old = partition.offsets.get("replayer", 0)
+        passed = partition.entries[old : move["offset"]]
+        skipped = [entry.row.offset for entry in passed if partition.is_certain(entry)]
+        require(len(skipped) <= move["skipped"] <= len(passed), f"{move} skips {skipped}")
+        require(all(move["return_offset"] <= each for each in skipped), f"{move} has no way back")
         partition.offsets["replayer"] = move["offset"]
 
 
@@ -59,15 +64,26 @@ async def move_group(run: Run) -> None:
 async def trim_by_time(run: Run) -> None:
     partitions = await _mutable_topic(run)
     time, timestamp = _choose_time(run, partitions)
-    await _cute(run, "stream", "trim", partitions[0].topic, "--before", "latest", "--dry-run")
-    done = await _cute(run, "stream", "trim", partitions[0].topic, "--before", time, "--yes")
-    unread = done["streams"][0]["loss"]["unread"]
+    topic, compacts = partitions[0].topic, partitions[0].compacts
+    options = run.random.choice([(), ("--skip-state",)])
+    words = "stream", "trim", topic, "--before", time, *options
+    preview = await _cute(run, *words, "--dry-run")
+    done = await _cute(run, *words, "--yes")
+    skipped = {topic: "compacted"} if options and compacts else {}
+    expect("skipped streams", (preview["skipped"], done["skipped"]), (skipped, skipped))
+    if skipped:
+        return
+    losses = [each["streams"][0]["loss"] for each in (preview, done)]
+    for loss in losses:
+        expect("lost state", loss["state"], "compacted" if compacts and loss["records"] else None)
+    checked = [loss for loss in losses if "unread records" not in str(loss["unchecked"])]
     for partition in partitions:
         before = done["before"][partition.name]
         _check_offset(partition, before, timestamp)
         for group, offset in partition.offsets.items():
             if any(map(partition.is_certain, partition.entries[offset:before])):
-                require(group in unread, f"the loss of {group} in {partition.name} was not named")
+                is_named = all(group in loss["unread"] for loss in checked)
+                require(is_named, f"the loss of {group} in {partition.name} was not named")
         partition.trim(before)
         partition.allow_removals()
 
