@@ -182,11 +182,16 @@ def test_shell_guide_recipes_work(cluster: CuteCluster) -> None:
     section = text_of("docs/shell.md#How do I…")
     for command in re.findall(r"`(cute [^`]+)`", section):
         run(cluster, ["sh", "-c", command])
-    copying, erasing, finding = re.findall(r"```bash\n(.*?)```", section, re.DOTALL)
+    copying, erasing, moving, deleting, finding = re.findall(
+        r"```bash\n(.*?)```", section, re.DOTALL
+    )
     run(cluster, ["bash", "-ec", copying])
     assert (len(log.read("orders-copy")), len(log.read("sample"))) == (3, 1)
     assert log.committed_offset("billing-2", "orders") == 1
     run(cluster, ["bash", "-c", erasing])
+    assert log.stream("sales").config == log.stream("orders").config
+    assert log.committed_offset("billing", "sales") is None
+    run(cluster, ["bash", "-ec", moving + deleting])
     assert [record.value for record in log.read("sales")] == [b"\xff", b"hello"]
     assert [(each.stream, each.lag) for each in log.group("billing").streams] == [("sales", 0)]
     found = re.findall(r"^[a-z-]+$", run(cluster, ["bash", "-ec", finding]), re.MULTILINE)

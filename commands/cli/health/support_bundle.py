@@ -60,8 +60,8 @@ async def support_bundle(
     """Write logs, status, metrics and settings to FILE (.tar.gz) for troubleshooting.
 
     The bundle contains no records and no secrets: only known settings are included, and files that
-    they name are not read. It does contain stream names. Run it on each machine to collect that
-    node's log.
+    they name are not read. It does contain stream names, and the logs have clients' addresses and
+    the names of tokens. Run it on each machine to collect that node's log.
     """
     survey = await survey_of(server)
     found: dict[str, bytes] = {
