@@ -110,12 +110,13 @@ export function parseExactly(text) {
 /**
  * Write: not retried, because without a response its outcome is unknown.
  * With `streamId`, a deletion or trim affects no other stream of the same name.
+ * A write that `isSequenced` by a producer needs no `Cute-Attempt`, and appends refuse that header.
  */
-export async function send(method, path, body, { streamId } = {}) {
+export async function send(method, path, body, { streamId, isSequenced } = {}) {
   const [base] = inOrder();
   let response;
   try {
-    response = await askAsAttempt(base, path, {
+    response = await (isSequenced ? ask : askAsAttempt)(base, path, {
       method,
       headers: streamId ? { "Cute-If-Stream-Id": streamId } : {},
       body: body === undefined ? undefined : JSON.stringify(body),

@@ -88,3 +88,8 @@ export const moment = (at) => (at != null && isDate(at) ? whole.format(at) : tim
 export function list(texts) {
   return new Intl.ListFormat("en", { type: "conjunction" }).format(texts);
 }
+
+/** The same, with at most `most` texts: `a, b, and 7 more`. */
+export function briefList(texts, most) {
+  return list(texts.length > most ? [...texts.slice(0, most), `${count(texts.length - most)} more`] : texts);
+}

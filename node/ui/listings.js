@@ -9,7 +9,7 @@ export const PERIOD_MS = 2_000;
 const ROWS_MAX = 2_500; // The largest `limit`.
 const TIMEOUT_MS = 30_000;
 
-/** Return at least what `filters` select: a node before 0.11.0 refuses them, and is asked for all. */
+/** Return at least what `filters` select: an older node that refuses one is asked for all. */
 export async function getListing(path, filters, signal) {
   const options = { signal, timeoutMs: TIMEOUT_MS };
   try {

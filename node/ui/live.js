@@ -11,23 +11,36 @@ const KEPT_MS = 30 * 60_000;
 const KEPT_LINES = 200; // Of each node's log.
 
 /** `cluster`: the latest response; `problem`: why there is no newer one. */
-export const live = store({ cluster: null, problem: null, isAdmin: false });
+export const live = store({ cluster: null, problem: null, isAdmin: false, mayWrite: false });
 
 export const useCluster = () => useStore(live).cluster;
 
 /** Shows its children only to an admin. */
 export const ForAdmins = ({ children }) => (useStore(live).isAdmin ? children : null);
 
-let checked = { token: undefined, isAdmin: true }; // A cluster without tokens has only admins.
+/** Shows its children only to a token that may write. */
+export const ForWriters = ({ children }) => (useStore(live).mayWrite ? children : null);
 
-/** No route reports a token's role, but only an admin may list the tokens. True if unknown. */
-async function checkIsAdmin(timeoutMs) {
+const RIGHTS_PATH = "v1/streams?rights=1&streams=_"; // The filter keeps the listing empty.
+const ALL_RIGHTS = { isAdmin: true, mayWrite: true };
+let checked = { token: undefined, rights: ALL_RIGHTS }; // A cluster without tokens has only admins.
+
+/** Return the token's rights. One that is unknown counts as granted: the node still checks each request. */
+async function checkRights(timeoutMs) {
   const token = authorization().Authorization;
-  if (token === checked.token) return checked.isAdmin;
+  if (token === checked.token) return checked.rights;
   const problem = await get("v1/tokens", { timeoutMs }).then(() => null, (error) => error);
-  if (problem && problem.code !== "forbidden") return true;
-  checked = { token, isAdmin: !problem };
-  return checked.isAdmin;
+  if (problem && problem.code !== "forbidden") return ALL_RIGHTS;
+  const isAdmin = !problem;
+  try {
+    const mayWrite = isAdmin || (await get(RIGHTS_PATH, { timeoutMs })).may_write;
+    checked = { token, rights: { isAdmin, mayWrite } };
+  } catch (error) {
+    const rights = { isAdmin, mayWrite: true };
+    if (error.code !== "invalid_request") return rights;
+    checked = { token, rights }; // A node before 0.13.0.
+  }
+  return checked.rights;
 }
 
 export async function watch() {
@@ -36,9 +49,9 @@ export async function watch() {
       const timeoutMs = live.get().problem ? PATIENCE_AGAIN_MS : PATIENCE_MS;
       const cluster = await get("v1/cluster", { timeoutMs });
       knowNodes(cluster);
-      const isAdmin = await checkIsAdmin(timeoutMs);
+      const rights = await checkRights(timeoutMs);
       locked.set(false);
-      live.set({ cluster, problem: null, isAdmin });
+      live.set({ cluster, problem: null, ...rights });
     } catch (problem) {
       if (isOfFence(problem)) locked.set(true);
       live.set({ ...live.get(), problem });

@@ -70,7 +70,7 @@ function skipTo(event, main) {
 function Header({ section, state }) {
   const { level, title } = verdict(state, section ? undefined : told); // Only the overview keeps it fresh.
   return html`<header class="top">
-    <a class="brand" href="#/">
+    <a class="brand" href="#/" aria-label="Cute Logger">
       <img src="page/icon.svg" alt="" width="22" height="22" />
       <span>Cute Logger</span>
     </a>

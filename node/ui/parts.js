@@ -66,9 +66,12 @@ export const Field = ({ label, hint, children }) =>
     ${hint && html`<span class="hint">${hint}</span>`}
   </label>`;
 
-/** A table whose first cells name their rows. `columns`: `[heading, class]`. */
-export const Table = ({ label, columns, children }) =>
-  html`<div class="scroll">
+/**
+ * A table whose first cells name their rows. `columns`: `[heading, class]`.
+ * With `isStacked`, a narrow screen shows each row as a list of the cells that have a `data-label`.
+ */
+export const Table = ({ label, columns, isStacked, children }) =>
+  html`<div class="scroll ${isStacked ? "stacked" : ""}">
     <table aria-label=${label}>
       <thead>
         <tr>
@@ -129,15 +132,18 @@ export function Growth({ perSecond }) {
 
 /**
  * A confirmation dialog. `act` performs the action and returns a notification text; without one,
- * the dialog stays open. `children` describe the consequences in this particular case.
+ * the dialog stays open. `children` describe the consequences in this particular case. Their fields are
+ * disabled during the action, and with `isLocked`.
  */
-export function Dialog({ title, verb, act, isDanger, isReady = true, onClose, children }) {
+export function Dialog({ title, verb, act, isDanger, isReady = true, isLocked, onClose, children }) {
   const element = useRef();
+  const isSubmitted = useRef(false); // A second click can arrive before the state has changed.
   const [state, setState] = useState({});
   useEffect(() => element.current.showModal(), []);
   const submit = async (event) => {
     event.preventDefault();
-    if (!isReady || state.isBusy) return;
+    if (!isReady || isSubmitted.current) return;
+    isSubmitted.current = true;
     setState({ isBusy: true });
     try {
       const done = await act();
@@ -145,13 +151,14 @@ export function Dialog({ title, verb, act, isDanger, isReady = true, onClose, ch
       say(done);
       onClose();
     } catch (problem) {
+      isSubmitted.current = false;
       setState({ problem });
     }
   };
   return html`<dialog ref=${element} aria-label=${title} onClose=${onClose}>
     <form onSubmit=${submit}>
       <h2>${title}</h2>
-      <div class="content">${children}</div>
+      <fieldset class="content" disabled=${isLocked || state.isBusy}>${children}</fieldset>
       <${Failure} problem=${state.problem} />
       <footer>
         <button type="button" onClick=${onClose}>${act ? "Cancel" : "Close"}</button>

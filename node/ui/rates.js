@@ -10,17 +10,15 @@ const GAP_MS = PERIOD_MS / 4;
 /** Earlier samples of each stream, by its id: it may have been deleted and recreated. */
 const looks = new Map();
 
-/** Return all partitions of the topic that `stream` is one of, in their order; itself if it has no others. */
-export function partitionsOf(stream, all) {
-  const byName = new Map(all.map((each) => [each.name, each]));
-  const names = byName.get(stream.name.split("@")[0])?.partitions ?? [stream.name];
-  return names.map((name) => byName.get(name)).filter(Boolean);
-}
+/** A topic has the id of its first partition, but other samples. */
+const keyOf = (stream) => (stream.totals ? `${stream.id} totals` : stream.id);
 
 /** List streams with `perSecond`, new records (null after the first poll), and `rates`, their recent history. */
 export async function getStreams(filters, signal) {
-  const { streams, total } = await getListing("v1/streams", filters, signal);
-  const ids = new Set(streams.map((stream) => stream.id));
+  const { streams: listed, total, totals = {} } = await getListing("v1/streams", filters, signal);
+  const totalsByName = new Map(Object.entries(totals));
+  const streams = listed.map((stream) => ({ ...stream, totals: totalsByName.get(stream.name) }));
+  const ids = new Set(streams.map(keyOf));
   for (const id of looks.keys()) if (!ids.has(id)) looks.delete(id);
   return { streams: streams.map(withRates), total };
 }
@@ -32,15 +30,15 @@ export function useStreams(filters) {
 }
 
 function withRates(stream) {
-  const look = { at: performance.now(), end: stream.high_watermark };
-  const earlier = looks.get(stream.id) ?? [];
+  const look = { at: performance.now(), end: stream.totals?.appended ?? stream.high_watermark };
+  const earlier = looks.get(keyOf(stream)) ?? [];
   const isTooSoon = earlier.length > 0 && look.at - earlier.at(-1).at < GAP_MS;
   const all = isTooSoon ? earlier : [...earlier, look].slice(-LOOKS);
-  looks.set(stream.id, all);
+  looks.set(keyOf(stream), all);
   const rates = all.slice(1).map((each, place) => rateBetween(all[place], each));
-  const count = stream.high_watermark - stream.log_start_offset;
+  const count = stream.totals?.records ?? stream.high_watermark - stream.log_start_offset;
   const perSecond = all.length > 1 ? rateBetween(all.at(-4) ?? all[0], look) : null;
-  return { ...stream, count, perSecond, rates };
+  return { ...stream, ...stream.totals, count, perSecond, rates };
 }
 
 /** A slightly lagging node may have responded meanwhile, so clamp the rate at zero. */

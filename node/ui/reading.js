@@ -5,7 +5,7 @@ import { rest } from "./store.js";
 import { useEffect, useRef, useState } from "./vendor/preact.js";
 import { mergeMismatches } from "./views/mismatches.js";
 import { searchByQuery, timeOf, withFilter } from "./views/query.js";
-import { hasText, withText } from "./views/text_search.js";
+import { hasText, textsOf, withText } from "./views/text_search.js";
 
 const PAGE = 50;
 const BULK_PAGE = 1_000; // Records of a page for a download.
@@ -13,6 +13,7 @@ const PAGE_BYTES = 256 << 10;
 const SEARCH_BYTES = 4 << 20; // Scanned for one page of a search for text.
 const PAGES = 40; // Pages scanned for a match before the user must ask for more.
 const FILLING_PAGES = 3; // Reads for one page of unfiltered records: each one stops before a large batch.
+const MERGED_MAX = 32; // Partitions that are read separately for a scan, at one request each.
 const KEPT = 300; // Records of a tail.
 const READABLE = 100; // Records a second; of more, only the newest are shown.
 
@@ -70,7 +71,7 @@ async function look(stream, asked, next, signal, left = { pages: PAGES }) {
   let mismatches = [];
   while (left.pages > 0) {
     left.pages -= 1;
-    page = await (coversAll(stream, asked) ? fromAll : fromOne)(stream, asked, page.next, signal);
+    page = await sourceOf(stream, asked)(stream, asked, page.next, signal);
     mismatches = mergeMismatches(mismatches, page.mismatches);
     if (page.records.length || page.next === null) break;
   }
@@ -79,6 +80,32 @@ async function look(stream, asked, next, signal, left = { pages: PAGES }) {
 
 /** Whether a search covers all partitions; an offset belongs to one. */
 export const coversAll = (stream, { all, by }) => all === "1" && by !== "offset" && stream.all.length > 1;
+
+/** Return the function that reads a page. Only a partition's own routes use its indexes, also that of times. */
+function sourceOf(stream, asked) {
+  if (!coversAll(stream, asked)) return fromOne;
+  const { by, q, from, to, order } = asked;
+  if (by === "newest" && !hasText(asked)) return fromLog;
+  const isScan = by === "query" ? !(q || from || to || order === "asc") : by === "newest" || by === "key";
+  return isScan && stream.all.length > MERGED_MAX ? fromLog : fromAll;
+}
+
+/** Read a topic in commit order, the newest first. A response has whole batches, so `known` keeps the surplus. */
+async function fromLog(stream, asked, known, signal) {
+  const { by, q, level, limit = PAGE } = asked;
+  let { records, from } = known ?? { records: [], from: {} };
+  if (!records.length) {
+    const selection = { streams: stream.all[0].name, key: by === "key" && q, level, ...textsOf(asked) };
+    const page = await get(`v1/log?${logQuery(selection, { ...from, limit })}`, { signal });
+    records = page.records.map(withoutIndex);
+    from = nextOf(page);
+  }
+  const surplus = records.slice(limit);
+  return { records: records.slice(0, limit), next: surplus.length || from ? { records: surplus, from } : null };
+}
+
+/** Return a record of the global order as a topic lists it: by its offset. */
+export const withoutIndex = ({ index, ...record }) => record;
 
 const fromOne = (stream, asked, next, signal) =>
   ({ index: search, query: byQuery })[asked.by]?.(stream, asked, next, signal) ?? read(stream, asked, next, signal);
@@ -89,6 +116,7 @@ async function fromAll(stream, asked, known, signal) {
   let mismatches = [];
   for (const [partition, each] of stream.all.entries()) {
     let { records, next } = known?.[partition] ?? { records: [] };
+    if (!known && !each.count && stream.all.length > MERGED_MAX) next = null;
     if (!records.length && next !== null) {
       // Indexes are named as in the first partition.
       const source = ["index", "query"].includes(asked.by) ? stream.all[0] : each;
@@ -266,8 +294,7 @@ function beginOf({ until, jump }) {
   return jump ? { until: timeOf(until) } : {};
 }
 
-/** Return the next page of the global order that has records, the newest first, or the last page. */
-async function lookDown(asked, from, signal) {
+function logQuery(asked, from) {
   const { streams, q, level, key, until, group, origin } = asked;
   const query = withFilter(new URLSearchParams({ streams, order: "desc", limit: PAGE, within: "", ...from }), asked);
   if (hasText(asked) || q || level) query.set("max_bytes", SEARCH_BYTES);
@@ -275,6 +302,12 @@ async function lookDown(asked, from, signal) {
   if (group) query.set("header.cute-group", group);
   if (origin) query.set("header.cute-stream", origin);
   if (isTime(until)) query.set("to_time", timeOf(until));
+  return query;
+}
+
+/** Return the next page of the global order that has records, the newest first, or the last page. */
+async function lookDown(asked, from, signal) {
+  const query = logQuery(asked, from);
   let mismatches = [];
   for (let pages = 1, top; ; pages += 1) {
     const page = await get(`v1/log?${query}`, { signal });

@@ -12,6 +12,8 @@ export const CHOICES = {
 /** Whether an immutable stream refuses to change this setting. */
 export const isLocked = (name) => /^immutable$|idle|clean|retention|compaction/.test(name);
 
+export const isCompacted = (config) => config["cleanup.policy"].includes("compact");
+
 /** What a stream keeps: `everything`, `7 days`, `10 GiB and 7 days`. */
 export function kept(config) {
   const limits = [

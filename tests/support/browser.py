@@ -13,6 +13,7 @@ PROGRAM = shutil.which("chromium-headless-shell") or shutil.which("chromium")
 """The headless shell is the same engine without the browser's UI, at a third of the CPU time."""
 ONE_LOOP = pytest.mark.asyncio(loop_scope="module")
 """The marker for a file whose tests share a browser, and therefore one event loop."""
+TEXTS = "[...document.querySelectorAll(selector)].map((each) => each.textContent.trim())"
 
 
 def missing() -> str | None:
@@ -45,3 +46,13 @@ def healthy_verdict(tab: Any, title: str, count: int = 3) -> Any:
     slow = f".verdict:has([data-finding]):not(:has({others}))"
     followers = f".picture .following > li:nth-child({count - 1}):last-child"
     return tab.get_by_text(title).or_(tab.locator(f"{slow} + {followers}"))
+
+
+async def shows(tab: Any, selector: str, texts: list[str]) -> None:
+    """Wait until the elements have exactly these texts."""
+    same = f"([selector, texts]) => JSON.stringify({TEXTS}) === JSON.stringify(texts)"
+    try:
+        await tab.wait_for_function(same, arg=[selector, texts])
+    except Exception as error:
+        found = await tab.evaluate(f"(selector) => {TEXTS}", selector)
+        raise AssertionError(f"{selector}: expected {texts}, got {found}") from error

@@ -1,16 +1,19 @@
 // Dead letters: their counts, the list of open ones, and resending and dismissing them.
 
 import { get, send } from "../api.js";
-import { NOTHING, count, plural } from "../format.js";
+import { NOTHING, briefList, count, plural } from "../format.js";
 import { Ago, Dialog, Loaded, Table } from "../parts.js";
 import { link } from "../router.js";
 import { usePolled } from "../store.js";
+import { sum, topicOf } from "../topics.js";
 import { html, useState } from "../vendor/preact.js";
+import { Receivers } from "./readers.js";
 
 const FIRST = 10;
 const MOST = 1_000; // The most that one request lists or dismisses.
 const PAGES = 10;
 const JOB_CHARS = 80;
+const TOPICS_CHECKED = 10; // Streams whose groups a resend names.
 
 const pathOf = (stream, action) => `v1/streams/${encodeURIComponent(stream)}/${action}`;
 
@@ -29,13 +32,16 @@ const countOf = ({ sources }, group, origin) =>
     .filter((each) => each.group === group && (!origin || each.origin === origin))
     .reduce((sum, each) => sum + each.open, 0);
 
-/** Links to the open dead letters that a group made of one stream's jobs. */
-export function DeadLetters({ of: { group, stream: origin, jobs }, found }) {
+/** Links to the open dead letters that a group made of the jobs of one stream, or with `totals` one topic. */
+export function DeadLetters({ of: { group, stream: name, jobs, totals }, found }) {
   if (!jobs) return null;
+  const isOwn = (source) => source.group === group && (totals ? topicOf(source.origin) : source.origin) === name;
   const links = found.streams.flatMap((counted) => {
     const { stream, open } = counted;
-    const own = countOf(counted, group, origin);
+    const sources = counted.sources.filter(isOwn);
+    const own = sum(sources, (each) => each.open);
     if (!own) return [];
+    const origin = sources.length === 1 ? sources[0].origin : null;
     const address = own < open ? link(["log"], { streams: stream, group, origin }) : link(["streams", stream]);
     return [html`<a class="dead" href=${address}>${count(own)}${found.is_complete ? "" : "+"} in ${stream}</a>`];
   });
@@ -170,12 +176,32 @@ function Resend({ stream, page, records, ifOpen, onClose }) {
       ${origins.length > 1 ? "its job's stream" : html`<a href=${link(["streams", origins[0]])}>${origins[0]}</a>`},
       with its key and its original headers. Every group on that stream receives it as a new record.
     </p>
+    <${OtherGroups} letters=${records} />
     ${!ifOpen && html`<p>This letter is not open: its job may already have run.</p>`}
     <p>
       ${isOne ? "This" : "Each"} dead letter stays until retention or a trim removes it.${" "}
       ${page.has_marks ? "It is marked as resent." : "It also stays open, because the cluster is below feature level 8."}
     </p>
   <//>`;
+}
+
+/** The groups that get resent records although the jobs did not fail for them. */
+function OtherGroups({ letters }) {
+  const distinct = (values) => [...new Set(values)];
+  const topics = distinct(letters.map(originOf).map(topicOf));
+  const unchecked = topics.slice(TOPICS_CHECKED);
+  const receiversIn = (topic) => {
+    const own = letters.filter((letter) => topicOf(originOf(letter)) === topic);
+    const groups = distinct(own.map((letter) => letter.headers["cute-group"]));
+    return html`<${Receivers}
+      key=${topic}
+      names=${distinct(own.map(originOf))}
+      except=${groups.length === 1 ? groups[0] : undefined}
+      what=${letters.length === 1 ? "this record" : `records in ${topic}`}
+    />`;
+  };
+  return html`${topics.slice(0, TOPICS_CHECKED).map(receiversIn)}
+    ${unchecked.length > 0 && html`<p><b>The groups of ${briefList(unchecked, TOPICS_CHECKED)} were not checked.</b></p>`}`;
 }
 
 function Dismiss({ stream, page, records, onClose }) {

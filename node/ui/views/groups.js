@@ -1,13 +1,15 @@
 // Consumer groups: their offsets, lags and members.
 
-import { NOTHING, about, count, plural, span } from "../format.js";
+import { NOTHING, briefList, plural } from "../format.js";
 import { getListing, useRows } from "../listings.js";
-import { Ago, Empty, Find, Loaded, Long, Table } from "../parts.js";
-import { link } from "../router.js";
+import { Empty, Find, Loaded, Long, Runbook, Table } from "../parts.js";
 import { usePolled } from "../store.js";
+import { coversAny, isOnPattern, numbered } from "../topics.js";
 import { html, useState } from "../vendor/preact.js";
-import { DeadLetters, useDeadLetters } from "./dead_letters.js";
 import { UnderWay } from "./jobs.js";
+import { Positions, positionsOf, rowsOf } from "./positions.js";
+
+const PARTITIONS_NAMED = 20;
 
 export function Groups({ path: [name] }) {
   return name === undefined ? html`<${All} />` : html`<${Group} name=${name} />`;
@@ -15,15 +17,16 @@ export function Groups({ path: [name] }) {
 
 function All() {
   const [wanted, setWanted] = useState("");
-  const groups = useRows((filters, signal) => getListing("v1/groups", { ...filters, waits: 1 }, signal), wanted);
+  const ask = (filters, signal) => getListing("v1/groups", { ...filters, waits: 1, totals: 1, uncommitted: 1 }, signal);
+  const groups = useRows(ask, wanted);
   return html`<div class="heading">
       <h1>Groups</h1>
       <${Find} wanted=${wanted} onFind=${setWanted} />
     </div>
     <${Loaded} from=${groups}>
-      ${({ groups: all, contains }) =>
-        all.length || contains
-          ? html`<${Positions} positions=${all.flatMap(positionsOf)} paging=${groups.paging} />`
+      ${(listing) =>
+        listing.groups.length || listing.contains
+          ? html`<${Positions} positions=${rowsOf(listing)} paging=${groups.paging} />`
           : html`<${Empty} title="No consumer groups yet">
               A group tracks its consumers' offset in a stream. It is created by its first commit or
               lease.
@@ -36,95 +39,75 @@ function Group({ name }) {
   const group = usePolled((signal) => getListing(path, { waits: 1 }, signal), 2_000, [path]);
   return html`<div class="heading"><h1 class="data">${name}</h1></div>
     <${Loaded} from=${group}>
-      ${(found) => html`<${Positions} positions=${positionsOf(found)} />
+      ${(found) => html`<${UnreadPartitions} group=${found} />
+        ${found.streams.length
+          ? html`<${Positions} positions=${positionsOf(found)} isOfOneGroup />`
+          : html`<${Empty} title="No commit yet">This group has Kafka consumers, but has not committed an offset.<//>`}
+        ${found.members?.length > 0 && html`<${KafkaMembers} members=${found.members} />`}
         <${UnderWay} group=${found} />`}
     <//>`;
 }
 
-export const positionsOf = ({ name, streams, members = [] }) =>
-  streams.map((each) => ({ ...each, group: name, members }));
-const byLag = (one, other) => other.lag - one.lag;
-
-/** A position's stream or its global order (`@orders-*`), at an offset if that is given. */
-function addressOf({ stream }, offset) {
-  if (stream.startsWith("@")) return link(["log"], { streams: stream.slice(1), until: offset });
-  return link(offset === undefined ? ["streams", stream] : ["streams", stream, String(offset)]);
+function UnreadPartitions({ group }) {
+  const partial = group.streams.filter((each) => each.unread_partitions);
+  const note = ({ stream, unread_partitions: unread }) =>
+    html`<p role="note" class="caution">
+      <b>This group does not read ${plural(unread.length, "partition")} of ${stream}:</b>${" "}
+      ${briefList(unread, PARTITIONS_NAMED)}. Its lag omits their records. To read them, pass${" "}
+      <code>partition="all"</code> to <code>consume</code> or <code>work</code>. <${Runbook} name="group-partitions" />
+    </p>`;
+  return html`<${Long} all=${partial}>${(shown) => shown.map(note)}<//>`;
 }
 
-/** One row for each stream of each group, those furthest behind first. */
-export function Positions({ positions, paging }) {
-  const most = Math.max(1, positions.reduce((lag, each) => Math.max(lag, each.lag), 0));
-  const hasWorkers = positions.some((each) => each.jobs);
-  const letters = useDeadLetters(hasWorkers);
-  const textOf = (each) => `${each.group} ${each.stream}`;
-  return html`<${Long} all=${positions.sort(byLag)} ...${paging} textOf=${textOf}>
-    ${(found) => html`<${Rows} positions=${found} most=${most} letters=${hasWorkers && letters} />`}
+function KafkaMembers({ members }) {
+  const row = ({ id, instance, client, host, partitions }) =>
+    html`<tr key=${id}>
+      <th scope="row" class="data">${client}</th>
+      <td class="data" data-label="Host">${host}</td>
+      <td class="data" data-label="Member">${instance ?? id}</td>
+      <td class="data" data-label="Partitions">
+        ${partitions ? partitions.map(numbered).join(", ") || html`<i>none</i>` : NOTHING}
+      </td>
+    </tr>`;
+  const columns = [["Client"], ["Host"], ["Member"], ["Partitions"]];
+  return html`<h2>Kafka consumers</h2>
+    <${Long} all=${members}>
+      ${(shown) => html`<${Table} label="Kafka consumers" columns=${columns} isStacked>${shown.map(row)}<//>`}
+    <//>`;
+}
+
+/** The groups of a stream, a topic or a partition. */
+export function GroupsOfStream({ stream }) {
+  const names = stream.isWhole ? stream.all.map((each) => each.name) : [stream.name];
+  const rows = useRows((filters, signal) => positionsIn(stream, names, filters, signal), "");
+  return html`<${Loaded} from=${rows}>
+    ${({ positions }) =>
+      positions.length
+        ? html`<${Positions} positions=${positions} paging=${rows.paging} />`
+        : html`<${Empty} title="No group reads this ${stream.all.length > names.length ? "partition" : "stream"}">
+            A group tracks its consumers' offset. It is created by its first commit or lease.
+          <//>`}
   <//>`;
 }
 
-const Rows = ({ positions, most, letters }) =>
-  html`<${Table}
-    label="Groups"
-    columns=${[
-      ["Group"],
-      ["Stream"],
-      ["Waiting", "number"],
-      ["Lag", "number"],
-      ["", "wide"],
-      ["Offset", "number wide"],
-      ...(letters ? [["Dead letters"]] : []),
-      ["Committed", "wide"],
-      ["Member", "wide"],
-    ]}
-  >
-    ${positions.map(
-      (each) => html`<tr key=${`${each.group}/${each.stream}`}>
-        <th scope="row"><a href=${link(["groups", each.group])}>${each.group}</a></th>
-        <td>
-          <a href=${addressOf(each)}>${each.stream}</a>
-          ${each.has_lost_records && html`${" "}<${LossMark} />`}
-        </td>
-        <td class="number"><${Waiting} ms=${each.wait_ms} /></td>
-        <td class="number">${each.lag ? count(each.lag) : html`<i>none</i>`}</td>
-        <td class="wide"><${Bar} share=${each.lag / most} /></td>
-        <td class="number wide">
-          ${each.offset == null
-            ? NOTHING
-            : html`<a href=${addressOf(each, each.offset)}>
-                ${count(each.offset)}
-              </a>`}
-        </td>
-        ${letters && html`<td><${DeadLetters} of=${each} found=${letters} /></td>`}
-        <td class="wide"><${Ago} at=${each.committed_at} /></td>
-        <td class="wide"><${Member} of=${each} /></td>
-      </tr>`,
-    )}
-  <//>`;
-
-const Bar = ({ share }) =>
-  html`<svg class="bar" width="80" height="4" aria-hidden="true"><rect width=${80 * share} height="4" /></svg>`;
-
-const LossMark = () =>
-  html`<span class="tag level warning" title="Records were removed before this group had processed them.">lost records</span>`;
-
-/** The time since the first unprocessed record became due. */
-function Waiting({ ms }) {
-  if (ms == null) return NOTHING;
-  return ms ? about(ms) : html`<i>none</i>`;
+/** Return the positions in the partitions `names` and on patterns that cover one, and Kafka's subscribers. */
+async function positionsIn(stream, names, filters, signal) {
+  const list = async (query) => {
+    const listing = await getListing("v1/groups", query, signal);
+    return { positions: rowsOf(listing), total: listing.total };
+  };
+  const [direct, global] = await Promise.all([
+    list({ ...filters, streams: stream.address, waits: 1, totals: 1 }),
+    list({ global_order: 1, waits: 1 }),
+  ]);
+  const labelled = (row) => (stream.all.length > 1 && !row.totals ? { ...row, label: numbered(row.stream) } : row);
+  const own = direct.positions.filter((each) => names.includes(each.stream)).map(labelled);
+  const positions = [...own, ...global.positions.filter((each) => isOnPattern(each) && coversAny(each, names))];
+  const omitted = (direct.total ?? own.length) - own.length;
+  if (omitted) return { positions, total: positions.length + omitted }; // Groups without a commit come last.
+  const listed = new Set(own.map((each) => each.group));
+  for (const { group, members, stream: name } of (await list({ stream: stream.name })).positions) {
+    if (name === stream.name && members.length && !listed.has(group)) positions.push({ group, members, stream: "" });
+  }
+  return { positions };
 }
-
-function Member({ of: { lease, jobs, members } }) {
-  if (members.length) return plural(members.length, "Kafka consumer");
-  if (!lease && jobs) return html`workers <small>${countsOf(jobs)}</small>`;
-  if (!lease) return html`<i>none</i>`;
-  const left = Math.ceil(lease.expires_in_ms / 1000) * 1000;
-  return html`<span class="data">${lease.member}</span>${" "}
-    <small>${left ? `expires in ${span(left)}` : "expired"}</small>`;
-}
-
-/** `3 taken, 1 delayed` */
-const countsOf = (jobs) =>
-  Object.entries(jobs)
-    .filter(([, number]) => number > 0)
-    .map(([state, number]) => `${count(number)} ${state}`)
-    .join(", ") || "no jobs in progress";

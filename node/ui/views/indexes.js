@@ -29,6 +29,9 @@ export function Indexes() {
 
 const withStream = ([stream, indexes]) => indexes.map((index) => ({ ...index, stream }));
 
+/** A search of a whole topic names the indexes of its first partition. */
+const searchBy = ({ name, stream }) => ({ by: "index", index: name, all: stream.includes("@") ? null : "1" });
+
 /** `action`: returns what can be done to one. */
 export const IndexTable = ({ indexes, action }) =>
   html`<${Table}
@@ -39,7 +42,7 @@ export const IndexTable = ({ indexes, action }) =>
       (each) => html`<tr key=${`${each.stream}/${each.name}`}>
         <td><a href=${link(["streams", each.stream])}>${each.stream}</a></td>
         <th scope="row">
-          <a href=${link(["streams", each.stream], { by: "index", index: each.name })}>${each.name}</a>
+          <a href=${link(["streams", each.stream], searchBy(each))}>${each.name}</a>
         </th>
         <td class="data">${each.on}</td>
         <td class="wide">${each.kind}</td>

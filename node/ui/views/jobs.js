@@ -13,7 +13,7 @@ const MOST = 10_000; // The most that a node returns in one response.
 /** The records of each stream that the group's workers have reached and not finished. */
 export const UnderWay = ({ group }) =>
   group.streams
-    .filter((each) => each.jobs)
+    .filter((each) => Object.values(each.jobs ?? {}).some(Boolean))
     .slice(0, FIRST)
     .map((each) => html`<${OfStream} key=${each.stream} group=${group.name} stream=${each.stream} />`);
 

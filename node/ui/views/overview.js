@@ -5,6 +5,7 @@ import { Chart } from "../chart.js";
 import { capital, ms, rate } from "../format.js";
 import { ForAdmins, live, useMembers } from "../live.js";
 import { Dot, Runbook } from "../parts.js";
+import { link } from "../router.js";
 import { usePolled, useStore } from "../store.js";
 import { html, useState } from "../vendor/preact.js";
 import { verdict } from "../verdict.js";
@@ -54,7 +55,7 @@ function Verdict({ state, members }) {
       )}
       ${notes.map(
         ({ code, reason, runbook }) => html`<li>
-          Note: ${withCode(reason)}. ${code !== "verified" && html`<${Runbook} name=${runbook} />`}
+          Note: ${code.startsWith("group_") ? withGroupLink(reason) : withCode(reason)}. ${code !== "verified" && html`<${Runbook} name=${runbook} />`}
         </li>`,
       )}
     </ul>`}
@@ -74,6 +75,12 @@ const sentence = (reason, { nodes }) =>
   `${nodes.some(({ id }) => reason.startsWith(id)) || !/^[a-z]+ /.test(reason) ? reason : capital(reason)}.`;
 
 const withCode = (text) => text.split("`").map((part, place) => (place % 2 ? html`<code>${part}</code>` : part));
+
+/** A note on one group begins with its name. */
+function withGroupLink(reason) {
+  const [, name, rest] = reason.match(/^group (\S+)( .*)$/s) ?? [];
+  return name ? html`group <a href=${link(["groups", name])}>${name}</a>${withCode(rest)}` : withCode(reason);
+}
 
 function Charts({ cluster, members }) {
   const samplesOf = (id) => members.get(id)?.samples ?? [];

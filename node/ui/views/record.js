@@ -16,8 +16,8 @@ const FOLDED_CHARS = 4_000;
 const FOLDED_BYTES = 512;
 const COLOURED_TOKENS = 10_000;
 
-/** `pattern` says what is highlighted in the value. */
-export function Row({ stream, record, isOpen, pattern }) {
+/** `pattern` says what is highlighted in the value. `label` names the stream or partition, in a list of several. */
+export function Row({ stream, record, isOpen, pattern, label = record.stream }) {
   const [isUnfolded, setIsUnfolded] = useState(isOpen);
   const element = useRef();
   useEffect(() => {
@@ -31,13 +31,13 @@ export function Row({ stream, record, isOpen, pattern }) {
   return html`<li><details ref=${element} open=${isUnfolded} onToggle=${toggle}>
     <summary>
       <span class="offset">${record.index ?? record.offset}</span>
-      ${record.stream && html`<span class="data">${record.stream}</span>`}
+      ${label && html`<span class="data">${label}</span>`}
       <${Time} at=${record.timestamp} ms />
       <span class="data key">${key ?? html`<i>${NOTHING}</i>`}</span>
       <span class="data">${value ?? html`<i>tombstone</i>`}</span>
       ${headers}
     </summary>
-    ${isUnfolded && html`<${Whole} stream=${stream} record=${record} pattern=${pattern} />`}
+    ${isUnfolded && html`<${Whole} stream=${stream} record=${record} pattern=${pattern} label=${label} />`}
   </details></li>`;
 }
 
@@ -74,14 +74,14 @@ function headerLine(record) {
   return html`<span class="headers">${shown}${rest > 0 && html`<small>and ${count(rest)} more</small>`}</span>`;
 }
 
-function Whole({ stream, record, pattern }) {
+function Whole({ stream, record, pattern, label }) {
   const address = link(["streams", stream, String(record.offset)]);
   const headers = headersOf(record);
   return html`<div class="record">
     <dl class="facts">
-      ${record.stream &&
+      ${label &&
       html`<dt>Stream</dt>
-        <dd><a href=${link(["streams", stream])}>${stream}</a></dd>`}
+        <dd><a href=${link(["streams", label])}>${label}</a></dd>`}
       ${record.index !== undefined &&
       html`<dt>Raft index</dt>
         <dd>${count(record.index)}</dd>`}

@@ -3,8 +3,9 @@
 import { count } from "../format.js";
 import { termOf } from "../lines.js";
 import { Failure } from "../parts.js";
-import { coversAll, usePages, useTail } from "../reading.js";
+import { coversAll, useLog, usePages, useTail, withoutIndex } from "../reading.js";
 import { go, link } from "../router.js";
+import { numbered } from "../topics.js";
 import { html, useMemo, useState } from "../vendor/preact.js";
 import { Download } from "./download.js";
 import { Columns, Outcome, layoutOf } from "./found.js";
@@ -29,10 +30,11 @@ export function Records({ stream, offset, query, isChosen }) {
   const asked = offset === undefined ? { ...query } : { by: "offset", q: offset };
   if (isChosen) asked.show = "records";
   if (!WAYS[asked.by]) asked.by = "newest";
+  if (stream.isWhole) asked.all = "1";
   const isFollowing = asked.by === "newest" && query.follow === "1";
   return html`<${Finder} key=${JSON.stringify(asked)} stream=${stream} asked=${asked} />
     ${isFollowing
-      ? html`<${Tail} stream=${stream} />`
+      ? html`<${stream.isWhole ? TopicTail : Tail} stream=${stream} />`
       : html`<${Pages} stream=${stream} asked=${asked} opened=${offset} />`}`;
 }
 
@@ -44,9 +46,8 @@ function Finder({ stream, asked }) {
   const { show } = asked;
   const [text, setText] = useState(textsOf(asked));
   const isTopic = stream.all.length > 1 && by !== "offset";
-  // A new search covers all partitions; one in the address covers what it says.
-  const [all, setAll] = useState(asked.q || hasText(asked) ? asked.all : "1");
-  const path = ["streams", stream.name];
+  const [all, setAll] = useState(asked.all);
+  const path = ["streams", stream.address];
   const choose = (event) => {
     setBy(event.target.value);
     setWanted("");
@@ -55,13 +56,15 @@ function Finder({ stream, asked }) {
   const submit = (event) => {
     event.preventDefault();
     const way = { by, q: wanted, index: by === "index" ? index : null, ...(by === "query" && times) };
-    go(path, { show, ...way, ...text, all: isTopic ? all : null });
+    const partition = stream.isWhole ? numbered(stream.name) : stream.address;
+    if (isTopic && all) go(["streams", stream.all[0].name], { show, ...way, ...text, all });
+    else go(["streams", partition], { show, ...way, ...text });
   };
   const isFollowing = by === "newest" && asked.follow === "1";
   const filter = filterOf(asked);
   const live =
     hasText(asked) || filter
-      ? link(["log"], { streams: stream.name, ...filter, ...textsOf(asked), follow: "1" })
+      ? link(["log"], { streams: stream.address, ...filter, ...textsOf(asked), follow: "1" })
       : link(path, { show, follow: isFollowing ? null : "1" });
   return html`<form class="finder" onSubmit=${submit}>
     <select aria-label="Which records" value=${by} onChange=${choose}>
@@ -139,7 +142,7 @@ function Meant({ stream, asked }) {
   const query = { ...asked, type: other === "text" ? "text" : null };
   return html`<p class="hint">
     Searched for the ${meant} ${q}.${" "}
-    <a href=${link(["streams", stream.name], query)}>Search for the ${other} ${q}</a>
+    <a href=${link(["streams", stream.address], query)}>Search for the ${other} ${q}</a>
   </p>`;
 }
 
@@ -148,15 +151,25 @@ const First = ({ stream }) =>
 
 function Tail({ stream }) {
   const { records, skipped, problem } = useTail(stream);
-  return html`<${Failure} problem=${problem} />
+  return html`<${Live} ...${{ stream, records, problem }} skipped=${skipped && count(skipped)} />`;
+}
+
+/** The global order also covers partitions that are added meanwhile. */
+function TopicTail({ stream }) {
+  const { records: logged, hasSkipped, problem } = useLog({ streams: stream.name }, true);
+  const records = useMemo(() => logged.map(withoutIndex), [logged]);
+  return html`<${Live} ...${{ stream, records, problem }} skipped=${hasSkipped && "Some"} />`;
+}
+
+const Live = ({ stream, records, skipped, problem }) =>
+  html`<${Failure} problem=${problem} />
     <p class="hint" role="status">
       ${skipped
-        ? `Live. ${count(skipped)} records were skipped: they arrive too fast to display.`
+        ? `Live. ${skipped} records were skipped: they arrive too fast to display.`
         : "Live: new records appear at the top."}
     </p>
     ${records.length > 0 && html`<${Download} name=${stream.name} pages=${() => [records]} />`}
     <${List} stream=${stream} records=${records} />`;
-}
 
 const List = ({ stream, records, opened, isBusy, pattern }) =>
   html`${records.length > 0 && html`<${Columns} records=${records} />`}
@@ -165,6 +178,7 @@ const List = ({ stream, records, opened, isBusy, pattern }) =>
       (record) => html`<${Row}
         key=${`${record.stream}/${record.offset}`}
         stream=${record.stream ?? stream.name}
+        label=${record.stream && numbered(record.stream)}
         pattern=${pattern}
         record=${record}
         isOpen=${String(record.offset) === opened}

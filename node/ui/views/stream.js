@@ -1,55 +1,85 @@
 // One stream: its records, who reads them, what finds them, and how it is set.
 
 import { get } from "../api.js";
-import { count, plural, size } from "../format.js";
+import { count, size } from "../format.js";
 import { areLines } from "../lines.js";
-import { getListing, useRows } from "../listings.js";
-import { ForAdmins } from "../live.js";
+import { ForAdmins, ForWriters } from "../live.js";
 import { Ago, Empty, Growth, Immutable, Loaded } from "../parts.js";
-import { partitionsOf, useStreams } from "../rates.js";
+import { useStreams } from "../rates.js";
 import { link } from "../router.js";
 import { inWords, kept } from "../settings.js";
 import { usePolled } from "../store.js";
+import { numbered, partitionsOf, topicOf, totalsOf } from "../topics.js";
 import { html, useEffect, useState } from "../vendor/preact.js";
+import { AppendRecord } from "./append_dialog.js";
 import { OpenLetters } from "./dead_letters.js";
-import { Positions, positionsOf } from "./groups.js";
+import { GroupsOfStream } from "./groups.js";
 import { CreateIndex, DropIndex } from "./index_dialogs.js";
 import { IndexTable } from "./indexes.js";
 import { Lines, sampleOf } from "./lines.js";
+import { PartitionLinks, Partitions } from "./partitions.js";
 import { Records } from "./records.js";
 import { AlterStream, DeleteStream, TrimStream } from "./stream_dialogs.js";
 
-const TABS = { lines: "Log lines", records: "Records", groups: "Groups", indexes: "Indexes", settings: "Settings" };
-const NEAR = 10; // Number of partitions linked before and after this one.
+const TABS = {
+  lines: ["Log lines", Lines],
+  records: ["Records", Records],
+  groups: ["Groups", GroupsOfStream],
+  partitions: ["Partitions", Partitions],
+  indexes: ["Indexes", Indexes],
+  settings: ["Settings", Settings],
+};
+/** The tabs that always cover all partitions. */
+const TOPIC_TABS = ["lines", "partitions"];
 
 export function Stream({ path: [name, offset], query }) {
-  const streams = useStreams({ streams: name.split("@")[0] });
-  const found = streams.data?.find((each) => each.name === name);
-  const stream = found && { ...found, all: partitionsOf(found, streams.data) };
-  if (streams.data && !stream) {
+  const streams = useStreams({ streams: topicOf(name) });
+  const all = partitionsOf(topicOf(name), streams.data ?? []);
+  const found = all.find((each) => numbered(each.name) === numbered(name));
+  if (streams.data && !found) {
     return html`<h1 class="data">${name}</h1>
       <${Empty} title="There is no such stream">
-        It was deleted, or the name is misspelt. <a href="#/streams">All streams</a>
+        It was deleted, the name is misspelt, or your token may not read it. <a href="#/streams">All streams</a>
       <//>`;
   }
-  return html`<${Loaded} from=${{ ...streams, data: stream }}>
-    ${() => html`<${Whole} stream=${stream} offset=${offset} query=${query} />`}
+  // Views get a stream with `all` partitions of its topic, and its name in links as `address`.
+  const isTopic = all.length > 1;
+  const scoped = () =>
+    isTopic && meansWholeTopic(name, offset, query)
+      ? { ...all[0], ...totalsOf(all), all, address: all[0].name, isWhole: true }
+      : { ...found, all, address: isTopic ? numbered(name) : found.name };
+  return html`<${Loaded} from=${streams}>
+    ${() => html`<${StreamPage} stream=${scoped()} offset=${offset} query=${query} />`}
   <//>`;
 }
 
-function Whole({ stream, offset, query }) {
+/** An offset belongs to one partition, and so does a search without `all`. */
+function meansWholeTopic(name, offset, { show, by, all, around }) {
+  if (offset !== undefined || by === "offset" || around) return false;
+  if (TOPIC_TABS.includes(show) || all === "1") return true;
+  return !by && !name.includes("@");
+}
+
+function StreamPage({ stream, offset, query }) {
   const [Open, setOpen] = useState(null);
+  const [appends, setAppends] = useState(0); // Each one reloads the view.
   const sample = useSample(stream);
-  // The log view covers all partitions, so it is not for an address that names one.
-  const usual = sample && stream.name === stream.all[0].name && areLines(sample) ? "lines" : "records";
-  const isOfOne = stream.all.length > 1 && query.by && query.all !== "1";
-  const isOfRecords = offset !== undefined || isOfOne || ["offset", "time", "key", "index"].includes(query.by);
-  const tab = TABS[query.show] ? query.show : isOfRecords ? "records" : sample && usual;
-  const Shown = { lines: sample && Lines, records: Records, groups: Groups, indexes: Indexes, settings: Settings }[tab];
+  const isTopic = stream.all.length > 1;
+  const hasLines = Boolean(sample) && areLines(sample);
+  const usual = hasLines && (stream.isWhole || !isTopic) ? "lines" : "records";
+  const isOfRecords = offset !== undefined || ["offset", "time", "key", "index"].includes(query.by);
+  const tabs = Object.keys(TABS).filter((key) => isTopic || key !== "partitions");
+  const tab = tabs.includes(query.show) ? query.show : isOfRecords ? "records" : sample && usual;
+  const Shown = tab && (tab !== "lines" || sample) && TABS[tab][1];
+  const viewKey = [stream.id, stream.address, stream.all.length, appends].join();
+  const linkTo = (key) => {
+    const name = TOPIC_TABS.includes(key) ? stream.all[0].name : stream.address;
+    return link(["streams", name], { show: key === usual && sample ? null : key });
+  };
   const button = (dialog, text, kind) =>
     html`<button type="button" class=${kind} onClick=${() => setOpen(() => dialog)}>${text}</button>`;
   return html`<div class="heading">
-      <div class="title"><h1 class="data">${stream.name}</h1><${Immutable} stream=${stream} /></div>
+      <div class="title"><h1 class="data">${stream.address}</h1><${Immutable} stream=${stream} /></div>
       <${ForAdmins}>
         ${button(AlterStream, "Alter")}
         ${stream.config.immutable !== true && [button(TrimStream, "Trim"), button(DeleteStream, "Delete", "danger")]}
@@ -60,31 +90,29 @@ function Whole({ stream, offset, query }) {
       <${Fact} name="Size">${size(stream.bytes)}<//>
       <${Fact} name="Growth"><${Growth} perSecond=${stream.perSecond} /><//>
       <${Fact} name="Newest"><${Ago} at=${stream.last_timestamp} /><//>
-      <${Fact} name="Next offset">${count(stream.high_watermark)}<//>
-      <${Fact} name="Retention">${kept(stream.config)}<//>
+      ${stream.isWhole
+        ? html`<${Fact} name="Partitions">${count(stream.all.length)}<//>`
+        : html`<${Fact} name="Next offset">${count(stream.high_watermark)}<//>`}
+      <${Fact} name=${stream.isWhole ? "Retention of each" : "Retention"}>${kept(stream.config)}<//>
     </dl>
-    ${stream.all.length > 1 && tab && tab !== "lines" && html`<${OneOfSeveral} stream=${stream} query=${query} />`}
+    ${isTopic && tab && html`<${PartitionLinks} stream=${stream} query=${TOPIC_TABS.includes(tab) ? {} : query} />`}
     ${offset === undefined && html`<${OpenLetters} key=${`letters ${stream.id}`} stream=${stream.name} />`}
-    <nav class="tabs" aria-label="Stream views">
-      ${Object.entries(TABS).map(
-        ([key, text]) =>
-          html`<a
-            href=${link(["streams", stream.name], { show: key === usual && sample ? null : key })}
-            aria-current=${key === tab ? "page" : undefined}
-            >${text}</a
-          >`,
-      )}
-    </nav>
+    <div class="tab-bar">
+      <nav class="tabs" aria-label="Stream views">
+        ${tabs.map((key) => html`<a href=${linkTo(key)} aria-current=${key === tab ? "page" : undefined}>${TABS[key][0]}</a>`)}
+      </nav>
+      ${!stream.name.startsWith("_") && html`<${ForWriters}>${button(AppendRecord, "Append a record")}<//>`}
+    </div>
     ${Shown
-      ? html`<${Shown} key=${stream.id} ...${{ stream, offset, query, sample }} isChosen=${usual === "lines"} />`
+      ? html`<${Shown} key=${viewKey} ...${{ stream, offset, query, sample }} isChosen=${hasLines} />`
       : html`<div class="loading"></div>`}
-    ${Open && html`<${Open} stream=${stream} onClose=${() => setOpen(null)} />`}`;
+    ${Open && html`<${Open} stream=${stream} onAppended=${() => setAppends((old) => old + 1)} onClose=${() => setOpen(null)} />`}`;
 }
 
 /** Return some of the newest records, by which the view is chosen; null until they are read. */
 function useSample(stream) {
   const [sample, setSample] = useState(null);
-  const filled = [stream, ...stream.all].find((each) => each.count);
+  const filled = (stream.isWhole ? stream.all : [stream, ...stream.all]).find((each) => each.count);
   useEffect(() => {
     const stop = new AbortController();
     const reading = filled ? sampleOf(filled, "desc", stop.signal) : Promise.resolve([]);
@@ -94,40 +122,14 @@ function useSample(stream) {
   return sample;
 }
 
-/** The view shows one partition; the links apply the same query to the others. */
-function OneOfSeveral({ stream, query }) {
-  const number = stream.all.findIndex((each) => each.name === stream.name);
-  const records = stream.all.reduce((sum, each) => sum + each.count, 0);
-  const near = stream.all.filter((_, at) => at !== number && Math.abs(at - number) <= NEAR);
-  return html`<p role="note">
-    This is partition ${number} of ${count(stream.all.length)}, which have ${plural(records, "record")} in total.${" "}
-    ${query.all === "1" ? "This search covers all. Show one:" : "Each is shown separately:"}${" "}
-    ${near.map((each) => html`<a class="data" href=${link(["streams", each.name], { ...query, all: null })}>${each.name}</a> `)}
-    ${near.length < stream.all.length - 1 && html`<a href="#/streams">and others</a>`}
-  </p>`;
-}
-
 const Fact = ({ name, children }) =>
   html`<div>
     <dt>${name}</dt>
     <dd>${children}</dd>
   </div>`;
 
-function Groups({ stream }) {
-  const streams = stream.name.includes("@") ? stream.name : `${stream.name}@0`;
-  const groups = useRows((filters, signal) => getListing("v1/groups", { ...filters, streams, waits: 1 }, signal), "");
-  return html`<${Loaded} from=${groups}>
-    ${({ groups: all }) => {
-      const found = all.flatMap(positionsOf).filter((each) => each.stream === stream.name);
-      if (found.length) return html`<${Positions} positions=${found} paging=${groups.paging} />`;
-      return html`<${Empty} title="No group reads this stream">
-        A group tracks its consumers' offset. It is created by its first commit or lease.
-      <//>`;
-    }}
-  <//>`;
-}
-
-function Indexes({ stream }) {
+function Indexes({ stream: shown }) {
+  const stream = shown.isWhole ? shown.all[0] : shown;
   const [dialog, setDialog] = useState(null);
   const path = `v1/streams/${encodeURIComponent(stream.name)}/indexes`;
   const indexes = usePolled((signal) => get(path, { signal }), 2_000, [path]);
@@ -142,7 +144,12 @@ function Indexes({ stream }) {
       Drop
     </button>`;
   const create = () => setDialog(html`<${CreateIndex} stream=${stream} onClose=${close} />`);
-  return html`<${Loaded} from=${indexes}>
+  return html`${shown.isWhole &&
+    html`<p>
+      Each partition has its own indexes. This tab lists, creates and drops those of ${numbered(stream.name)}. To index
+      all, use <code>cute index create --all-partitions</code>.
+    </p>`}
+    <${Loaded} from=${indexes}>
       ${({ indexes: all }) =>
         all.length
           ? html`<${IndexTable}

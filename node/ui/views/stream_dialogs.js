@@ -1,27 +1,27 @@
 // What administrators do to streams, and what will happen in each case.
 
-import { get, send } from "../api.js";
-import { capital, count, list, plural, size, time } from "../format.js";
-import { getListing } from "../listings.js";
-import { Dialog, Failure, Field } from "../parts.js";
+import { send } from "../api.js";
+import { count, plural } from "../format.js";
+import { Dialog, Field } from "../parts.js";
 import { go } from "../router.js";
 import { CHOICES, inWords, isLocked } from "../settings.js";
-import { usePolled } from "../store.js";
 import { html, useState } from "../vendor/preact.js";
+import { Loss, upTo } from "./loss.js";
+import { usePartitionChoice } from "./partition_choice.js";
 
 const pathOf = (name) => `v1/streams/${encodeURIComponent(name)}`;
-const LOOK_MS = 3_000;
 
 export function CreateStream({ onClose }) {
   const [name, setName] = useState("");
   const [age, setAge] = useState("");
   const [bytes, setBytes] = useState("");
   const [policy, setPolicy] = useState("delete");
+  const [partitions, setPartitions] = useState("");
   const act = async () => {
     const config = { "cleanup.policy": policy };
     if (age) config["retention.ms"] = age;
     if (bytes) config["retention.bytes"] = bytes;
-    await send("PUT", pathOf(name), { config });
+    await send("PUT", pathOf(name), { config, ...(partitions && { partitions: Number(partitions) }) });
     go(["streams", name]);
     return `${name} was created.`;
   };
@@ -55,6 +55,9 @@ export function CreateStream({ onClose }) {
         <input value=${bytes} onInput=${(event) => setBytes(event.target.value)} />
       <//>
     </div>
+    <${Field} label="Partitions" hint="Only Kafka's consumers need more than one. The limits above apply to each.">
+      <input type="number" min="1" placeholder="1" value=${partitions} onInput=${(event) => setPartitions(event.target.value)} />
+    <//>
     <p>All other settings can be altered later.</p>
   <//>`;
 }
@@ -111,34 +114,42 @@ export function AlterStream({ stream: { all }, onClose }) {
 }
 
 export function TrimStream({ stream, onClose }) {
-  const { log_start_offset: start, high_watermark: end } = stream;
+  const { partition, label, field } = usePartitionChoice(stream, "An offset belongs to one partition.");
+  const { log_start_offset: start = 0, high_watermark: end = 0 } = partition ?? {};
   const [before, setBefore] = useState("");
   const to = Number(before);
-  const isInside = before !== "" && to > start && to <= end;
+  const isInside = Number.isInteger(to) && to > start && to <= end;
   const act = async () => {
-    await send("POST", `${pathOf(stream.name)}/trim`, { before: to }, { streamId: stream.id });
-    return `${stream.name} now starts at offset ${count(to)}.`;
+    const trimmed = await send("POST", `${pathOf(partition.name)}/trim`, { before: to }, { streamId: partition.id });
+    return `${label} now starts at offset ${count(trimmed.log_start_offset)}.`;
   };
   return html`<${Dialog}
-    title="Trim ${stream.name}"
-    verb="Remove ${isInside ? plural(to - start, "record") : "records"}"
+    title="Trim ${label}"
+    verb="Remove ${isInside ? upTo(stream) + plural(to - start, "record") : "records"}"
     isDanger
     act=${act}
     isReady=${isInside}
     onClose=${onClose}
   >
-    <${Field} label="Remove all records before offset" hint="${count(start + 1)} to ${count(end)}">
-      <input
-        type="number"
-        required
-        min=${start + 1}
-        max=${end}
-        value=${before}
-        onInput=${(event) => setBefore(event.target.value)}
-      />
-    <//>
-    ${isInside && html`<${Loss} parts=${[{ ...stream, to }]} />`}
-    ${stream.all.length > 1 && html`<p>The other partitions keep their records.</p>`}
+    ${field}
+    ${start < end
+      ? html`<${Field} label="Remove all records before offset" hint="${count(start + 1)} to ${count(end)}">
+          <input
+            type="number"
+            required
+            min=${start + 1}
+            max=${end}
+            value=${before}
+            onInput=${(event) => setBefore(event.target.value)}
+          />
+        <//>`
+      : partition && html`<p>${label} has no records.</p>`}
+    ${isInside && html`<${Loss} parts=${[{ ...partition, to }]} />`}
+    ${stream.all.length > 1 &&
+    html`<p>
+      This trims only ${partition ? label : "one partition"}. The other partitions keep their records. To trim all, use${" "}
+      <code>cute stream trim</code> with a time.
+    </p>`}
   <//>`;
 }
 
@@ -165,54 +176,4 @@ export function DeleteStream({ stream: { all }, onClose }) {
       <input autocomplete="off" value=${typed} onInput=${(event) => setTyped(event.target.value)} />
     <//>`}
   <//>`;
-}
-
-/** What is lost when the records of each partition before its `to` go, or the whole stream does. */
-function Loss({ parts, isWhole }) {
-  const sum = (of) => parts.reduce((all, each) => all + of(each), 0);
-  const gone = sum((each) => each.to - each.log_start_offset);
-  const left = sum((each) => each.high_watermark - each.to);
-  const { data, problem } = usePolled(
-    async (signal) => {
-      const { groups } = await getListing("v1/groups", { streams: parts[0].name.split("@")[0] }, signal);
-      const readers = groups.map((group) => readerOf(group, parts)).filter(Boolean);
-      if (!gone || parts.length > 1) return { readers };
-      const [{ name, log_start_offset: start, to }] = parts;
-      const edge = async (offset) => {
-        const query = `offset=${offset}&limit=1&max_bytes=1`;
-        const page = await get(`${pathOf(name)}/records?${query}`, { signal });
-        return page.records[0]?.timestamp;
-      };
-      return { readers, oldest: await edge(start), newest: await edge(to - 1) };
-    },
-    LOOK_MS,
-    [parts.map((each) => each.to).join()],
-  );
-  if (!data) return problem ? html`<${Failure} problem=${problem} />` : html`<div class="loading"></div>`;
-  const names = data.readers.map((each) => each.name);
-  const behind = data.readers.filter((each) => each.unread > 0);
-  return html`<ul class="changes">
-    <li>
-      ${capital(plural(gone, "record"))} will be deleted${" "}
-      ${parts.length > 1 && `with all ${count(parts.length)} partitions `}
-      ${isWhole && `(${size(sum((each) => each.bytes))})`}
-      ${data.oldest && `, written from ${time(data.oldest)} to ${time(data.newest)}`}.
-      ${!isWhole && ` ${capital(plural(left, "record"))} ${left === 1 ? "remains" : "remain"}.`}
-    </li>
-    ${behind.map(
-      (each) => html`<li><b>${each.name} has not read ${count(each.unread)} of them.</b></li>`,
-    )}
-    ${isWhole && names.length > 0 && html`<li>The committed offsets of ${list(names)} will be deleted.</li>`}
-    <li>This cannot be undone.</li>
-  </ul>`;
-}
-
-/** How many of the records that go a group has not read; null if it reads none of these partitions. */
-function readerOf(group, parts) {
-  const places = new Map(group.streams.map((each) => [each.stream, each]));
-  const read = parts.filter((each) => places.has(each.name));
-  const unread = read.map(({ name, log_start_offset: start, to }) =>
-    Math.max(0, to - Math.max(start, places.get(name).offset ?? start)),
-  );
-  return read.length ? { name: group.name, unread: unread.reduce((all, each) => all + each) } : null;
 }

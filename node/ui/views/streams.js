@@ -3,6 +3,7 @@
 import { Spark } from "../chart.js";
 import { count, size } from "../format.js";
 import { useRows } from "../listings.js";
+import { ForWriters } from "../live.js";
 import { Ago, Empty, Find, Growth, Immutable, Loaded, Long, Table } from "../parts.js";
 import { getStreams, useStreams } from "../rates.js";
 import { link } from "../router.js";
@@ -22,27 +23,37 @@ const None = ({ children }) =>
 export function Streams() {
   const [dialog, setDialog] = useState(null);
   const [wanted, setWanted] = useState("");
-  const streams = useRows(getStreams, wanted);
+  const streams = useRows((filters, signal) => getStreams({ ...filters, totals: 1 }, signal), wanted);
   const create = () => setDialog(html`<${CreateStream} onClose=${() => setDialog(null)} />`);
   return html`<div class="heading">
       <h1>Streams</h1>
       <${Find} wanted=${wanted} onFind=${setWanted} />
-      <button type="button" class="main" onClick=${create}>Create a stream</button>
+      <${ForWriters}><button type="button" class="main" onClick=${create}>Create a stream</button><//>
     </div>
     <${Loaded} from=${streams}>
       ${({ streams: all, contains }) =>
         all.length || contains
           ? html`<${Long} all=${all} ...${streams.paging} textOf=${(stream) => stream.name}>
-              ${(found) => html`<${Rows} streams=${found} />`}
+              ${(found) => html`<${StreamTable} label="Streams" streams=${found} />`}
             <//>`
           : html`<${None} />`}
     <//>
     ${dialog}`;
 }
 
-const Rows = ({ streams }) =>
+/** A node before 0.13.0 has no totals, and lists each partition. */
+function Name({ stream }) {
+  const partitions = count(stream.partitions?.length);
+  const scope = stream.totals ? `${partitions} partitions` : `partition 0 of ${partitions}`;
+  return html`<th scope="row">
+    <a href=${link(["streams", stream.name])}>${stream.name}</a><${Immutable} stream=${stream} />
+    ${stream.partitions && html` <span class="scope">${scope}</span>`}
+  </th>`;
+}
+
+export const StreamTable = ({ label, streams }) =>
   html`<${Table}
-    label="Streams"
+    label=${label}
     columns=${[
       ["Name"],
       ["Records", "number"],
@@ -55,10 +66,7 @@ const Rows = ({ streams }) =>
   >
     ${streams.map(
       (stream) => html`<tr key=${stream.id}>
-        <th scope="row">
-          <a href=${link(["streams", stream.name])}>${stream.name}</a><${Immutable} stream=${stream} />
-          ${stream.partitions && html` <span class="hint">partition 0 of ${stream.partitions.length}</span>`}
-        </th>
+        <${Name} stream=${stream} />
         <td class="number">${count(stream.count)}</td>
         <td class="number">${size(stream.bytes)}</td>
         <td class="number"><${Growth} perSecond=${stream.perSecond} /></td>
@@ -75,7 +83,7 @@ const byGrowth = (one, other) =>
 
 /** The streams that grow fastest, for the overview. */
 export function Busiest() {
-  return html`<${Loaded} from=${useStreams({ limit: CANDIDATES, prefer: "recent" })}>
+  return html`<${Loaded} from=${useStreams({ limit: CANDIDATES, prefer: "recent", totals: 1 })}>
     ${(all) => {
       if (!all.length) return html`<${None} />`;
       const busiest = all.sort(byGrowth).slice(0, 7);
@@ -85,7 +93,7 @@ export function Busiest() {
       >
         ${busiest.map(
           (stream) => html`<tr key=${stream.id}>
-            <th scope="row"><a href=${link(["streams", stream.name])}>${stream.name}</a><${Immutable} stream=${stream} /></th>
+            <${Name} stream=${stream} />
             <td class="number">${count(stream.count)}</td>
             <td class="number">${size(stream.bytes)}</td>
             <td class="number"><${Growth} perSecond=${stream.perSecond} /></td>

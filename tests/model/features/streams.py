@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections import defaultdict
 from contextlib import suppress
 from random import Random
 from typing import Any
@@ -174,3 +175,18 @@ async def stream_list(view: View) -> None:
         expect(
             f"settings of {partition.name}", got, {k: str(v) for k, v in partition.config.items()}
         )
+
+
+@reader
+async def topic_totals(view: View) -> None:
+    ends = defaultdict[str, list[int]](list)
+    for partition in view.kept:
+        ends[partition.name.partition("@")[0]].append(partition.end)
+    query = {"totals": 1, "streams": "*"}
+    async with view.run.http.get(f"{view.url}/v1/streams", params=query) as response:
+        listed = await response.json()
+    expect("status of the topics' listing", response.status, 200)
+    expect("topics", [each["name"] for each in listed["streams"]], sorted(ends))
+    found = {topic: totals["appended"] for topic, totals in listed["totals"].items()}
+    expected = {topic: sum(own) for topic, own in ends.items() if len(own) > 1}
+    expect("records appended to topics", sorted(found.items()), sorted(expected.items()))

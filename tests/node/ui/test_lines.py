@@ -15,7 +15,7 @@ from cute_logger.client import AsyncClient, Record
 from cute_logger.common.log_levels import SPELLINGS, normalized_level
 from cute_logger.common.where import parse_where
 from cute_logger.testing.cluster import ProcessCluster
-from support.browser import ONE_LOOP
+from support.browser import ONE_LOOP, shows
 from support.shop_logs import TRACEBACK, shop_lines
 
 pytestmark = ONE_LOOP
@@ -23,7 +23,6 @@ pytestmark = ONE_LOOP
 MARKUP = "<img src=x onerror=alert(1)>"
 NOON_MS = 1_769_860_800_000
 HOUR_MS = 3_600_000
-TEXTS = "[...document.querySelectorAll(selector)].map((each) => each.textContent.trim())"
 
 
 @pytest.fixture(scope="module")
@@ -47,16 +46,6 @@ async def stream_of(cluster: ProcessCluster, name: str, records: list[Record], *
         await log.create_stream(name, **options)
         await log.produce(name, records)
     return f"{url}/#/streams/{name}"
-
-
-async def shows(tab: Any, selector: str, texts: list[str]) -> None:
-    """Wait until the elements have exactly these texts."""
-    same = f"([selector, texts]) => JSON.stringify({TEXTS}) === JSON.stringify(texts)"
-    try:
-        await tab.wait_for_function(same, arg=[selector, texts])
-    except Exception as error:
-        found = await tab.evaluate(f"(selector) => {TEXTS}", selector)
-        raise AssertionError(f"{selector}: expected {texts}, got {found}") from error
 
 
 async def counts(tab: Any, total: int) -> None:

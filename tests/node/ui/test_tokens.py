@@ -18,7 +18,7 @@ from support.replaced import ROOT, replaced
 
 pytestmark = ONE_LOOP
 
-ON_A_STREAM = ["Alter", "Trim", "Delete", "Drop", "Create an index"]
+ON_A_STREAM = ["Append a record", "Alter", "Trim", "Delete", "Drop", "Create an index"]
 
 
 @pytest_asyncio.fixture(loop_scope="module")
@@ -59,10 +59,7 @@ async def test_web_ui_prompts_for_a_token_creates_others_and_shows_admin_actions
     await other.get_by_role("textbox", name="Token").fill(ann)
     await other.get_by_role("button", name="Sign in").click()
     await other.get_by_text("No streams yet").wait_for()
-    await other.get_by_role("button", name="Create a stream").click()
-    await other.get_by_role("dialog").get_by_label("Name").fill("orders")
-    await other.get_by_role("button", name="Create", exact=True).click()
-    await other.get_by_text("Permission denied").wait_for()
+    assert await other.get_by_role("button", name="Create a stream").count() == 0
 
     async with AsyncClient(cluster.urls, token=ROOT) as log:
         await log.create_stream("orders")

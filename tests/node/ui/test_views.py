@@ -143,6 +143,18 @@ async def test_restricted_token_is_shown_the_missing_permission(
         await tab.get_by_text(said).first.wait_for()
 
 
+async def test_write_token_appends_a_record(url: str, visit) -> None:
+    async with AsyncClient(url, token=ROOT) as log:
+        token = await log.create_token("writer", "write", streams=["compacted"])
+        tab = await signed_in(visit, f"{url}/#/streams/compacted", token)
+        await tab.get_by_role("button", name="Append a record").click()
+        await tab.get_by_text("that your token may not read are not listed").wait_for()
+        await tab.get_by_role("textbox", name="Key").fill("b")
+        await tab.get_by_role("button", name="Append", exact=True).click()
+        await tab.get_by_text("Appended to compacted").wait_for()
+        assert (await log.get("compacted", "b")).value == b""  # not a tombstone
+
+
 async def test_failed_job_is_found_read_and_resent_and_the_count_falls(
     node: tuple[str, str], visit
 ) -> None:
