@@ -17,7 +17,7 @@ const BUSY_MS = 1_000;
  * Count the records that `asked` selects in all partitions, the newest first. `groups` has `by` and
  * perhaps `step`; without it nothing is counted yet. With `asked.follow` the count is repeated.
  *
- * Returns `{entries, mismatches, isBusy, isPartial, more, problem}`. An entry is `{time, value, value_b64, count}`.
+ * Returns `{entries, mismatches, isBusy, isPartial, isOfTopic, more, problem}`. An entry is `{time, value, value_b64, count}`.
  */
 export function useCounts(stream, asked, groups) {
   const [state, setState] = useState({ entries: [], isBusy: true });
@@ -30,7 +30,7 @@ export function useCounts(stream, asked, groups) {
     repeat(`${pathOf(stream.all[0])}/counts?${query}`, asked.follow === "1", stop.signal, show);
     return () => stop.abort();
   }, [String(query)]);
-  return state;
+  return { ...state, isOfTopic: stream.all.length > 1 };
 }
 
 async function repeat(path, isLive, signal, show) {

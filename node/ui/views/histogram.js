@@ -131,11 +131,12 @@ export function Histogram({ counts, expected, counted, onRange, onLevel, childre
 }
 
 /** Whether a count is complete, and the way to complete it. */
-export function Progress({ counts: { isBusy, isPartial, more, problem } }) {
+export function Progress({ counts: { isBusy, isPartial, isOfTopic, more, problem } }) {
   if (isBusy) return "so far …";
   if (problem) return `before counting failed: ${problem.message}`;
   if (!isPartial) return null;
-  return html`in the newest part only. ${more && html`<button type="button" class="quiet" onClick=${more}>Count all</button>`}`;
+  const part = isOfTopic ? "a part of the topic" : "the newest part"; // Partitions are counted one after another.
+  return html`in ${part} only. ${more && html`<button type="button" class="quiet" onClick=${more}>Count all</button>`}`;
 }
 
 function Bars({ bars, most }) {
