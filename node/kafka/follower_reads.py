@@ -33,6 +33,8 @@ REDIRECTS_MAX: Final = 3
 """Number of times in a row that a consumer is sent away at the same offset."""
 KEPT_S = 30.0
 """Time for which the leader then serves it: it cannot reach the follower, or ignores the advice."""
+REFRESH_S: Final = 3.0
+"""Time for which the leader serves a consumer that may only have to refresh its metadata."""
 CUT_OFF_MS = 3_000
 """Time without a leader after which a follower is taken to be cut off; an election takes less."""
 CATCH_UP_S: Final = 60.0
@@ -97,7 +99,7 @@ class RackConsumer:
         self._refused[key] = None
         return False
 
-    def redirect(self, stream: str, offset: int) -> int | None:
+    def redirect(self, stream: str, offset: int, *, retries_soon: bool = False) -> int | None:
         """Count a redirect; return how many preceded it at this offset, or None to serve here."""
         now, last = asyncio.get_running_loop().time(), self._redirects.get(stream)
         if last is not None and now < last.kept_until:
@@ -106,7 +108,8 @@ class RackConsumer:
         if last is None and len(self._redirects) >= _PARTITIONS_MAX:
             del self._redirects[next(iter(self._redirects))]
         if times >= REDIRECTS_MAX:
-            self._redirects[stream] = RedirectCount(offset, 0, now + KEPT_S)
+            kept_s = REFRESH_S if retries_soon else KEPT_S
+            self._redirects[stream] = RedirectCount(offset, 0, now + kept_s)
             return None
         self._redirects[stream] = RedirectCount(offset, times + 1, -math.inf)
         return times
@@ -133,6 +136,10 @@ class FollowerReads:
         """Return whether this node, as a follower, is one for the consumers of `rack`."""
         status = self._context.live_replica().status
         return rack == status.rack and status.is_member and not status.is_drained
+
+    def has_keeping_learner(self, rack: str) -> bool:
+        members = self._context.live_replica().status.cluster().nodes
+        return any(member.rack == rack and member.keeps_readers for member in members)
 
     async def confirm(self, *, is_strict: bool) -> None:
         """Wait until this node is known to keep up. Raises NoLeader, NotCaughtUp.

@@ -326,6 +326,10 @@ async def test_kafka_consumers_stay_while_the_learner_receives(
     monkeypatch.setattr(reception, "STUCK_S", math.inf)
     await until(lambda: sites.report(voter).is_receiving)
     assert (await fetch_at(voter, "n2", 3, epoch))["replica"] == 2
+    async with kafka(voter.config.http, "kafka-python") as forgetful:
+        responses = [await fetch(forgetful, "n2", 3, epoch) for _ in range(3)]
+        advice = [(each["error"], each["replica"]) for each in responses]
+        assert advice == [(0, 2), (NOT_LEADER, -1), (0, 2)], "it has to refresh its metadata"
     monkeypatch.setattr(follower_reads, "LAG_S", DEADLINE_S)
     sites.last_index = math.inf
     await until(lambda: not learner.server.broker.follower_reads.is_catching_up)
