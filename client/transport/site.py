@@ -32,6 +32,8 @@ class Learner:
     responds: bool = True
     has_view: bool = True
     """False if it refuses probes, as it does while it cannot check tokens."""
+    was_not_ready: bool = False
+    """True after such a refusal, until a report shows whether a catch-up is its cause."""
     avoided_until: float = -inf
     cut_off_since: float = inf
     """Time since which it has received nothing, while this client has reached the leader."""
@@ -40,6 +42,14 @@ class Learner:
     def is_behind(self) -> bool:
         return (self.node.behind_ms or 0) >= BEHIND_MS
 
+    def record_report(self, node: NodeInfo, now: float) -> None:
+        if self.was_not_ready and node.has_caught_up:
+            self.avoided_until = now + AVOID_S
+        self.was_not_ready = False
+        self.node = node
+        if node.is_receiving:
+            self.cut_off_since = inf
+
     def is_cut_off(self, now: float) -> bool:
         return now - self.cut_off_since >= LEAVE_S
 
@@ -47,7 +57,9 @@ class Learner:
         """Return whether a read that needs `index` must wait for longer than a node waits."""
         if not self.node.is_receiving:
             return False
-        return not self.node.has_caught_up or (self.is_behind and self.applied_index < index)
+        if self.was_not_ready or not self.node.has_caught_up:
+            return True
+        return self.is_behind and self.applied_index < index
 
 
 class Site:
@@ -73,11 +85,9 @@ class Site:
         self._voters.discard(url)
         if own.keeps_readers:
             learner = self.learners.setdefault(url, Learner(url, own))
-            learner.node = own
+            learner.record_report(own, now)
             learner.applied_index = view.applied_index
             learner.responds = learner.has_view = True
-            if own.is_receiving:
-                learner.cut_off_since = inf
         else:
             self.learners.pop(url, None)
         if own.role == "voter":
@@ -96,10 +106,8 @@ class Site:
                 del self.learners[learner.url]
                 continue
             if not learner.has_view:
-                learner.node = reported
-            if learner.node.is_receiving:
-                learner.cut_off_since = inf
-            else:
+                learner.record_report(reported, now)
+            if not learner.node.is_receiving:
                 learner.cut_off_since = min(learner.cut_off_since, now)
 
     def record_silence(self, url: str) -> None:
@@ -110,6 +118,10 @@ class Site:
         """Note that this client cannot reach the leader either."""
         for learner in self.learners.values():
             learner.cut_off_since = inf
+
+    def record_not_ready(self, url: str) -> None:
+        if learner := self.learners.get(url):
+            learner.was_not_ready = True
 
     def avoid(self, url: str, now: float) -> None:
         if learner := self.learners.get(url):

@@ -12,7 +12,7 @@ from contextlib import suppress
 from time import monotonic
 from typing import Any, TypeVar
 
-from ..errors import ClientUnusable, CuteError, NoLeader, NotCaughtUp
+from ..errors import ClientUnusable, CuteError, NoLeader, NotCaughtUp, NotReady
 from ..loggers import get_logger
 from ..models.cluster import ClusterInfo
 from . import selection
@@ -123,7 +123,9 @@ class SiteWatch:
 
     def record_refusal(self, url: str, refusal: CuteError) -> None:
         """Treat a refusal as a failure if another node may serve, and lag is not its cause."""
-        if not (is_conclusive(refusal) or isinstance(refusal, NoLeader | NotCaughtUp)):
+        if isinstance(refusal, NotReady):
+            self._site.record_not_ready(url)
+        elif not (is_conclusive(refusal) or isinstance(refusal, NoLeader | NotCaughtUp)):
             self.record_failure(url)
 
     def record_failure(self, url: str) -> None:

@@ -86,3 +86,12 @@ def test_voter_reports_on_a_learner_that_cannot_check_tokens() -> None:
     assert site.choose(0).must_catch_up(0)
     site.record_view(VOTER, view_of(VOTER, is_receiving=None), FAR_S, 0)
     assert not site.choose(LEAVE_S)
+
+
+@pytest.mark.parametrize("has_caught_up", [False, True])
+def test_learner_that_is_not_ready_is_left_unless_it_is_catching_up(has_caught_up: bool) -> None:
+    site = second_site()
+    site.record_not_ready(LEARNER)
+    assert site.choose(0).must_catch_up(0)
+    site.record_view(LEARNER, view_of(LEARNER, has_caught_up=has_caught_up), NEAR_S, 0)
+    assert (site.choose(0) is None) is has_caught_up
