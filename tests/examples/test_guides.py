@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import re
-import shutil
 import sqlite3
 import subprocess
 import sys
@@ -17,6 +16,7 @@ from pathlib import Path
 import pytest
 
 from cute_logger.testing import CuteCluster
+from support.skips import needs_programs
 from support.waiting import until_blocking
 
 ROOT = Path(__file__).parents[2]
@@ -172,7 +172,7 @@ def test_shell_guide_commands_run(cluster: CuteCluster) -> None:
 
 
 @pytest.mark.beyond_sample
-@pytest.mark.skipif(shutil.which("jq") is None, reason="needs jq")
+@needs_programs("jq")
 def test_shell_guide_recipes_work(cluster: CuteCluster) -> None:
     log = cluster.client(read_from="leader")
     log.create_stream("state", {"cleanup.policy": "compact"})

@@ -9,6 +9,8 @@ from typing import Any
 
 import pytest
 
+from .programs import why_missing
+
 PROGRAM = shutil.which("chromium-headless-shell") or shutil.which("chromium")
 """The headless shell is the same engine without the browser's UI, at a third of the CPU time."""
 ONE_LOOP = pytest.mark.asyncio(loop_scope="module")
@@ -22,7 +24,7 @@ def missing() -> str | None:
         import playwright  # noqa: F401
     except ImportError:
         return "playwright is not installed"
-    return None if PROGRAM else "chromium is not installed"
+    return why_missing(PROGRAM or "chromium")
 
 
 @asynccontextmanager
