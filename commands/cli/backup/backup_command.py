@@ -126,10 +126,7 @@ async def create(
         try:
             remove_older(location, taken, keep, predecessors, removed, _warn)
         except (StorageError, OSError) as error:
-            failure = (
-                f"the backup succeeded, but some old backups could not be removed: {error}."
-                " If the location refuses deletions on purpose, use --keep forever"
-            )
+            failure = _pruning_failure(error)
     facts = backup_json(made) | {"sent_bytes": taken.sent_bytes, "removed": len(removed)}
     facts["url"] = location.url
     if as_json:
@@ -144,6 +141,18 @@ async def create(
             print(f"{count_text(len(removed), 'older backup')} removed")
     if failure is not None:
         raise click.ClickException(failure)
+
+
+def _pruning_failure(error: Exception) -> str:
+    """Describe the error, and advise against pruning only if a deletion may have been refused."""
+    from ...backup.location import UnreadableFile
+    from ...backup.states import BadBackup
+
+    text = f"the backup succeeded, but some old backups could not be removed: {error}"
+    is_outage = not isinstance(error.__cause__, PermissionError | None)
+    if is_outage or isinstance(error, BadBackup | UnreadableFile):
+        return f"{text}. The next run tries again"
+    return f"{text}. If the location refuses deletions on purpose, use --keep forever"
 
 
 def _warn(message: str) -> None:

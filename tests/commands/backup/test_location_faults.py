@@ -320,6 +320,19 @@ async def test_commands_report_an_unreadable_newest_manifest(
     assert await filled.count() == ORDERS
 
 
+async def test_only_a_refused_deletion_advises_to_keep_all_backups(
+    filled: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await filled.cute("create")
+    with monkeypatch.context() as patch:
+        patch.setattr(Folder, "remove_empty_folders", refuse)
+        assert "--keep forever" in await filled.cute("create", "--keep=30d", code=1)
+    refuse_reads(monkeypatch, catalog.manifest_names(filled.location)[0])
+    output = await filled.cute("create", "--keep=30d", code=1)
+    assert "could not be removed" in output
+    assert "--keep forever" not in output
+
+
 async def test_restore_warns_if_the_newest_manifest_is_lost(filled: Site) -> None:
     await filled.client.produce("orders", "only in the second backup")
     await filled.cute("create")
