@@ -5,6 +5,8 @@
 - The cluster appends sequence k+1 of a producer only after k. A batch that overtakes another
   is refused with out_of_order_sequence, waits until it is the oldest, and is sent again. No
   new batch is sent during that wait: it would be refused too, and so would each one after it.
+- Over HTTP each batch has its own connection, and on a slow link most would overtake and be sent
+  twice. So the window narrows when that has cost much time, and widens again slowly.
 - A flight is resolved when it is the oldest and its outcome is final.
 - Permanently refused: its sequence stays unused, so nothing after it can have been appended, nor
   can a late copy be. The later batches go back into the queue, in order, and are sent by a newly
@@ -32,12 +34,17 @@ from ..errors import (
     Refused,
 )
 from ..models.streams import Receipt
+from ..transport.progress import UPLOAD_BYTES_MIN
 from ..transport.retry import Attempts, is_retryable, outcome_unknown, refusal_or_unknown
 from .pending_batch import PendingBatch
 from .producer_pool import PRODUCER_LOST, RegisteredProducer
 from .unchecked_failures import UncheckedFailures
 
 _LOSSES_MAX = 3
+SLOW_UPLOAD_S = 0.4
+"""Duration of a large batch's attempt from which its overtaking narrows the window."""
+_WIDENING_BATCHES = 16
+"""Number of acknowledged batches after which a narrowed window takes one more."""
 
 
 class SendBatch(Protocol):
@@ -88,6 +95,8 @@ class SendWindow:
     ) -> None:
         self._stream = stream
         self._in_flight = in_flight
+        self._width: float = in_flight
+        """The present limit of the batches in flight; its fraction counts towards the next one."""
         self._timeout_s = timeout_s
         self._compression = compression
         self._append = append
@@ -138,7 +147,7 @@ class SendWindow:
             self._producer = None
         if self._queue and any(flight.is_held for flight in self._flights):
             return
-        while self._queue and len(self._flights) < self._in_flight:
+        while self._queue and len(self._flights) < int(self._width):
             if self._producer is None and not await self._register_producer():
                 continue
             producer = self._producer
@@ -173,6 +182,7 @@ class SendWindow:
         """Send a batch until its outcome is final. If it arrives ahead of an earlier batch
         (OutOfOrderSequence), resend it once all earlier batches are resolved.
         """
+        width = self._width
         packed = await flight.batch.packed_body(self._compression)
         body = packed.with_stamp(flight.stamp)
         while True:
@@ -182,6 +192,9 @@ class SendWindow:
             except OutOfOrderSequence:
                 if was_oldest:
                     raise
+                is_slow = monotonic() - flight.started_at >= SLOW_UPLOAD_S
+                if is_slow and len(body) >= UPLOAD_BYTES_MIN:
+                    self._width = min(self._width, max(1, width // 2))
                 flight.is_held = True
                 await flight.is_oldest.wait()
                 flight.is_held = False
@@ -206,6 +219,7 @@ class SendWindow:
         except OutcomeUnknown as failure:
             await self._abandon(failure)
         else:
+            self._width = min(self._width + 1 / _WIDENING_BATCHES, self._in_flight)
             self._flights.popleft()
             if self._flights:
                 self._flights[0].is_oldest.set()

@@ -9,9 +9,13 @@ from typing import Any
 
 import pytest
 
-from cute_logger.client import ClusterUnreachable, transfer_size
+from cute_logger.client import ClusterUnreachable, OutOfOrderSequence, transfer_size
+from cute_logger.client.producer import send_window
+from cute_logger.client.producer.producer import BatchingProducer, ProducerConfig
+from cute_logger.client.producer.producer_pool import RegisteredProducer
 from cute_logger.client.transfer_size import TransferSize, TransferWindow
 from cute_logger.client.transport import overtime
+from cute_logger.client.transport.caller import ClusterCaller
 from cute_logger.client.transport.diagnosis import Cause
 from cute_logger.client.transport.leader_watch import View, Waiting, is_saved_by
 from cute_logger.client.transport.overtime import Overtime, OvertimeRules
@@ -19,6 +23,7 @@ from cute_logger.client.transport.progress import Download, Upload
 from cute_logger.client.transport.retry import Attempts
 from cute_logger.client.transport.slow_links import DownloadRate, SlowNodes
 from cute_logger.common.units import KiB, MiB
+from support.routing import N1, N2, N3, topology
 
 
 @pytest.fixture
@@ -88,6 +93,17 @@ def test_moving_bytes_outweigh_silence_until_the_leader_loses_the_node(
     assert is_saved_by(progress, waiting, view, 0, 10) == is_saved
 
 
+@pytest.mark.parametrize(
+    ("latency_s", "silent_s", "spared"),
+    [(0.2, 0.5, {N2, N3}), (0.2, 0.7, set()), (0.001, 0.5, set())],
+)
+def test_slow_link_carries_probes_of_other_nodes_only_in_doubt(latency_s, silent_s, spared) -> None:
+    watch = ClusterCaller(topology())._watch
+    watch._waiting[Waiting(N1, 0, 1, True, pytest.fail)] = None
+    watch._steady_views = dict.fromkeys([N1, N2, N3], (10.0, latency_s))
+    assert watch._spared_nodes(10 + silent_s) == spared
+
+
 def test_download_restarts_only_early_and_at_one_node() -> None:
     rate = DownloadRate(0, 0)
     rate.update(Download(100, 1000, 1), 1)
@@ -130,3 +146,30 @@ async def test_window_widens_only_on_a_fast_link(clock, seconds: int, concurrenc
 
     await asyncio.gather(*map(fetch, range(8)))
     assert max(counts) == concurrency
+
+
+async def test_producer_narrows_its_window_if_slow_batches_overtake(monkeypatch) -> None:
+    monkeypatch.setattr(send_window, "SLOW_UPLOAD_S", 0)
+    values = [b"batch %03d" % number + bytes(40_000) for number in range(50)]
+    sent, stored = [], []
+
+    async def append(stream: str, body: bytes, attempts: Attempts) -> Any:
+        number = int(body.partition(b"batch ")[2][:3])
+        sent.append(number)
+        for _ in range(100 - 15 * (number - len(stored))):  # the newest batch arrives first
+            await asyncio.sleep(0)
+        if number != len(stored):
+            raise OutOfOrderSequence("it has overtaken another")
+        stored.append(number)
+        return SimpleNamespace(first_offset=number)
+
+    async def register(_: float) -> RegisteredProducer:
+        return RegisteredProducer(1, 0, None)
+
+    config = ProducerConfig(batch_records=1)
+    async with BatchingProducer(
+        "s", config, append=append, register=register, on_close=id
+    ) as producer:
+        await producer.send_many(values)
+    assert stored == [*range(50)]
+    assert len(sent) <= 60
