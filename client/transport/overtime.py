@@ -62,7 +62,9 @@ class Overtime(msgspec.Struct):
         self.began = min(self.began, now)
         self.moved_at = max(self.moved_at, progress.moved_at)
         attempts.is_patient |= self.rules.is_patient and self.timeout_s >= BRIEF_S
-        until = self.moved_at + min(STALL_S, self.timeout_s / 2)
+        # A pause for most of a short timeout is no sign of a slow link.
+        stall_s = STALL_S if attempts.is_patient else min(STALL_S, self.timeout_s / 2)
+        until = self.moved_at + stall_s
         is_alive = now < until
         if not is_alive and isinstance(progress, Upload):
             cause = self.rules.diagnosis.poll(self.node)
