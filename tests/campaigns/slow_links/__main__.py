@@ -9,11 +9,11 @@ from __future__ import annotations
 import argparse
 import asyncio
 import shutil
-import subprocess
 import sys
 import tempfile
 from contextlib import closing
 from dataclasses import dataclass, field
+from itertools import compress, groupby
 from pathlib import Path
 from typing import Literal
 
@@ -23,7 +23,7 @@ from cute_logger.testing.cluster import ProcessCluster
 from support.netns import Network
 from support.processes import PATIENT
 
-from .programs import BATCH, VALUES, cute
+from .programs import BATCH, JOBS, VALUES, cute, restore_arguments
 from .sites import far_program, hub_cluster
 
 ROUND_TRIP_S = 0.15
@@ -57,8 +57,6 @@ class Case:
 
 
 CASES = [
-    Case("cute_backup_create", "backup"),
-    Case("cute_backup_follow", "backup"),
     Case("cute_history_copy", "history"),
     Case("read_iter", "read"),
     Case("read_iter", "read", "zstd"),
@@ -69,7 +67,7 @@ CASES = [
     Case("librdkafka_consumer", "read"),
     Case("filtered_tail", "read", "batch"),
     Case("tail_log", "read", "batch"),
-    Case("work", "read"),
+    Case("work", "read", "jobs"),
     Case("cute_read", "read"),
     Case("cute_search", "read"),
     Case("cute_export", "read"),
@@ -84,6 +82,8 @@ CASES = [
     Case("cute_ship", "write"),
     Case("cute_ship_pipe", "write"),
     Case("cute_restore_stream", "write"),
+    Case("cute_backup_create", "backup"),
+    Case("cute_backup_follow", "backup"),
 ]
 
 
@@ -105,22 +105,26 @@ class Campaign:
     folder: Path
     cluster: ProcessCluster
     log: AsyncClient
-    backed_up: ProcessCluster
-    """A second cluster, which does not grow with the other cases."""
     is_through_follower: bool
     turns: asyncio.Semaphore
     starts: asyncio.Lock = field(default_factory=asyncio.Lock)
 
-    async def prepare(self, backed_up_log: AsyncClient) -> None:
-        await fill(self.log, "events")
+    async def prepare_backups(self) -> None:
+        await cute_at(self.cluster, "backup", "create", self.folder / "empty")
+        for number in range(SMALL_STREAMS):
+            await self.log.produce(f"small-{number}", SMALL, create=True)
+        await fill(self.log, "lost")
+
+    async def prepare_others(self) -> None:
+        await fill(self.log, "lost")
         await cute_at(self.cluster, "backup", "create", self.folder / "seed")
+        await self.log.delete_stream("lost")
+        await fill(self.log, "events")
         await fill(self.log, "zstd", "zstd")
         await self.log.produce("batch", BATCH, create=True)
+        for job in JOBS:
+            await self.log.produce("jobs", job, create=True)
         await self.log.create_index("events", "by-key", "key")
-        await cute_at(self.backed_up, "backup", "create", self.folder / "empty")
-        for number in range(SMALL_STREAMS):
-            await backed_up_log.produce(f"small-{number}", SMALL, create=True)
-        await fill(backed_up_log, "events")
 
     async def run(self, link: str, case: Case, mbit: float) -> bool:
         """Run a case, print its line of the report, and return whether it passed."""
@@ -129,8 +133,7 @@ class Campaign:
                 await asyncio.sleep(START_S)
             try:
                 seconds = await asyncio.wait_for(self._transfer(link, case, mbit), CASE_S)
-                await self._check_data(link, case)
-            except (AssertionError, TimeoutError, subprocess.CalledProcessError) as error:
+            except (AssertionError, TimeoutError) as error:
                 print(f"{case!s:30}{mbit:6g} FAILED: {error!r}", flush=True)
                 return False
         sent, received = self.network.bytes_carried(link)
@@ -148,7 +151,7 @@ class Campaign:
 
     async def _transfer(self, link: str, case: Case, mbit: float) -> float:
         """Run the case's program, and return its seconds."""
-        cluster = self.backed_up if case.kind == "backup" else self.cluster
+        cluster = self.cluster
         folder = self.folder / link
         folder.mkdir()
         stream = f"{case.stream}-{link}" if case.kind == "write" else case.stream
@@ -168,40 +171,45 @@ class Campaign:
         assert far.returncode == 0, "the program failed"
         return float(output.split()[-1])
 
-    async def _check_data(self, link: str, case: Case) -> None:
+    async def check_data(self, link: str, case: Case) -> None:
         if case.kind == "read":
             return
         stream, copy = f"{case.stream}-{link}", self.folder / link / "copy"
         if case.kind == "backup":
-            source = (await self._backed_up_id(), "--as", stream)
-            await cute_at(self.cluster, "backup", "restore-stream", copy, "events", *source)
+            await cute_at(self.cluster, *restore_arguments(copy, stream))
         elif case.kind == "history":
             await cute_at(self.cluster, "import", stream, copy / "stream=events", "--create")
         records = [record async for record in self.log.read_iter(stream)]
         is_shipped = "ship" in case.program
         values = [each.json()["message"].encode() if is_shipped else each.value for each in records]
-        assert values == case.values, f"the {len(values)} records differ from those sent"
+        assert values == case.values, f"{case}: the {len(values)} records differ from those sent"
 
-    async def _backed_up_id(self) -> str:
-        cluster = self.backed_up
-        async with AsyncClient(cluster.urls, ca=cluster.variables.get("CUTE_CA")) as log:
-            return f"--cluster-id={(await log.cluster()).cluster_id}"
+
+async def run_together(cases: list[Case], options: argparse.Namespace, folder: Path) -> bool:
+    """Run the cases at one cluster. Either all of them copy the whole cluster, or none."""
+    runs = [(case, mbit) for mbit in options.mbit for case in cases]
+    links = {f"link{number}": run for number, run in enumerate(runs)}
+    with closing(Network(links)) as network, network.entered():
+        async with hub_cluster(folder, *PATIENT, tls=options.tls) as (cluster, log):
+            turns = asyncio.Semaphore(options.parallel)
+            campaign = Campaign(network, folder, cluster, log, options.follower, turns)
+            is_backup = cases[0].kind == "backup"
+            await (campaign.prepare_backups() if is_backup else campaign.prepare_others())
+            results = await asyncio.gather(*(campaign.run(n, *run) for n, run in links.items()))
+            if is_backup:
+                await log.delete_stream("lost")
+            # Only now, because a running archiver would copy a restored stream too.
+            for link in compress(links, results):
+                await campaign.check_data(link, links[link][0])
+            print(f"{sum(results)} of {len(results)} cases passed, with exact data", flush=True)
+            return all(results)
 
 
 async def run_all(options: argparse.Namespace, folder: Path) -> bool:
     cases = [case for case in CASES if any(text in str(case) for text in options.only)]
-    runs = [(case, mbit) for mbit in options.mbit for case in cases]
-    links = {f"link{number}": run for number, run in enumerate(runs)}
-    with closing(Network(links)) as network, network.entered():
-        async with (
-            hub_cluster(folder / "main", *PATIENT, tls=options.tls) as (cluster, log),
-            hub_cluster(folder / "other", *PATIENT, tls=options.tls) as (other, other_log),
-        ):
-            turns = asyncio.Semaphore(options.parallel)
-            campaign = Campaign(network, folder, cluster, log, other, options.follower, turns)
-            await campaign.prepare(other_log)
-            print(f"{'case':30}  link  Mbit/s   MB up MB down   ratio", flush=True)
-            return all(await asyncio.gather(*(campaign.run(n, *run) for n, run in links.items())))
+    print(f"{'case':30}  link  Mbit/s   MB up MB down   ratio", flush=True)
+    groups = groupby(cases, lambda case: "backups" if case.kind == "backup" else "others")
+    return all([await run_together([*group], options, folder / name) for name, group in groups])
 
 
 def main() -> None:

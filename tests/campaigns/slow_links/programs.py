@@ -27,6 +27,8 @@ VALUES = [b"v" + base64.b64encode(_random.randbytes(750))[1:] for _ in range(600
 """Lines of 1,000 bytes, which compress to three quarters."""
 BATCH = VALUES[:3900]
 """One batch, which takes more than 30 s at 1 Mbit/s."""
+JOBS = [b"".join(VALUES[at : at + 200]) for at in range(0, len(VALUES), 200)]
+"""Large records, since a worker with small ones mostly waits for round trips."""
 BATCH_TIMEOUT_S = 90
 CUTE = ("setpriv", "--pdeathsig", "KILL", str(Path(sys.executable).with_name("cute")))
 
@@ -35,6 +37,10 @@ def cute(*arguments: str | Path, stdin: bytes = b"") -> bytes:
     return subprocess.run(
         [*CUTE, *arguments], input=stdin, stdout=subprocess.PIPE, check=True
     ).stdout
+
+
+def restore_arguments(backup: Path, target: str) -> list[str | Path]:
+    return ["backup", "restore-stream", backup, "lost", "--as", target]
 
 
 def kafka_settings() -> dict[str, str]:
@@ -104,7 +110,7 @@ class Programs:
         cute("ship", self.stream, "-", stdin=self.lines)
 
     def cute_restore_stream(self) -> None:
-        cute("backup", "restore-stream", self.folder.parent / "seed", "events", "--as", self.stream)
+        cute(*restore_arguments(self.folder.parent / "seed", self.stream))
 
     # ---- readers
 
@@ -132,7 +138,11 @@ class Programs:
 
     def work(self) -> None:
         with self.log.work(self.stream, group=self.folder.name, until_empty=True) as jobs:
-            assert sorted(job.record.value for job in jobs) == sorted(self.values)
+            done = []
+            for job in jobs:
+                with job:
+                    done.append(job.record.value)
+        assert sorted(done) == sorted(JOBS)
 
     def librdkafka_consumer(self) -> None:
         from confluent_kafka import Consumer, TopicPartition
