@@ -24,8 +24,8 @@ _STRING: Final = re.compile(r'"(?:[^"\\]|\\.)*"')
 _LITERAL: Final = re.compile(
     r"true|false|null|-?(?:0|[1-9][0-9]*)(?:\.[0-9]+)?(?:[eE][-+]?[0-9]+)?"
 )
-_COMMENT: Final = r"(?:#|//|/\*|--|;).*+"
-_JSON_AFTER_COMMENT: Final = re.compile(rf"({_COMMENT})\s++(?>{_COMMENT}\s++)*+[{{\[]")
+_JSON_AFTER_COMMENT: Final = re.compile(r"(?=(.*))(?>(?:#|//|/\*|--|;).*\s+)++[{\[]")
+"""Matches lines of comments and the start of a JSON value; its group is the first line."""
 _BETWEEN: Final = re.compile(r"[ \t\r\n]*")
 _BETWEEN_ELEMENTS: Final = re.compile(r"[ \t\r\n,]*")
 _LINE_END: Final = re.compile(r"[\r\n][ \t\r\n]*")
