@@ -30,6 +30,8 @@ WAITING_MS: Final = 60_000
 UNREAD_SCORE: Final = WAITING_MS - 1
 """Lowest score of a group with unread partitions, which must not displace one that waits."""
 _CHUNK: Final = 1_000
+_ROWS_PER_COVERAGE: Final = 2
+"""Cost of checking one group for unread partitions, in positions."""
 
 
 class Ranking(Generic[K]):
@@ -129,7 +131,7 @@ class Census:
     ) -> Iterator[int]:
         start = stream.log_start_offset
         with_losses = self._with_losses.get(whole, ())
-        is_first_of_several = stream.name in self._visited
+        is_topic = stream.name in self._visited  # the first of several partitions
         for group, position in rows:
             offset = start if position.offset is None else position.offset
             has_lost = offset < start or group in with_losses
@@ -137,12 +139,11 @@ class Census:
                 offset = queue.first_waiting(self._lease_ms, start)
                 yield len(queue.open)
             wait_ms = estimated_age_ms(stream, max(offset, start), self._log_ms)
-            has_unread = False
-            if is_first_of_several and wait_ms < UNREAD_SCORE:
-                has_unread = self.coverage.has_unread(group, whole)
-                if pattern_rows := self.coverage.pattern_rows(group):
-                    yield pattern_rows
-            self._rank(group, whole, position, wait_ms, has_lost=has_lost, has_unread=has_unread)
+            self._rank(group, whole, position, wait_ms, has_lost=has_lost, is_topic=is_topic)
+            if is_topic and (pattern_rows := self.coverage.pattern_rows(group)):
+                yield pattern_rows
+        if is_topic:
+            yield _ROWS_PER_COVERAGE * len(rows)
 
     def _rank_on_pattern(self, name: str, rows: list[tuple[str, Position]]) -> None:
         with_losses = self._with_losses.get(name, ())
@@ -161,14 +162,15 @@ class Census:
         wait_ms: int,
         *,
         has_lost: bool,
-        has_unread: bool = False,
+        is_topic: bool = False,
     ) -> None:
         # With a short retention, even an abandoned group never waits long.
         was_caught_up = 0 < wait_ms < ACTIVE_MS and not has_lost
         ranking = self.active if was_caught_up or self._is_used(group, position) else self.inactive
         score = max(wait_ms, WAITING_MS) if has_lost else wait_ms
-        if has_unread:
-            score = max(score, UNREAD_SCORE)
+        may_rise = is_topic and score < UNREAD_SCORE and ranking.floor < UNREAD_SCORE
+        if may_rise and self.coverage.has_unread(group, whole):
+            score = UNREAD_SCORE
         if score > ranking.floor:
             ranking.add(Pair(group, whole), score)
 
