@@ -12,13 +12,13 @@ from ..models.groups import GroupPosition
 from ..models.jobs import JobInfo, jobs_from
 from ..models.streams import Page, StreamInfo
 from ..protocol import wire
-from ..topic import Topic, covers_topic
 from ..transport.call import Call
 from ..transport.freshness import Freshness
 from ..transport.retry import Backoff
 from .dead_letters import DeadLetterCalls
 from .groups import GroupCalls
 from .listings import list_streams
+from .topic import Topic, covers_topic
 
 PAGE_JOBS = 1_000
 

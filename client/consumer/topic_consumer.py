@@ -11,18 +11,18 @@ from collections import deque
 from collections.abc import AsyncGenerator
 from contextlib import suppress
 from dataclasses import replace
-from itertools import batched, islice
+from itertools import islice
 from operator import attrgetter
 from typing import Any, NamedTuple, Self
 
 from ..api.groups import GroupCalls
+from ..api.topic import Topic
 from ..arguments import checked_count
 from ..errors import CuteError
 from ..loggers import get_logger
 from ..models.groups import TxCommit
 from ..partitions import no_partition_warning
 from ..record import Record
-from ..topic import Topic
 from .consumer import LEAVING_S, Consumer, Progress, RecordPage
 from .held_lease import POLL_S
 from .topic_lease import TopicLease
@@ -112,7 +112,8 @@ class TopicConsumer(Consumer):
             start = position.high_watermark if at_end else position.log_start_offset
             if start in (0, position.high_watermark):
                 commits.append(self._commit_of(position.stream, start))
-        for part in batched(commits, COMMITS_MAX):
+        for first in range(0, len(commits), COMMITS_MAX):
+            part = commits[first : first + COMMITS_MAX]
             await self._log.transact(commits=part)
             for commit in part:
                 leases[commit.stream] = replace(leases[commit.stream], offset=commit.offset)

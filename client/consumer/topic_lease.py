@@ -14,10 +14,10 @@ from contextlib import suppress
 from typing import NoReturn
 
 from ..api.groups import GroupCalls
+from ..api.topic import Topic
 from ..concurrency import for_each, run_together
 from ..errors import CuteError, LeaseLost
 from ..models.groups import Lease
-from ..topic import Topic
 from ..uptime import uptime_s
 from .held_lease import POLL_S, TTL_MS, HeldLease, holder_in
 

@@ -3,7 +3,7 @@
 It has one queue of fetched jobs, as any worker does; only its requests go to many partitions. A
 partition that may have jobs is *due*. When the loops need jobs, a *round* asks the due partitions
 that were served least recently, without waiting. An empty response ends that state, until a long
-poll or the listing of positions (`client/topic.py`) shows jobs again.
+poll or the listing of positions (`client/api/topic.py`) shows jobs again.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ from typing import Any, NoReturn
 from msgspec.structs import replace
 
 from ..api.jobs import JobCalls
+from ..api.topic import WATCHED_MAX, Topic
 from ..concurrency import REQUESTS_MAX, for_each, run_together
 from ..errors import CuteError
 from ..models.groups import GroupPosition
 from ..partitions import no_partition_warning
-from ..topic import WATCHED_MAX, Topic
 from ..transport.retry import Backoff
 from .exchange import Exchange, Report
 from .job import Job

@@ -9,7 +9,7 @@ from itertools import count
 from confluent_kafka.admin import AdminClient, NewPartitions
 
 from cute_logger.client import AsyncClient, Record
-from cute_logger.client.topic import WATCHED_MAX
+from cute_logger.client.api.topic import WATCHED_MAX
 from cute_logger.testing.cluster import ProcessCluster
 from support.waiting import until
 

@@ -22,8 +22,8 @@ from cute_logger.client import (
     TxAppend,
     UnknownStream,
     partitions,
-    topic,
 )
+from cute_logger.client.api import topic
 from cute_logger.client.consumer import held_lease, topic_lease, topic_pages
 from cute_logger.client.work import worker
 from support.extent import beyond_sample

@@ -7,14 +7,14 @@ of the others have records.
 
 from __future__ import annotations
 
-from .api.groups import GroupCalls
-from .arguments import checked_choice
-from .errors import UnknownGroup
-from .models.groups import GroupPosition, group_from
-from .models.streams import stream_info_from
-from .protocol import wire
-from .transport.call import Call
-from .transport.freshness import Freshness
+from ..arguments import checked_choice
+from ..errors import UnknownGroup
+from ..models.groups import GroupPosition, group_from
+from ..models.streams import stream_info_from
+from ..protocol import wire
+from ..transport.call import Call
+from ..transport.freshness import Freshness
+from .groups import GroupCalls
 
 WATCHED_MAX = 32
 """Number of partitions in which a request waits for records."""
