@@ -60,6 +60,11 @@ KINDS: Final = {
     "catch_up_no_space": Kind(
         "attention", "catch-up-space", "The snapshot that a node needs does not fit on its disk."
     ),
+    "catch_up_blocked": Kind(
+        "attention",
+        "damaged-files",
+        "A node fetches a snapshot, and the leader has damage that no reachable node can repair.",
+    ),
     "disk_short": Kind(
         "attention", "disk-short", "A node has less free space or fewer inodes than its reserve."
     ),
@@ -245,6 +250,9 @@ KINDS: Final = {
     ),
     "group_gap": Kind(
         "note", "group-lag", "Doctor finds a group whose unread records were removed."
+    ),
+    "group_partitions": Kind(
+        "note", "group-partitions", "Doctor finds a group that leaves partitions of a topic unread."
     ),
     "group_retention": Kind(
         "note", "group-loss", "Doctor finds a group that has used over 75% of a stream's retention."
