@@ -15,7 +15,6 @@ import itertools
 import json
 import os
 import re
-import shutil
 import subprocess
 import sys
 from collections.abc import Iterable, Iterator
@@ -23,6 +22,8 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Final
+
+from .programs import why_missing
 
 CLONE_NEWNET: Final = 0x40000000
 FRAME_BYTES: Final = "65000"
@@ -35,9 +36,8 @@ def why_not() -> str | None:
     """Return the reason why network namespaces are unavailable here, or None."""
     if os.geteuid() != 0:
         return "network namespaces need root"
-    for program in ("ip", "nsenter", "setpriv", "iptables-restore"):
-        if shutil.which(program) is None:
-            return f"there is no {program}"
+    if reason := why_missing("ip", "nsenter", "setpriv", "iptables-restore"):
+        return reason
     try:
         with closing(Network(["probe"])) as network:
             network.lose(0.5, ("probe", "probe"))
