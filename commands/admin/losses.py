@@ -73,7 +73,7 @@ class Loss:
     total: int = 0
     """Number of retained offsets in the partitions that the change covers."""
     partitions: list[str] = field(default_factory=list)
-    """Those partitions, unless they are all that the stream has."""
+    """The covered partitions, unless they are all that the stream has."""
     at_risk: dict[str, int] = field(default_factory=dict)
     """The worst case of each group that may lose more than `unread` says."""
     open_jobs: dict[str, int] = field(default_factory=dict)
