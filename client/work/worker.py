@@ -413,15 +413,16 @@ class Worker:
         was_shared = self._suspects.shares_process()
         wait_s = min(POLL_S, self._ttl_s / 3) if waits else 0.0
         taken = await self._send(stream, take=count, wait_s=wait_s)
+        finish, cancel = self._finish_job, self._cancel  # bound once, not for each job
         jobs = [
             Job(
                 record,
                 attempt,
                 taken.lease,
                 ends_at,
-                self._finish_job,
+                finish,
                 stream=stream,
-                cancelled=self._cancel,
+                cancelled=cancel,
                 backoff=self._job_backoff,
                 has_dead_letters=self._attempts is not None,
             )
