@@ -176,6 +176,7 @@ def test_shell_guide_commands_run(cluster: CuteCluster) -> None:
 def test_shell_guide_recipes_work(cluster: CuteCluster) -> None:
     log = cluster.client(read_from="leader")
     log.create_stream("state", {"cleanup.policy": "compact"})
+    log.produce("state", "on", key="c7")
     log.create_stream("unused", {"retention.records": 5})
     log.produce("orders", b"\xff", key="c8", create=True)
     log.commit_offset("billing", "orders", 1)
