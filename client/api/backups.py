@@ -11,9 +11,9 @@ from typing import Any
 from ..errors import CuteError, InvalidRequest
 from ..models.groups import Lease
 from ..protocol import wire
-from ..transfer_size import TransferWindow
 from ..transport.call import Affinity, Call
 from ..transport.freshness import NO_SESSION
+from ..transport.transfer_size import TransferWindow
 from .base import Calls
 
 CHECKPOINT_S = 300.0

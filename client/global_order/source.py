@@ -16,11 +16,11 @@ from ..errors import InvalidRequest, Refused, SessionLost
 from ..models.log import LogPage, log_page_from
 from ..models.streams import READ_BYTES, Page
 from ..protocol import wire
-from ..transfer_size import TransferSize
 from ..transport.call import Call
 from ..transport.caller import ClusterCaller
 from ..transport.freshness import Freshness
 from ..transport.retry import Attempts
+from ..transport.transfer_size import TransferSize
 from .options import LogOptions, Streams
 
 

@@ -17,7 +17,7 @@ from cute_logger.client import AsyncClient, IdempotencyConflict, Record, Unknown
 from cute_logger.client.internal import default_timeout_s, treat_trace_headers_as_data
 from cute_logger.client.protocol.wire import MalformedResponse, decode_record
 from cute_logger.client.record import build_record
-from cute_logger.client.transfer_size import TransferSize
+from cute_logger.client.transport.transfer_size import TransferSize
 from cute_logger.common.moments import is_ambiguous_number, moment_text, parse_moment
 
 from ...formats.columns import FIELDS

@@ -91,7 +91,7 @@ class Programs:
                     )
                 )
             while self.log.stream(self.stream).high_watermark < len(self.values):
-                time.sleep(1)
+                handler.flush()  # for 10 s at most
 
     def cute_produce(self) -> None:
         cute("produce", self.stream, stdin=self.lines)

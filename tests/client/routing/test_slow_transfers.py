@@ -9,12 +9,11 @@ from typing import Any
 
 import pytest
 
-from cute_logger.client import ClusterUnreachable, OutOfOrderSequence, transfer_size
+from cute_logger.client import ClusterUnreachable, OutOfOrderSequence
 from cute_logger.client.producer import send_window
 from cute_logger.client.producer.producer import BatchingProducer, ProducerConfig
 from cute_logger.client.producer.producer_pool import RegisteredProducer
-from cute_logger.client.transfer_size import TransferSize, TransferWindow
-from cute_logger.client.transport import overtime
+from cute_logger.client.transport import overtime, transfer_size
 from cute_logger.client.transport.caller import ClusterCaller
 from cute_logger.client.transport.diagnosis import Cause
 from cute_logger.client.transport.leader_watch import View, Waiting, is_saved_by
@@ -22,6 +21,7 @@ from cute_logger.client.transport.overtime import Overtime, OvertimeRules
 from cute_logger.client.transport.progress import Download, Upload
 from cute_logger.client.transport.retry import Attempts
 from cute_logger.client.transport.slow_links import DownloadRate, SlowNodes
+from cute_logger.client.transport.transfer_size import TransferSize, TransferWindow
 from cute_logger.common.units import KiB, MiB
 from support.routing import N1, N2, N3, topology
 

@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager, contextmanager
 from time import monotonic
 from typing import Final, TypeVar
 
-from .errors import ClusterUnreachable, CuteError
+from ..errors import ClusterUnreachable, CuteError
 
 T = TypeVar("T")
 
