@@ -193,12 +193,15 @@ async def test_the_stream_is_restored(survivor: Survivor) -> None:
 async def test_the_readable_records_are_saved_and_the_segment_is_trimmed(
     survivor: Survivor,
 ) -> None:
-    saved = await survivor.cute("read", "orders", "--json", "--to", 40)
+    await survivor.stop("n1")
+    data = survivor.cluster.data_of("n1")
+    saved = await survivor.cute("log", "export", data, "--stream", "orders", code=1)
+    survivor.cluster.start("n1")
     saved += await survivor.cute("read", "orders", "--json", "--from", 50)
     readable = [offset for offset in survivor.records if offset not in range(40, 50)]
     assert [json.loads(line)["offset"] for line in saved.splitlines()] == readable
 
-    path = survivor.cluster.data_of("n1") / survivor.segment
+    path = data / survivor.segment
     following = min(each for each in path.parent.glob("*.log") if each > path)
     offset = int(following.name[:20])
     if survivor.kind == "immutable":
