@@ -46,6 +46,10 @@ SERVER_SHARE = 0.8
 """Fraction of an attempt's time that the node may use, so that its response still arrives."""
 FIRST_BYTES_MAX = 64 * 1024
 """Largest first batch that is sent over HTTP. A follower would have to forward all of its bytes."""
+GUESSED_BYTES_MAX = 256 * 1024
+"""Largest first batch that is sent before the leader is known. A follower refuses a frame only
+after all of it has arrived.
+"""
 
 _PROBE = Call("GET", wire.build_path("v1", "cluster"))
 
@@ -126,10 +130,16 @@ class Connections:
                 task.cancel()
 
         is_held = call.wait_s > 0 and not call.writes
-        progress = direct.progress if direct else partial(self.progress, call, node, attempts)
-        waiting = Waiting(node, began + call.wait_s, term, call.writes, abandon, is_held)
-        waiting.progress = progress
-        waiting.is_bound = call.affinity is not None
+        waiting = Waiting(
+            node,
+            began + call.wait_s,
+            term,
+            call.writes,
+            abandon,
+            is_held,
+            progress=direct.progress if direct else partial(self.progress, call, node, attempts),
+            is_bound=call.affinity is not None,
+        )
         if self._endpoints.read_from and call.freshness is not None:
             waiting.is_held = True
             waiting.needs_leader_index = call.is_linearizable
@@ -345,9 +355,17 @@ class Connections:
             suits_http = is_small and call.framed.idempotency_key is None
             if suits_http and not self.framed.is_open(node, self._session.cluster):
                 return self._request_http(call, node, attempts)
+            if len(call.body or b"") > GUESSED_BYTES_MAX and call.framed.idempotency_key is None:
+                return self._request_after_probe(call, node, attempts)
         if self._endpoints.may_lead(node):
             return self._send_frame(call, node, attempts)
         return self._request_http(call, node, attempts)
+
+    async def _request_after_probe(self, call: Call, node: str, attempts: Attempts) -> Response:
+        """Send an append once the probe that its producer's registration began has ended."""
+        if self._endpoints.leader_url is None:
+            await self._watch.wait_for_probe(node, attempts.remaining_s(monotonic()) / 4)
+        return await self._request(call, node, attempts)
 
     async def _send_frame(self, call: Call, node: str, attempts: Attempts) -> Response:
         """Send an append as a frame, and over HTTP if the node cannot take it that way."""

@@ -258,6 +258,11 @@ class LeaderWatch:
             await asyncio.wait(self._asking.values(), timeout=deadline - monotonic())
         self.needs_discovery = False
 
+    async def wait_for_probe(self, node: str, timeout_s: float) -> None:
+        """Wait briefly for the running probe of `node`, if there is one."""
+        if probe := self._asking.get(node):
+            await asyncio.wait([probe], timeout=min(timeout_s, SILENT_S))
+
     async def _check_long_polls(self) -> None:
         """While long polls wait, treat those at a silent or leaderless node as overdue."""
         while True:

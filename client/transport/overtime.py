@@ -25,6 +25,8 @@ RESENT_BYTES_PER_S: Final = 4 * 1024
 """The same for a patient call, once an attempt has had no response."""
 CHECK_S: Final = 1.0
 """Interval at which an attempt in overtime is checked."""
+UNDIAGNOSED_S: Final = 0.125
+"""The same while no probe has been answered."""
 RETRIES_S: Final = 30.0
 """Time that a patient call keeps for retries, however long its first transfer takes."""
 BRIEF_S: Final = 10.0
@@ -80,7 +82,7 @@ class Overtime(msgspec.Struct):
             return 0.0
         else:
             until = min(until, attempts.deadline)
-        return min(until - now, CHECK_S)
+        return min(until - now, CHECK_S if is_alive else UNDIAGNOSED_S)
 
     def _upload_due_at(self, upload: Upload, cause: Cause | None) -> float:
         """Return the time by which an upload without visible progress should have its response."""

@@ -12,7 +12,8 @@ import pytest
 
 from cute_logger.client import AsyncClient, Client, ClusterUnreachable, OutcomeUnknown, TxAppend
 from cute_logger.client.internal import caller_of
-from cute_logger.client.transport import connections, overtime, subscriptions
+from cute_logger.client.transport import connections, leader_watch, overtime, subscriptions
+from cute_logger.client.transport.framed_pool import FramedPool
 from cute_logger.node.http import encodings
 from support.command import cute
 from support.slow_proxy import SlowProxy
@@ -148,3 +149,11 @@ async def test_reader_leaves_a_node_whose_own_link_is_slow(cluster: Any) -> None
     ):
         assert [record.value for record in await log.read("batch", after=receipt.index)] == VALUES
     assert 0 < slow.carried["down"] < SIZE
+
+
+async def test_large_first_batch_is_uploaded_to_a_follower_once(cluster: Any, monkeypatch) -> None:
+    monkeypatch.setattr(leader_watch, "SILENT_S", DEADLINE_S)
+    monkeypatch.setattr(FramedPool, "append", lambda *_, **__: pytest.fail("a follower refuses it"))
+    await cluster[0].create("s")
+    async with AsyncClient(str(cluster[1].url("")), timeout=DEADLINE_S) as log:
+        assert (await log.produce("s", VALUES)).count == len(VALUES)
