@@ -18,16 +18,18 @@ from cute_logger.testing.cluster import ProcessCluster
 from support.command import cute_here
 from support.extent import beyond_sample
 from support.parquet import rows_in
+from support.sessions import output_below, session_of
 
-WHOLE_PAGE = (Path(__file__).parents[2] / "docs" / "history.md").read_text()
-PAGE, _ = WHOLE_PAGE.split("\n## Replay from history\n")
-DUCKDB, WITH_TODAY, POLARS, SPARK = re.findall(r"^```python\n(.*?)^```$", PAGE, re.M | re.S)
+PAGE = (Path(__file__).parents[2] / "docs" / "history.md").read_text()
+DUCKDB, _, ERRORS, WITH_TODAY, POLARS, SPARK = re.findall(
+    r"^```python\n(.*?)^```$", PAGE, re.M | re.S
+)
 DAY_MS = 86_400_000
 NOW_MS = int(time.time()) * 1000
 NAMES = ["007", "1e3", "2024", "2026-01-01", "a.b_c-d", "true", "null"]
 """Streams whose names look like something else."""
 PROGRAMS = {
-    "duckdb": f"""{DUCKDB}{WITH_TODAY}
+    "duckdb": f"""{DUCKDB}{ERRORS}{WITH_TODAY}
 assert duckdb.sql("SELECT value FROM history WHERE stream = 'null'").fetchall() == [("x",)]
 streams = duckdb.sql("SELECT stream, count(timestamp + INTERVAL 1 DAY) FROM history GROUP BY 1")
 results = errors_per_day, customer, orders_per_customer, streams.fetchall()""",
@@ -41,15 +43,22 @@ results = errors_per_day, customer, orders_per_customer, streams""",
 }
 
 
+def without_sizes(output: str) -> str:
+    """Remove the sizes of files, which depend on the version of pyarrow."""
+    return re.sub(r"[\d.]+ KiB", "", output)
+
+
 @pytest.mark.parametrize("engines", ["duckdb polars", beyond_sample("spark")])
 async def test_commands_and_queries(engines: str, tmp_path: Path) -> None:
     if engines == "spark":
         pytest.importorskip("pyspark", reason="needs the extra spark, and Java")
 
-    async def cute(line: str) -> None:
+    async def cute(line: str, shown: str = "") -> None:
         command, _, file = line.replace("/mnt", str(tmp_path)).partition(" > ")
-        done = await cute_here(*shlex.split(command), CUTE_SERVER=cluster.url("n1"))
+        done = await cute_here(*shlex.split(command)[1:], CUTE_SERVER=cluster.url("n1"))
         assert done.code == 0, done.stderr
+        if shown:
+            assert without_sizes(done.stdout.decode()) == without_sizes(shown)
         if file:
             (tmp_path / file).write_bytes(done.stdout)
 
@@ -67,10 +76,13 @@ async def test_commands_and_queries(engines: str, tmp_path: Path) -> None:
         await log.produce("orders@1", "fig", key="bob")
         for name in NAMES:
             await log.produce(name, "x", create=True)
-        await cute(f"history copy {','.join(NAMES)} /mnt/history")
-        first, export, *others, expire = re.findall(r"^    \$ cute (.*)", PAGE, re.M)
-        for line in (first, *others):
-            await cute(line)
+        await cute(f"cute history copy {','.join(NAMES)} /mnt/history")
+        steps = session_of(PAGE)
+        (export,) = (line for line, _ in steps if line.startswith("cute export"))
+        _, expire = (line for line, _ in steps if line.startswith("cute history expire"))
+        for line, shown in steps:
+            if line not in (export, expire):
+                await cute(line, shown)
         assert [each.value for each in await log.read("replay")] == [b"pear"]
         await log.produce("orders", "new", key="alice")
         await log.produce("orders@1", "new", key="bob")
@@ -82,6 +94,8 @@ async def test_commands_and_queries(engines: str, tmp_path: Path) -> None:
         printed = subprocess.check_output(  # noqa: ASYNC221
             (*variables, sys.executable, "-c", program), cwd=tmp_path
         )
+        if engine == "duckdb":
+            assert printed.decode().startswith(output_below(PAGE, DUCKDB))
         errors, customer, orders, streams = json.loads(printed.splitlines()[-1])
         assert errors == [[days[0], 1], [days[1], 2]], engine
         assert customer == [["pear"], ["plum"]], engine

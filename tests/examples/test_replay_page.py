@@ -10,9 +10,10 @@ from pathlib import Path
 from cute_logger import AsyncClient
 from cute_logger.testing.cluster import ProcessCluster
 from support.command import cute, cute_here
+from support.sessions import output_below
 
 WHOLE_PAGE = (Path(__file__).parents[2] / "docs" / "history.md").read_text()
-_, PAGE = WHOLE_PAGE.split("\n## Replay from history\n")
+PAGE = WHOLE_PAGE.split("\n## Replay from history\n")[1].split("\n## ")[0]
 
 
 async def test_warning_command_and_projection(tmp_path: Path) -> None:
@@ -21,7 +22,7 @@ async def test_warning_command_and_projection(tmp_path: Path) -> None:
         AsyncClient(url := cluster.url("n1")) as log,
     ):
         page = PAGE.replace("/mnt", str(tmp_path)).replace("localhost:8101", url)
-        await log.produce("orders", "pear", key="ann", timestamp="2026-01-15T00:00Z", create=True)
+        await log.produce("orders", "pear", key="alice", timestamp="2026-01-15T00:00Z", create=True)
         await cute_here("history", "copy", "orders", f"{tmp_path}/history", CUTE_SERVER=url)
         await log.trim("orders", 1)
         plain = await cute("read", "orders", CUTE_SERVER=url)
@@ -29,14 +30,17 @@ async def test_warning_command_and_projection(tmp_path: Path) -> None:
         [command] = re.findall(r"^    \$ cute (.*)", page, re.M)
         assert (await cute_here(*command.split(), CUTE_SERVER=url)).stdout == b"pear\n"
         [program] = re.findall(r"^```python\n(.*?)^```$", page, re.M | re.S)
+        pear, plum, fig = output_below(page, program).encode().splitlines(keepends=True)
         process = await asyncio.create_subprocess_exec(
             sys.executable, "-c", program, stdout=asyncio.subprocess.PIPE
         )
         try:
             async with asyncio.timeout(120):
-                assert await process.stdout.readline() == b"b'ann' 1\n"
-                await log.produce("orders", "plum", key="ann")
-                assert await process.stdout.readline() == b"b'ann' 2\n"
+                assert await process.stdout.readline() == pear
+                await log.produce("orders", "plum", key="alice")
+                assert await process.stdout.readline() == plum
+                await log.produce("orders", "fig", key="bob")
+                assert await process.stdout.readline() == fig
         finally:
             process.kill()
             await process.wait()
