@@ -312,16 +312,15 @@ def test_the_readme_finds_the_errors_of_a_log_file_and_copies_it(cluster: CuteCl
 
 
 def test_application_logs_are_searchable(cluster: CuteCluster) -> None:
-    *before, (send, shown) = commands("docs/logs.md")
-    for command, _ in before:
-        run(cluster, ["sh", "-c", command])
+    type_session(cluster, "docs/logs.md#Create the stream")
     (program,) = programs("docs/logs.md")
     python(cluster, program)
-    assert json.loads(run(cluster, ["sh", "-c", send])) == json.loads(shown)
-    by_sdk, by_curl = run(cluster, ["cute", "search", "logs", "level=ERROR"]).splitlines()
+    type_session(cluster, "docs/logs.md#OpenTelemetry")
+    by_curl, by_sdk = run(cluster, ["cute", "search", "logs", "level=ERROR"]).splitlines()
     error = {"service": "shop", "message": "no apples left", "customer": "alice"}
     assert json.loads(by_sdk).items() > error.items()
     assert json.loads(by_curl)["message"] == "the disk failed"
+    (send,) = (command for command, _ in commands("docs/logs.md") if "curl" in command)
     run(cluster, ["sh", "-c", send.replace('"level"', '"time": 12, "level"')])
     assert "redated lines: 1" in run(cluster, ["sh", "-c", "cute doctor || true"])
     (find,) = re.findall("^ {4}(cute .*)", text_of("docs/runbooks/log-lines.md"), re.MULTILINE)
