@@ -1,4 +1,4 @@
-# See deploy/kubernetes.md. `./manage.sh enable NAME` uncomments the lines that have NAME.
+# See deploy/kustomize.md. `./manage.sh enable NAME` uncomments the lines that have NAME.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# The procedures of deploy/kubernetes.md and deploy/helm.md, in kubectl's current namespace. Each
-# stops at the first step that fails, and can be run again.
+# The procedures of deploy/kubernetes.md, helm.md and kustomize.md, in kubectl's current namespace.
+# Each stops at the first step that fails, and can be run again.
 set -euo pipefail
 cd "$(dirname "$0")"
 

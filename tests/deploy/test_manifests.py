@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 import yaml
 
+from campaigns.deployment.terminal import blocks_of
 from support.machines import ROOT
 from support.runbooks import PAGES
 from support.skips import require_programs
@@ -79,9 +80,15 @@ def test_image_has_the_version_as_its_tag_and_can_use_s3() -> None:
     assert "\ns3fs==" in (DEPLOY / "docker/requirements.txt").read_text()
 
 
+def test_summary_of_kustomize_has_the_commands_of_its_page() -> None:
+    for heading in ("In each terminal", "Install", "Update"):
+        (commands,) = blocks_of(DEPLOY / "kustomize.md", heading)
+        assert blocks_of(DEPLOY / "kubernetes.md", heading) == [commands], heading
+
+
 def test_cert_manager_gets_the_namespace_and_the_domain(tmp_path: Path) -> None:
     copy = shutil.copytree(DEPLOY / "kubernetes/components", tmp_path / "components")
-    page = (DEPLOY / "kubernetes.md").read_text()
+    page = (DEPLOY / "kustomize.md").read_text()
     (command,) = re.findall(r"(?s)    sed .*?certificates\.yaml", page)
     script = f"ns=default-logs CLUSTER_DOMAIN=example.org\n{command}\n{command}"
     subprocess.run(["sh", "-ec", script], cwd=tmp_path, check=True)

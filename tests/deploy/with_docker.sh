@@ -17,17 +17,20 @@ follow() {
     echo yes | bash -exo pipefail -c "$script"
 }
 
-# Take the installation of the page $1 through its procedures; the other arguments run `cute`.
+# Take the installation of the page $1 through its procedures, and through those for volumes and
+# backups on the page $2. The other arguments run `cute`.
 check_procedures() {
-    local page=$1 cute=("${@:2}") step
+    local page=$1 shared_page=$2 cute=("${@:3}") step
     until "${cute[@]}" stream ls; do sleep 2; done
     "${cute[@]}" stream create orders
     "${cute[@]}" produce orders "two apples"
-    for step in Update "Renew certificates" "Replace a lost volume" "Back up" "Restore everything" "Back up"; do
-        follow "$page" "$step"
+    follow "$page" Update
+    follow "$page" "Renew certificates"
+    for step in "Replace a lost volume" "Back up" "Restore everything" "Back up"; do
+        follow "$shared_page" "$step"
     done
     "${cute[@]}" stream rm orders --yes
-    follow "$page" "Restore one stream"
+    follow "$shared_page" "Restore one stream"
     "${cute[@]}" read orders | grep "two apples"
     follow "$page" Uninstall
 }
@@ -39,12 +42,12 @@ cd "$root/deploy/docker"
 follow compose.md Install
 sleep 30 # a restart policy applies once a container has run for 10 s
 sudo systemctl restart docker
-check_procedures compose.md docker compose run --rm -T cute
+check_procedures compose.md compose.md docker compose run --rm -T cute
 docker volume inspect cute_backups
 
 cd "$root"
 version=$(grep '^version' pyproject.toml | cut -d '"' -f 2) follow containers.md Kubernetes
 cd deploy/kubernetes
 export ns=default
-check_procedures kubernetes.md ./manage.sh cute
+check_procedures kustomize.md kubernetes.md ./manage.sh cute
 kubectl get pvc cute-backups

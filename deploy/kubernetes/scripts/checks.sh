@@ -28,7 +28,7 @@ check_ca() {
     [ -z "$installed" ] || share_a_ca "$installed" "$1" ||
         refuse "its CA is not in secrets/ca.pem, so its clients would be locked out." \
             "Check kubectl's context, and use the installation's own folder secrets." \
-            "If that is lost, see \"Change the CA\" in deploy/kubernetes.md."
+            "If that is lost, see \"Change the CA\" in deploy/kustomize.md."
 }
 
 # Check that the hosts $1 are not for a namespace other than $2.
@@ -137,7 +137,7 @@ check_members() {
     for member in $members; do
         if [[ $member =~ ^cute-[0-9]+$ ]] && ((${member#cute-} >= $1)); then
             refuse "these files have $1 pods, but $member $evidence." \
-                "Enable five-nodes, or follow \"Shrink to three nodes\" in deploy/kubernetes.md."
+                "Enable five-nodes, or follow \"Shrink to three nodes\" in deploy/kustomize.md."
         fi
     done
 }

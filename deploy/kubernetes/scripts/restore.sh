@@ -40,7 +40,8 @@ warn_of_resized_claims() {
     for size in $sizes; do
         if [ "$size" != "$new" ]; then
             echo "warning: a volume of $size will be replaced by one of $new." \
-                "To keep its size, see \"Enlarge the volumes\" in deploy/kubernetes.md." >&2
+                "To keep its size, see \"Enlarge the volumes\"" \
+                "in deploy/helm.md or deploy/kustomize.md." >&2
         fi
     done
 }

@@ -34,7 +34,7 @@ refuse_kustomize() {
     local kind
     kind=$(installation_kind)
     [ "$kind" != Kustomize ] ||
-        fail "this command is for Helm, but Kustomize has installed these nodes: see deploy/kubernetes.md"
+        fail "this command is for Helm, but Kustomize has installed these nodes: see deploy/kustomize.md"
 }
 
 # Set `workspace` to a private folder that is removed at the exit, with the CA of cute-ca if any.

@@ -14,7 +14,8 @@ from .terminal import blocks_of
 
 
 class Kustomize(Kubernetes):
-    page = "kubernetes.md"
+    page = "kustomize.md"
+    shared_page = "kubernetes.md"
     certificate_count = 5
     apply = "./manage.sh check; kubectl apply --kustomize ."
     start_again = f"{apply}; {ROLLOUT}"

@@ -1,4 +1,4 @@
-# Five pods. Adding and removing them as members are separate steps: see deploy/kubernetes.md.
+# Five pods. Adding and removing them as members are separate steps: see deploy/kustomize.md.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 patches:
