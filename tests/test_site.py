@@ -94,7 +94,8 @@ def test_only_the_upgrade_pages_name_a_release_or_a_feature_level() -> None:
         *site.ROOT.glob("docs/releases/*.md"),
     }
     assert len(pages) > 40
-    assert not [(page, each) for page in pages for each in VERSION.findall(page.read_text())]
+    named = [(page.name, each) for page in pages for each in VERSION.findall(page.read_text())]
+    assert named == [("second-site.md", "0.12.0")]  # its example would stop a rollback
 
 
 def test_the_manual_describes_its_own_checkout() -> None:
