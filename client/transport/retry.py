@@ -258,7 +258,8 @@ def deadline_error(
 
     `failure` is the last error, and `errors_by_node` has the last error message of each node.
     """
-    if (slow := attempts.slow_transfer) is not None:
+    is_explained_by_node = writes and bool(failure.request_id)
+    if (slow := attempts.slow_transfer) is not None and not is_explained_by_node:
         kind = OutcomeUnknown if writes and attempts.unanswered else ClusterUnreachable
         facts = {"arrived_bytes": slow.arrived_bytes, "total_bytes": slow.total_bytes}
         detail = f"{slow} before the timeout ({join_reasons(errors_by_node.values())})"

@@ -44,8 +44,9 @@ class TransferSize:
         except CuteError as error:
             if is_slow_link(error):
                 arrived, total = error.facts["arrived_bytes"], error.facts["total_bytes"]
-                share = arrived / total if arrived and total else 1.0
-                self._shrink(min(size * share, arrived or size))
+                if isinstance(arrived, int) and isinstance(total, int):
+                    size = size * arrived // max(size, total)
+                self._shrink(size)
             raise
         share = (monotonic() - began) / self._timeout_s
         if share > 1:
