@@ -160,6 +160,9 @@ class _Target:
     rerun finds each batch again, even if it ends earlier or later this time: a batch ends when the
     input pauses or ends.
 
+    A slow link moves no batch's end: the batch is appended in parts. A rerun recognizes those by
+    their keys, even if compaction has removed their records.
+
     An import that starts over, because the earlier one's records were removed, adds that one's
     first offset to its keys. So it can be resumed in turn.
     """
@@ -176,7 +179,9 @@ class _Target:
         self._client = client
         self._stream = stream
         self._count_more = count_more
-        self._batch_size = TransferSize(BATCH_BYTES, default_timeout_s(client))
+        self._part_size = TransferSize(BATCH_BYTES, default_timeout_s(client))
+        self._has_appended = False
+        """True once this run is past the records of earlier ones."""
         self._lines = xxhash.xxh3_128()
         self._keys: list[str] = []
         """The idempotency key for each buffered record: a digest of all lines up to and including
@@ -205,15 +210,26 @@ class _Target:
         self._keys.append(f"import-{self._lines.hexdigest()}")
         self._batch.append(record)
         self.size += size
-        if len(self._batch) == BATCH_RECORDS or self.size >= self._batch_size.bytes:
+        if len(self._batch) == BATCH_RECORDS or self.size >= BATCH_BYTES:
             await self.send()
 
     async def send(self) -> None:
         count, size = len(self._batch), self.size
-        await self._append(self._batch, self._keys)
+        start = 0
+        while start < count:
+            end = start + self._part_length()
+            await self._append(self._batch[start:end], self._keys[start:end])
+            start = end
         self._batch, self._keys, self.size = [], [], 0
         self.count += count
         self._count_more(count, size)
+
+    def _part_length(self) -> int:
+        """Return the number of the batch's records that the next append may have."""
+        size = min(self.size, BATCH_BYTES)
+        if not self._has_appended or size <= self._part_size.bytes:
+            return len(self._batch)
+        return max(1, len(self._batch) * self._part_size.bytes // size)
 
     async def _append(self, batch: list[Record | bytes | str], keys: list[str]) -> None:
         known = await self._count_matching(batch, self._ahead)
@@ -223,19 +239,22 @@ class _Target:
         key = keys[0] + self._suffix if keys else ""
         while batch:
             try:
-                with self._batch_size.measuring():
+                with self._part_size.measuring():
                     there = await self._client.produce(self._stream, batch, idempotency_key=key)
             except IdempotencyConflict:
-                there, is_same = await self._client.idempotency_receipt(self._stream, key), False
+                there = await self._client.idempotency_receipt(self._stream, key)
+                is_part = there.count < len(batch)
+                is_same = is_part and await self._is_stored(batch[: there.count], key)
             else:
                 if not there.duplicate:
+                    self._has_appended = True
                     return
                 is_same = True
             if self._kept_from is None and await self._choose_key_suffix(key, there.first_offset):
                 key = keys[0] + self._suffix
                 continue
             offsets = range(there.first_offset, there.first_offset + there.count)
-            known = len(batch) if is_same else await self._count_matching(batch, offsets)
+            known = len(offsets) if is_same else await self._count_matching(batch, offsets)
             if known < min(len(batch), len(offsets)):  # another import had the same prefix
                 key += f"-{keys[-1]}"
                 continue
@@ -243,6 +262,14 @@ class _Target:
             self._ahead = offsets[known:]
             batch, keys = batch[known:], keys[known:]
             key = keys[0] + self._suffix if keys else ""
+
+    async def _is_stored(self, records: list[Record | bytes | str], key: str) -> bool:
+        """Return whether the append that has used `key` had exactly these records."""
+        try:
+            await self._client.produce(self._stream, records, idempotency_key=key)
+        except IdempotencyConflict:
+            return False
+        return True
 
     async def _choose_key_suffix(self, key: str, first: int) -> bool:
         """Choose the idempotency key suffix after finding that an earlier import appended the batch
