@@ -160,6 +160,8 @@ class SiteWatch:
         if self._has_searched or len(self._endpoints.by_url) == 1:
             return None
         self._has_searched = True
+        if self._watch.needs_discovery:
+            return None  # that probes them in the user's order, which determines the cluster
         return asyncio.get_running_loop().call_later(SEARCH_S, self._start, "search", self._search)
 
     async def _search(self) -> None:

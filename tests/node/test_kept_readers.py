@@ -15,7 +15,7 @@ import pytest
 from cute_logger.client import AsyncClient, SessionLost, UnknownStream
 from cute_logger.client.internal import caller_of
 from cute_logger.client.tail import tail
-from cute_logger.client.transport import site, site_watch
+from cute_logger.client.transport import leader_watch, site, site_watch
 from cute_logger.client.transport.endpoints import BEHIND_MS
 from cute_logger.common.health.status import NodeInfo, member_of
 from cute_logger.node.kafka import follower_reads
@@ -272,6 +272,24 @@ async def test_readers_leave_without_the_setting_and_the_finding_names_it(tmp_pa
             findings = status.assess(replace(view, nodes=[view.nodes[0], lagging])).findings
             (behind,) = [each for each in findings if each.code == "behind"]
             assert ("`keep_readers`" in behind.reason) is is_named
+
+
+async def test_search_for_a_learner_does_not_choose_the_cluster(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(leader_watch, "DISCOVERY_S", DEADLINE_S)
+    async with (
+        leading(node_config(tmp_path / "first")) as first,
+        leading(node_config(tmp_path / "other")) as other,
+        FarProxy(first.config.http) as far,
+    ):
+        for node, value in (first, "first"), (other, "other"):
+            await node.create("orders")
+            await node.append("orders", value)
+        for subscribe in TAILS.values():
+            client = AsyncClient([far.url, other.config.http_url], read_from="followers")
+            async with client as log, subscribe(log) as records:
+                assert (await anext(records)).value == b"first"
 
 
 async def test_backup_reads_at_the_given_learner_only_while_that_is_current(
