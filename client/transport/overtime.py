@@ -16,7 +16,7 @@ from typing import Final
 import msgspec
 
 from .diagnosis import Cause, Diagnosis
-from .progress import STALL_S, Progress, Upload
+from .progress import STALL_S, Download, Progress, Upload
 from .retry import Attempts
 
 SLOW_LINK_BYTES_PER_S: Final = 32 * 1024
@@ -29,6 +29,9 @@ UNDIAGNOSED_S: Final = 0.125
 """The same while no probe has been answered."""
 RETRIES_S: Final = 30.0
 """Time that a patient call keeps for retries, however long its first transfer takes."""
+TRICKLE_BYTES: Final = 16 * 1024
+TRICKLE_S: Final = 30.0
+"""Time in which a patient call must get `TRICKLE_BYTES`, since no deadline ends its download."""
 BRIEF_S: Final = 10.0
 """Timeout below which an attempt is meant to be brief, even in a patient client."""
 _SLACK_S: Final = 0.002
@@ -55,6 +58,9 @@ class Overtime(msgspec.Struct):
     began: float = inf
     """Time at which the regular timeout passed."""
     moved_at: float = -inf
+    counted_bytes: int = 0
+    counted_at: float = -inf
+    """Time at which the download last advanced by `TRICKLE_BYTES`, to `counted_bytes`."""
 
     def extra_s(self, progress: Progress | None) -> float:
         """Return the time after which to ask again, or 0 to end the attempt."""
@@ -64,6 +70,10 @@ class Overtime(msgspec.Struct):
         self.began = min(self.began, now)
         self.moved_at = max(self.moved_at, progress.moved_at)
         attempts.is_patient |= self.rules.is_patient and self.timeout_s >= BRIEF_S
+        if attempts.is_patient and self._is_trickle(progress, now):
+            if now >= attempts.deadline:
+                attempts.slow_transfer = progress
+            return 0.0
         # A pause for most of a short timeout is no sign of a slow link.
         stall_s = STALL_S if attempts.is_patient else min(STALL_S, self.timeout_s / 2)
         until = self.moved_at + stall_s
@@ -78,11 +88,26 @@ class Overtime(msgspec.Struct):
             if not attempts.unanswered:
                 attempts.deadline = max(attempts.deadline, now + RETRIES_S)
         elif attempts.deadline - now < _SLACK_S:
-            attempts.slow_transfer = progress
+            if is_alive or not self._has_stalled(progress, now):
+                attempts.slow_transfer = progress
             return 0.0
         else:
             until = min(until, attempts.deadline)
         return min(until - now, CHECK_S if is_alive else UNDIAGNOSED_S)
+
+    def _is_trickle(self, progress: Progress, now: float) -> bool:
+        if not isinstance(progress, Download):
+            return False
+        if abs(progress.arrived_bytes - self.counted_bytes) >= TRICKLE_BYTES:  # 0 in a new frame
+            self.counted_bytes = progress.arrived_bytes
+            self.counted_at = now
+        sent_at = self.began - self.timeout_s
+        return now - max(sent_at, self.counted_at) >= TRICKLE_S
+
+    def _has_stalled(self, progress: Progress, now: float) -> bool:
+        """Return whether the transfer has stopped part way, and a probe has had time since then."""
+        is_partial = progress.arrived_bytes not in (None, progress.total_bytes)
+        return is_partial and now - max(self.began, self.moved_at) >= STALL_S
 
     def _upload_due_at(self, upload: Upload, cause: Cause | None) -> float:
         """Return the time by which an upload without visible progress should have its response."""

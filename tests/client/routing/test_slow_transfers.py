@@ -50,10 +50,30 @@ def end_of(
     [(2, False, 10), (20, False, 23), (99, False, 30), (99, True, 102)],
 )
 def test_download_ends_at_a_pause_or_the_users_deadline(clock, stops_at, is_patient, end) -> None:
+    def download(now: float) -> Download:
+        moved_at = min(now, stops_at)
+        return Download(int(2 * KiB * moved_at), MiB, moved_at)
+
     attempts = Attempts(30, is_patient=is_patient)
-    assert end_of(clock, lambda now: Download(1, 2, min(now, stops_at)), attempts) == end
+    assert end_of(clock, download, attempts) == end
     assert (attempts.slow_transfer is not None) == (end == 30)
     assert (attempts.deadline > end) == (end != 30)
+
+
+@pytest.mark.parametrize(("first_bytes", "end"), [(0, 30), (MiB, 40)])
+def test_trickle_does_not_hold_a_patient_call(clock, first_bytes: int, end: int) -> None:
+    def trickle(now: float) -> Download:
+        return Download(first_bytes + int(now), 2 * MiB, min(now, 1000))
+
+    attempts = Attempts(30, is_patient=True)
+    assert end_of(clock, trickle, attempts) == end
+    assert attempts.remaining_s(end) > 10, "another node gets its turn"
+    assert attempts.slow_transfer is None
+
+    attempts.unanswered = True
+    clock.now += 10
+    assert end_of(clock, trickle, attempts) == 2 * end
+    assert attempts.slow_transfer is not None
 
 
 @pytest.mark.parametrize(
@@ -67,6 +87,13 @@ def test_download_ends_at_a_pause_or_the_users_deadline(clock, stops_at, is_pati
 )
 def test_upload_gets_time_by_size_unless_it_may_be_at_a_failed_node(clock, url, cause, end) -> None:
     assert end_of(clock, lambda _: Upload(None, MiB), Attempts(60), cause, url) == end
+
+
+@pytest.mark.parametrize("cause", [None, Cause.UNEXPLAINED])
+def test_stalled_upload_blames_the_link_only_if_the_node_responds(clock, cause) -> None:
+    attempts = Attempts(30)
+    assert end_of(clock, lambda _: Upload(128 * KiB, MiB, 0), attempts, cause) == 30
+    assert (attempts.slow_transfer is None) == (cause is None)
 
 
 def test_patient_upload_keeps_its_deadline_if_no_probe_is_answered(clock) -> None:
