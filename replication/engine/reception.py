@@ -11,6 +11,8 @@ SILENT_S = 3.0
 STUCK_S = 10.0
 """Time for which a learner that lacks entries may hear its leader without making progress."""
 _LONG_MESSAGE_S = 0.5
+_PAUSE_S = 0.7
+"""Longest pause between the parts of one message. It is below the interval of members' reports."""
 
 
 class Reception:
@@ -23,6 +25,8 @@ class Reception:
         self._progress: tuple[int, int | None] = (0, None)
         """The applied Raft index, and the fetched bytes of a snapshot."""
         self._stuck_since: float | None = None
+        self._parts: tuple[str, float, float] = ("", 0.0, 0.0)
+        """The sender of the latest incomplete message, and the times of its first and last part."""
 
     @property
     def keeps_readers(self) -> bool:
@@ -45,6 +49,22 @@ class Reception:
         is_stuck = self._stuck_since is not None and now - self._stuck_since >= STUCK_S
         return now - self._heard_at < SILENT_S and not is_stuck
 
+    def on_still_receiving(self, peer: str) -> None:
+        """Count a long message as the leader's.
+
+        After a restart or a reconnection, Raft hears the leader only once its first message is
+        complete. Readers that left meanwhile would take the link from that message.
+        """
+        if not self._core.timing.keeps_readers:
+            return
+        now = clock.now()
+        sender, first_at, last_at = self._parts
+        if sender != peer or now - last_at > _PAUSE_S:
+            first_at = now
+        self._parts = peer, first_at, now
+        if now - first_at >= _LONG_MESSAGE_S:
+            self._heard_at = now
+
     def poll(self, now: float) -> None:
         core = self._core
         if not core.timing.keeps_readers:
@@ -54,7 +74,7 @@ class Reception:
         if seen_s is None or seen_s >= SILENT_S:
             self._stuck_since = None
             return
-        self._heard_at = now - seen_s
+        self._heard_at = max(self._heard_at, now - seen_s)
         progress = core.applied_index(), self._lag.fetched_bytes
         is_message_arriving = core.silence_s() - seen_s >= _LONG_MESSAGE_S
         if progress != self._progress or is_message_arriving or not self._lacks_entries():

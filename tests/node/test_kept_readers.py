@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
+from random import Random
 from typing import Any
 
 import pytest
@@ -22,6 +23,7 @@ from cute_logger.node.kafka import follower_reads
 from cute_logger.replication.engine import reception
 from support.command import cute_here
 from support.kafka import kafka
+from support.slow_proxy import PIECE_BYTES, SlowProxy
 from support.tcp_proxy import Chunks, TcpProxy, read_chunks
 from support.waiting import until
 
@@ -215,6 +217,30 @@ async def test_readers_stay_while_the_link_is_down_and_leave_if_only_the_learner
         await sites.far.start()
         await sites.append("far")
         await readers.expect("old", "far")
+
+
+async def test_restarted_learner_is_receiving_during_the_leaders_first_message(
+    tmp_path: Path,
+) -> None:
+    first = node_config(tmp_path)
+    second = node_config(tmp_path, data=str(tmp_path / "n2"), keep_readers=True)
+    async with SlowProxy(second.raft) as link, leading(first) as voter:
+        address = link.host, link.port
+        second = replace(second, id="n2", cluster={**first.cluster, "n2": address}, join=True)
+        async with serving(second) as learner:
+            await learner.recover()
+            await voter.replica.members.add("n2", address, "learner", timeout_s=DEADLINE_S)
+            await until(lambda: learner.replica.status.keeps_readers_now)
+        await link.stop()
+        async with AsyncClient(first.http_url, timeout=DEADLINE_S) as log:
+            await log.produce("orders", Random(0).randbytes(900_000), create=True)
+
+        link.bytes_per_s = 10 * PIECE_BYTES
+        async with serving(second) as learner:
+            await learner.recover()
+            await link.start()
+            await until(lambda: learner.replica.status.keeps_readers_now)
+            assert learner.replica.status.leader_id is None, "the message is still arriving"
 
 
 async def test_readers_leave_a_learner_that_stops(sites: Sites) -> None:
