@@ -57,6 +57,11 @@ esac
             "1 passed, 3 skipped, 1 xfailed, 1 error",
             3,
         ),
+        (
+            "--excused-skips=skips --without-package=not-installed",
+            "1 passed, 3 skipped, 1 xfailed, 1 error",
+            3,
+        ),
     ],
 )
 def test_options_decide_which_skips_fail(
@@ -82,6 +87,7 @@ def test_absent_installer_excuses_only_its_own_programs() -> None:
     assert not excuse_for("missing program: helm", ["apt-get"])
     assert not excuse_for("missing program: nginx", ["micromamba"])
     assert not excuse_for("playwright is not installed", ["apt-get", "micromamba"])
+    assert not excuse_for("missing program: nginx", [], ["chromium"])
     assert excuse_for(NO_HISTORY, [])
 
 
@@ -111,6 +117,22 @@ class TestScript:
         done = run_ci(tmp_path, {installer: FAILING_INSTALLER.format(failures=3)})
         assert done.returncode != 0
         assert "the mirror is down" in done.stdout.partition("\nFailed: ")[2]
+
+    @pytest.mark.parametrize("system", ["debian", "ubuntu"])
+    @pytest.mark.parametrize("logger", ["rsyslog", "none"])
+    def test_program_is_either_installed_or_excused(
+        self, tmp_path: Path, system: str, logger: str
+    ) -> None:
+        scripts = dict.fromkeys(("apt-get", "make"), 'echo "$*" >>"$0.calls"')
+        scripts["dpkg-query"] = f'[ "$3" = {logger} ] && echo installed'
+        scripts["cat"] = f"echo ID={system}"
+        done = run_ci(tmp_path, scripts)
+        assert done.returncode == 0, done.stdout + done.stderr
+        packages = (tmp_path / "bin/apt-get.calls").read_text()
+        options = (tmp_path / "bin/make.calls").read_text()
+        excused = {"chromium": system == "ubuntu", "syslog-ng": logger == "rsyslog"}
+        assert {name: name not in packages for name in excused} == excused
+        assert {name: f"--without-package={name}" in options for name in excused} == excused
 
     @pytest.mark.parametrize(
         ("user", "code", "summary"),

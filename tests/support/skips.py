@@ -43,13 +43,18 @@ def require_programs(*programs: str) -> None:
         pytest.skip(reason)
 
 
-def excuse_for(reason: str, unusable_installers: Collection[str]) -> str | None:
+def excuse_for(
+    reason: str, unusable_installers: Collection[str], unavailable_programs: Collection[str] = ()
+) -> str | None:
     """Return why CI accepts a skip with this reason; None if it does not."""
     for pattern, excuse in EXCUSES.items():
         if re.fullmatch(pattern, reason, re.DOTALL):
             return excuse
     if reason.startswith(MISSING):
-        installer = "micromamba" if reason.removeprefix(MISSING) in FROM_MICROMAMBA else "apt-get"
+        program = reason.removeprefix(MISSING)
+        if program in unavailable_programs:
+            return "its package is unavailable on this system, or conflicts with an installed one"
+        installer = "micromamba" if program in FROM_MICROMAMBA else "apt-get"
         if installer in unusable_installers:
             return f"this run cannot use {installer}"
     return None
@@ -68,6 +73,13 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         default=[],
         choices=("apt-get", "micromamba"),
         help="with --excused-skips, also excuse the programs that this installer provides",
+    )
+    parser.addoption(
+        "--without-package",
+        action="append",
+        default=[],
+        metavar="PROGRAM",
+        help="with --excused-skips, also excuse this program, which the system cannot install",
     )
 
 
@@ -88,7 +100,8 @@ def _judge(report: Report, config: pytest.Config) -> Report:
         return report
     reason = report.longrepr[2].removeprefix("Skipped: ")
     excused = config.getoption("excused_skips")
-    if excused and (excuse := excuse_for(reason, config.getoption("without_installer"))):
+    excuse = excuse_for(reason, config.option.without_installer, config.option.without_package)
+    if excused and excuse:
         with open(excused, "a") as file:
             file.write(f"{report.fspath}: {reason.splitlines()[0]} ({excuse})\n")
     elif excused or config.getoption("no_skips"):
