@@ -25,6 +25,9 @@ jobs:
         with:
           fetch-depth: 0  # tests unpack earlier releases
       - uses: mamba-org/setup-micromamba@v2
+      - uses: actions/setup-node@v4
+        with:
+          node-version: 20  # the JavaScript example needs it, and Debian 12 has 18
       - run: git config --global --add safe.directory "$PWD"
       - name: Check that the history is whole, because .ci/run skips the tests of releases without it
         run: git cat-file -e 'c6088e5^{commit}'  # 0.1.0
