@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from support import machines
 from support.releases import NO_HISTORY
 from support.skips import excuse_for
 from support.suites import TESTS
@@ -89,6 +90,14 @@ def test_absent_installer_excuses_only_its_own_programs() -> None:
     assert not excuse_for("playwright is not installed", ["apt-get", "micromamba"])
     assert not excuse_for("missing program: nginx", [], ["chromium"])
     assert excuse_for(NO_HISTORY, [])
+
+
+def test_machines_are_excused_on_a_python_that_the_system_lacks(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(os, "geteuid", lambda: 0)
+    monkeypatch.setattr(machines, "PYTHON", "/usr/bin/python3.0")
+    assert excuse_for(machines.why_not(), [])
 
 
 def run_ci(folder: Path, scripts: dict[str, str]) -> subprocess.CompletedProcess[str]:

@@ -33,7 +33,9 @@ def why_not() -> str | None:
     """Return the reason why machines cannot run here, or None."""
     if os.geteuid() != 0:
         return "a machine in a container needs root"
-    if reason := why_missing("systemd-nspawn", "nsenter", PYTHON):
+    if not os.path.exists(PYTHON):
+        return "/usr/bin has no interpreter for this Python"
+    if reason := why_missing("systemd-nspawn", "nsenter"):
         return reason
     if "overlay" not in Path("/proc/filesystems").read_text():
         return "this kernel has no overlay file system"

@@ -20,7 +20,7 @@ Report: TypeAlias = pytest.TestReport | pytest.CollectReport
 EXCUSES: Final = {
     f"{MISSING}(etcd|kube-apiserver)": "a Kubernetes API server is too costly for every run",
     NO_HISTORY: "the checkout is shallow, or has no .git",
-    ".* for this Python": "the part `pythons` runs it on 3.11",
+    ".* for this Python": "on Debian 12, the part `pythons` runs it on 3.11",
     ".* needs? root": "the user is not root",
     "cannot mount a tmpfs|no (ext4|network namespaces) .*": "the kernel or container forbids it",
     "this kernel has no .*|strace could not attach .*": "the kernel or container forbids it",
