@@ -183,7 +183,8 @@ class Exchange:
         self._term = response.term
         if response.jobs:
             self._taken_index = response.index
-        jobs = [(job.attempt, wire.decode_record(job.record)) for job in response.jobs]
+        records = wire.decode_record_list([job.record for job in response.jobs])
+        jobs = [*zip([job.attempt for job in response.jobs], records, strict=True)]
         return WorkResponse(
             response.lease or 0,
             jobs,

@@ -198,7 +198,7 @@ class Job:
         self._has_ended = False
         if self._stack is None:
             self._stack = current_stack()
-            self._stack.add(self, owner=self._end)
+            self._stack.jobs[self] = None
         return self
 
     @guarded_exit
@@ -237,7 +237,7 @@ class Job:
     def _leave_block(self) -> None:
         self._has_ended = True
         if (stack := self._stack) is not None:
-            stack.remove(self)
+            stack.jobs.pop(self, None)
             self._stack = None
 
     def _release(self) -> None:

@@ -9,7 +9,15 @@ from __future__ import annotations
 import asyncio
 import threading
 from contextvars import ContextVar
-from typing import Final
+from typing import Final, Protocol
+
+
+class _Job(Protocol):
+    _has_ended: bool
+
+    @property
+    def _end(self) -> object:
+        """Equal for the jobs of one worker."""
 
 
 class JobStack:
@@ -18,32 +26,25 @@ class JobStack:
     def __init__(self, runner_id: int) -> None:
         self.runner_id = runner_id
         """Id of that thread or task."""
-        self._owners: dict[object, object] = {}
-        """The owner of each job, outermost job first."""
-        self._incoming: dict[object, Exception] = {}
-        """For an outermost job, the exception that a job inside it has passed on."""
+        self.jobs: dict[_Job, Exception | None] = {}
+        """The jobs, outermost first, each with the exception that an inner job has passed to it.
 
-    def add(self, job: object, owner: object) -> None:
-        """Add a job; `owner` is equal for the jobs of one worker."""
-        self._owners[job] = owner
+        Any thread may remove a job.
+        """
 
-    def remove(self, job: object) -> None:
-        """Remove a job, from any thread; a second call does nothing."""
-        self._owners.pop(job, None)
-        self._incoming.pop(job, None)
-
-    def pass_on(self, job: object, error: Exception) -> bool:
+    def pass_on(self, job: _Job, error: Exception) -> bool:
         """Pass `error` to the outermost job of the same worker; return whether it leaves `job`.
 
         It also leaves the block of another worker's job that lies between the two.
         """
-        owners = self._owners.copy()
-        if job not in owners:
-            return False
-        outermost = next(each for each, owner in owners.items() if owner == owners[job])
-        self._incoming[outermost] = error
-        incoming = self._incoming.copy()
-        return any(each is not job and passed is error for each, passed in incoming.items())
+        jobs = self.jobs.copy()
+        outermost = next((each for each in jobs if each._end == job._end), job)
+        if outermost is job:
+            return any(each is not job and passed is error for each, passed in jobs.items())
+        self.jobs[outermost] = error
+        if outermost._has_ended:  # another thread has just ended it
+            self.jobs.pop(outermost, None)
+        return True
 
 
 _stack: Final[ContextVar[JobStack | None]] = ContextVar("cute_job_stack", default=None)
@@ -51,15 +52,12 @@ _stack: Final[ContextVar[JobStack | None]] = ContextVar("cute_job_stack", defaul
 
 def current_stack() -> JobStack:
     """Return the stack of the current task, greenlet or thread."""
-    stack, runner_id = _stack.get(), _runner_id()
+    try:
+        runner_id = id(asyncio.current_task())
+    except RuntimeError:  # this thread runs no event loop
+        runner_id = threading.get_ident()
+    stack = _stack.get()
     if stack is None or stack.runner_id != runner_id:  # tasks and threads can inherit a context
         stack = JobStack(runner_id)
         _stack.set(stack)
     return stack
-
-
-def _runner_id() -> int:
-    try:
-        return id(asyncio.current_task())
-    except RuntimeError:  # this thread runs no event loop
-        return threading.get_ident()

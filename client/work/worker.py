@@ -428,9 +428,12 @@ class Worker:
             )
             for attempt, record in taken.jobs
         ]
-        for job in jobs:
-            job.is_suspect = job.record.offset in taken.suspects
-            job._is_last_attempt = self._attempts is not None and job.attempt >= self._attempts
+        if taken.suspects:
+            for job in jobs:
+                job.is_suspect = job.record.offset in taken.suspects
+        if self._attempts is not None:
+            for job in jobs:
+                job._is_last_attempt = job.attempt >= self._attempts
         self._held.update(dict.fromkeys(jobs))
         return Polled(jobs, bool(taken.suspects), taken.is_ahead, was_shared)
 
