@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Container, Iterator
 from contextlib import contextmanager
-from contextvars import ContextVar
+from contextvars import Context, ContextVar, copy_context
 from typing import Literal
+from urllib.parse import unquote
 from zlib import crc32
 
 from .loggers import get_logger
@@ -22,6 +23,7 @@ told: set[str] = set()
 _warned_groups: dict[str, set[str]] = {}
 """The streams that are in `told` because of a warning, with the groups that have had theirs."""
 _is_silenced = ContextVar("is_partition_warning_silenced", default=False)
+_reading_group = ContextVar[str | None]("reading_group", default=None)
 _APPEND_ADVICE = "to spread keys over all, append to log.partition(stream, key)"
 _READ_ADVICE = "read_log and tail_log cover all"
 _DEAD_LETTER_ADVICE = "workers put all dead letters there, unless they name another partition"
@@ -58,6 +60,13 @@ def no_partition_warning() -> Iterator[None]:
         _is_silenced.set(previous)
 
 
+def consumer_context(group: str) -> Context:
+    """Return a context in which a read gets the warning of a consumer of `group`."""
+    context = copy_context()
+    context.run(_reading_group.set, group)
+    return context
+
+
 def warn_of_partitions(
     about: str, count: int, expected: Container[str] = (), *, writes: bool = False
 ) -> None:
@@ -76,7 +85,11 @@ def warn_of_partitions(
     if not stream or (prefix and not rest):
         return
     route = rest.partition("/")[0]
-    group = prefix.rpartition("/")[2] if route in ("lease", "jobs") else None
+    group = _reading_group.get()
+    if route in ("lease", "jobs"):
+        group = unquote(prefix.rpartition("/")[2])
+    elif group is not None:
+        route = "lease"
     if (group is None and stream in expected) or not _is_first_warning(stream, group):
         return
     advice = _ADVICE.get(route, _APPEND_ADVICE if writes else _READ_ADVICE)

@@ -6,6 +6,7 @@ import asyncio
 from collections import deque
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import suppress
+from contextvars import Context
 from dataclasses import replace
 from itertools import islice
 from types import TracebackType
@@ -20,6 +21,7 @@ from ..generated_keys import GeneratedKey
 from ..iterators import mark_retrieved
 from ..loggers import get_logger
 from ..models.groups import Lease, TxAppend, TxCommit, TxReceipt
+from ..partitions import consumer_context
 from ..record import Record
 from ..uptime import uptime_s
 from .held_lease import NOTICE_S, HeldLease
@@ -95,6 +97,7 @@ class Consumer:
         self._held = HeldLease(log, group, stream, member)
         self._lease: Lease
         self._pages: AsyncGenerator[RecordPage, None]
+        self._read_context: Context
         self._next_page: asyncio.Future[RecordPage | None] | None = None
         self._unread: deque[Record] = deque()
         self._in_hand: Record | None = None
@@ -113,6 +116,7 @@ class Consumer:
             self._lease = lease = await self._start_at_end(lease, self._find_end)
         self._done = self._committed = None
         self._pages = self._follow(lease)
+        self._read_context = consumer_context(self._group)
         keeping = asyncio.create_task(self._held.keep_renewing(lease))
         self._upkeep = [keeping, asyncio.create_task(self._commit_periodically(keeping))]
         for task in self._upkeep:
@@ -272,7 +276,8 @@ class Consumer:
                 "use a consumer as a context manager: with log.consume(…) as records"
             )
         if self._next_page is None:
-            self._next_page = asyncio.ensure_future(anext(self._pages, None))
+            read = anext(self._pages, None)
+            self._next_page = self._read_context.run(lambda: asyncio.ensure_future(read))
         # `wait` does not cancel the page: a caller that gives up leaves it to the next call.
         if not (fetch := self._next_page).done():
             await asyncio.wait({fetch, *self._upkeep}, return_when=asyncio.FIRST_COMPLETED)

@@ -51,6 +51,17 @@ async def test_each_group_is_warned_once_even_after_a_choice_by_key(log, caplog)
     assert 'for group b, work and wait_for_jobs with partition="all"' in worker
 
 
+@pytest.mark.parametrize("until_empty", [False, True])
+async def test_consumer_of_a_grown_topic_is_warned_once(node, log, caplog, until_empty) -> None:
+    await log.produce("mails", b"x", create=True)
+    async with log.consume("mails", group="a", until_empty=until_empty) as mails:
+        await node.replica.writes.add_partitions("mails", 2, timeout_s=60)
+        await anext(mails)
+        (line,) = warnings(caplog)
+    assert 'for group a, consume with partition="all"' in line
+    assert warnings(caplog) == [line]
+
+
 async def test_warning_names_the_call_for_all_partitions(log, caplog) -> None:
     for call, advice in (
         (lambda: log.produce("orders", b"x", key="k"), "log.partition"),
