@@ -53,7 +53,7 @@ _HOST_CHARS_MAX = 100
 _NOTICE_ITERATIONS = 6
 """Iterations of the event loop in which a closed connection, also with TLS, reaches its task."""
 _WATCHED_POLL_S = 0.005
-"""Initial polling interval in `HeldLease.wait_for_renewal`; it doubles after each poll."""
+"""Initial polling interval in `HeldLease.acquire` and `wait_for_renewal`; it then doubles."""
 
 
 def _first_ttl_ms() -> int:
@@ -185,6 +185,7 @@ class HeldLease:
         other errors of the `lease` call.
         """
         standby = _Standby(self._group, self._stream, is_stopped)
+        pause_s = _WATCHED_POLL_S
         while True:
             asked_at = uptime_s()
             try:
@@ -201,6 +202,9 @@ class HeldLease:
             if self._is_same_member(older):
                 await self._end_lease_of(older, self._stream)
             else:
+                # While a worker holds a job, the lease is refused although it looks free.
+                await asyncio.sleep(pause_s)
+                pause_s = min(2 * pause_s, POLL_S)
                 await self._wait_until_free(standby)
 
     def _is_same_member(self, holder: str) -> bool:

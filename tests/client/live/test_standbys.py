@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import re
+import time
 from collections.abc import AsyncIterator
 from typing import Any
 
@@ -76,3 +77,22 @@ async def test_default_member_names_the_process_on_any_host(
         async with log.consume("orders", group="billing"):
             (position,) = (await log.group("billing")).streams
         assert re.fullmatch(rf"{shown}:{os.getpid()}:\w{{8}}#\w{{8}}", position.lease.member)
+
+
+async def test_consumer_pauses_between_its_requests_while_a_worker_holds_a_job(
+    log: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lease, asked_at = log.lease, []
+
+    async def timed_lease(*args: Any, **options: Any) -> object:
+        asked_at.append(time.monotonic())
+        return await lease(*args, **options)
+
+    monkeypatch.setattr(log, "lease", timed_lease)
+    async with log.work("orders", group="billing") as jobs, await anext(jobs):
+        jobs.stop()
+        standby = log.consume("orders", group="billing", until_empty=True)
+        reading = asyncio.create_task(read_all(standby))
+        await until(lambda: len(asked_at) > 9)
+    assert await reading == []
+    assert asked_at[9] - asked_at[8] > held_lease.POLL_S / 2
