@@ -36,6 +36,8 @@ from dataclasses import dataclass
 from itertools import islice
 from time import monotonic
 
+import msgspec
+
 from ..errors import CuteError, NotCaughtUp, ShuttingDown
 from ..loggers import get_logger
 from ..models.cluster import ClusterInfo
@@ -94,8 +96,7 @@ RESPONSE_S = 5.0
 """Time limit of a probe while no attempt waits for it."""
 
 
-@dataclass(slots=True, eq=False)
-class Waiting:
+class Waiting(msgspec.Struct, eq=False):
     """One attempt that waits for its response."""
 
     node: str
