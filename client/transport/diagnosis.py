@@ -1,13 +1,16 @@
-"""The likely reason why a write gets no response from a load balancer, according to probes."""
+"""The likely reason why a write gets no response, according to probes."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
+from dataclasses import dataclass
 from enum import Enum, auto
+from math import inf
 from time import monotonic
-from typing import TypeAlias
+from typing import NamedTuple, TypeAlias
 
+from ...common.uploads import SIZES_MAX
 from ..models.cluster import ClusterInfo, NodeInfo
 
 PERIOD_S = 0.5
@@ -16,15 +19,42 @@ RESPONSE_S = 3.0
 """Time limit of a probe, which may reach a frozen node too."""
 VALID_S = 5.0
 """Time for which a probe's result is used."""
+TRACKED_S = 2.0
+"""Time after `track_upload` for which probes ask for that upload."""
 SLOW_MS = 500
 """Wait of the leader for its disk or for a majority at which the cluster counts as slow."""
 SILENT_MS = 1_500
 """Time without contact after which a member counts as silent; members report every second."""
 
-FetchView: TypeAlias = Callable[[str, float], Awaitable[ClusterInfo | None]]
-"""A function of a URL and a timeout. It returns a node's view of the cluster, or None for another
-response, and raises ConnectionError if there is none.
+
+class Report(NamedTuple):
+    """The response to a probe."""
+
+    view: ClusterInfo | None = None
+    """The node's view of the cluster; None for any other response."""
+    arriving: Collection[int] = ()
+    """The sizes of those uploads in question that the node is receiving."""
+
+
+FetchReport: TypeAlias = Callable[[str, float, Collection[int]], Awaitable[Report]]
+"""A function of a URL, a timeout and the sizes of uploads. It raises ConnectionError if there is no
+response.
 """
+
+
+@dataclass(slots=True)
+class Arrival:
+    """The probes' findings on one upload."""
+
+    polled_at: float = -inf
+    reported_at: float = -inf
+    """Time of the latest response to a probe that asked for the upload."""
+    confirmed_at: float = -inf
+    """The same for a node that was receiving it. A balancer passes probes to other nodes too."""
+
+    @property
+    def is_missing(self) -> bool:
+        return self.reported_at > self.confirmed_at + VALID_S
 
 
 class Cause(Enum):
@@ -55,8 +85,10 @@ def _is_silent(node: NodeInfo) -> bool:
 class Diagnosis:
     """The probes that all overdue writes of a client share; used on its event loop."""
 
-    def __init__(self, fetch_view: FetchView) -> None:
-        self._fetch_view = fetch_view
+    def __init__(self, fetch_report: FetchReport) -> None:
+        self._fetch_report = fetch_report
+        self._uploads: dict[tuple[str, int], Arrival] = {}
+        """The uploads in question, by URL and size."""
         self._cause: Cause | None = None
         self._valid_until = float("-inf")
         self._next_probe_at = float("-inf")
@@ -72,13 +104,37 @@ class Diagnosis:
             probe.add_done_callback(self._probes.discard)
         return self._cause if now < self._valid_until else None
 
+    def track_upload(self, url: str, size: int) -> Arrival:
+        """Make the next probes ask for an upload, and return their findings so far."""
+        now = monotonic()
+        arrival = self._uploads.get((url, size))
+        if arrival is None or now - arrival.polled_at > TRACKED_S:
+            arrival = self._uploads[url, size] = Arrival()
+        arrival.polled_at = now
+        return arrival
+
+    def _uploads_to(self, url: str) -> dict[int, Arrival]:
+        """Return the uploads that a probe asks for, and forget those that have ended."""
+        oldest = monotonic() - TRACKED_S
+        self._uploads = {
+            key: each for key, each in self._uploads.items() if each.polled_at > oldest
+        }
+        found = [(size, each) for (target, size), each in self._uploads.items() if target == url]
+        return dict(found[:SIZES_MAX])
+
     async def _probe(self, url: str) -> None:
+        uploads = self._uploads_to(url)
         try:
-            view = await self._fetch_view(url, RESPONSE_S)
+            view, arriving = await self._fetch_report(url, RESPONSE_S, uploads)
         except ConnectionError:
             return
         self._cause = cause_in(view)
-        self._valid_until = monotonic() + VALID_S
+        now = monotonic()
+        self._valid_until = now + VALID_S
+        for size, arrival in uploads.items():
+            arrival.reported_at = now
+            if size in arriving:
+                arrival.confirmed_at = now
 
     async def close(self) -> None:
         self._next_probe_at = float("inf")

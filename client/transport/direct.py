@@ -172,14 +172,14 @@ class DirectConnection(DirectSocket[ReceiptResponse | ProblemResponse]):
         self._received = b""
         self._last_id = 0
         self._frame_bytes_max = 0
-        self._batch_bytes = 0
+        self._sent_bytes = 0
 
     def progress(self) -> Progress | None:
-        if self._batch_bytes < UPLOAD_BYTES_MIN:
+        if self._sent_bytes < UPLOAD_BYTES_MIN:
             return None
-        if state := tcp_send_state(self._socket):
-            return Upload(None, self._batch_bytes, monotonic() - state.idle_s)
-        return Upload(None, self._batch_bytes)
+        state = tcp_send_state(self._socket)
+        moved_at = float("-inf") if state is None else monotonic() - state.idle_s
+        return Upload(None, self._sent_bytes, moved_at, self._sent_bytes)
 
     def is_usable(self, now: float) -> bool:
         """Return whether an append may be sent. Anything to read means that the node has closed."""
@@ -195,8 +195,9 @@ class DirectConnection(DirectSocket[ReceiptResponse | ProblemResponse]):
         socket is full. Raises NoResponse.
         """
         self._last_id = self._last_id % 0xFFFF_FFFF + 1
-        self._batch_bytes = len(batch)
-        is_sent = self._start_request(frames.append_frame(self._last_id, head, batch))
+        frame = frames.append_frame(self._last_id, head, batch)
+        self._sent_bytes = len(frame)
+        is_sent = self._start_request(frame)
         if is_sent and self._poll.poll(wait_s * 1000):
             return self._try_step(self._receive_response)
         return None

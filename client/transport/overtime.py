@@ -1,8 +1,9 @@
 """The extension of an attempt's timeout while its request or response is on its way.
 
 A download shows its progress. An upload may not: a tunnel or a local proxy acknowledges megabytes
-at once, and only Linux reports acknowledgments. So an upload also gets time by its size, unless a
-load balancer may have passed it to a node that has failed.
+at once, and only Linux reports acknowledgments. So probes ask the node whether the upload is
+arriving. It gets time by its size unless they find it missing, or a load balancer may have passed
+it to a node that has failed.
 """
 
 from __future__ import annotations
@@ -15,7 +16,8 @@ from typing import Final
 
 import msgspec
 
-from .diagnosis import Cause, Diagnosis
+from ...common.uploads import RECENT_S
+from .diagnosis import VALID_S, Cause, Diagnosis
 from .progress import STALL_S, Download, Progress, Upload
 from .retry import Attempts
 
@@ -23,10 +25,14 @@ SLOW_LINK_BYTES_PER_S: Final = 32 * 1024
 """Rate that is assumed for an upload without visible progress."""
 RESENT_BYTES_PER_S: Final = 4 * 1024
 """The same for a patient call, once an attempt has had no response."""
+MISSING_MAX: Final = 2
+"""Number of a call's attempts that may end as missing. A slow upload seems missing too if a proxy
+buffers all of it, or if its node is older than 0.13.0.
+"""
 CHECK_S: Final = 1.0
 """Interval at which an attempt in overtime is checked."""
 UNDIAGNOSED_S: Final = 0.125
-"""The same while no probe has been answered."""
+"""The same while it depends on the probes."""
 RETRIES_S: Final = 30.0
 """Time that a patient call keeps for retries, however long its first transfer takes."""
 TRICKLE_BYTES: Final = 16 * 1024
@@ -58,6 +64,8 @@ class Overtime(msgspec.Struct):
     began: float = inf
     """Time at which the regular timeout passed."""
     moved_at: float = -inf
+    confirmed_at: float = -inf
+    """Time at which a node last reported that the upload is arriving."""
     counted_bytes: int = 0
     counted_at: float = -inf
     """Time at which the download last advanced by `TRICKLE_BYTES`, to `counted_bytes`."""
@@ -77,8 +85,11 @@ class Overtime(msgspec.Struct):
         # A pause for most of a short timeout is no sign of a slow link.
         stall_s = STALL_S if attempts.is_patient else min(STALL_S, self.timeout_s / 2)
         until = self.moved_at + stall_s
-        is_alive = now < until
-        if not is_alive and isinstance(progress, Upload):
+        is_alive = is_moving = now < until
+        if not is_moving and isinstance(progress, Upload):
+            if self._is_missing(progress) and attempts.missing_uploads < MISSING_MAX:
+                attempts.missing_uploads += 1
+                return 0.0
             cause = self.rules.diagnosis.poll(self.node)
             is_alive = cause is not None
             until = self._upload_due_at(progress, cause)
@@ -93,7 +104,19 @@ class Overtime(msgspec.Struct):
             return 0.0
         else:
             until = min(until, attempts.deadline)
-        return min(until - now, CHECK_S if is_alive else UNDIAGNOSED_S)
+        return min(until - now, CHECK_S if is_moving or self._has_moved_late else UNDIAGNOSED_S)
+
+    @property
+    def _has_moved_late(self) -> bool:
+        """True if bytes have moved after the regular timeout, which proves a slow link."""
+        return self.moved_at > self.began
+
+    def _is_missing(self, upload: Upload) -> bool:
+        """Return whether a proxy seems to have lost the upload, and note the nodes' reports."""
+        arrival = self.rules.diagnosis.track_upload(self.node, upload.first_bytes)
+        self.confirmed_at = arrival.confirmed_at
+        self.moved_at = max(self.moved_at, arrival.confirmed_at - RECENT_S)
+        return arrival.is_missing and not (upload.is_on_the_wire or self._has_moved_late)
 
     def _is_trickle(self, progress: Progress, now: float) -> bool:
         if not isinstance(progress, Download):
@@ -113,7 +136,7 @@ class Overtime(msgspec.Struct):
         """Return the time by which an upload without visible progress should have its response."""
         has_fault = cause in (Cause.SILENT_FOLLOWER, Cause.SLOW_CLUSTER)
         if has_fault and self.rules.may_be_balancer(self.node):
-            return -inf
+            return self.confirmed_at + VALID_S
         is_resent = self.attempts.is_patient and self.attempts.unanswered
         bytes_per_s = RESENT_BYTES_PER_S if is_resent else SLOW_LINK_BYTES_PER_S
         return max(self.began, self.moved_at) + upload.total_bytes / bytes_per_s

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from dataclasses import dataclass
 from math import inf
 from time import monotonic
 from typing import Final, TypeAlias
+
+import msgspec
 
 from ...common.platforms import tcp_send_state
 
@@ -19,8 +20,7 @@ BROKEN_S: Final = 8.0
 """Time without an acknowledgment of sent packets after which their connection counts as broken."""
 
 
-@dataclass(frozen=True, slots=True)
-class Download:
+class Download(msgspec.Struct, frozen=True):
     """A response or pushed page of which a part has arrived."""
 
     arrived_bytes: int
@@ -34,8 +34,7 @@ class Download:
         return f"the link is slow: {self.arrived_bytes}{total} bytes of the response arrived"
 
 
-@dataclass(frozen=True, slots=True)
-class Upload:
+class Upload(msgspec.Struct, frozen=True):
     """A request without a response, together with those ahead of it on its connection."""
 
     arrived_bytes: int | None
@@ -43,6 +42,10 @@ class Upload:
     total_bytes: int
     moved_at: float = -inf
     """Time of the latest visible progress."""
+    first_bytes: int = 0
+    """Size of the first request's body or frame, by which its node identifies the upload."""
+    is_on_the_wire: bool = False
+    """True if packets await their acknowledgment, so that a pause is the link's."""
 
     def __str__(self) -> str:
         if self.arrived_bytes in (None, self.total_bytes):
@@ -80,7 +83,7 @@ class UploadMeter:
         if state := tcp_send_state(self._transport.get_extra_info("socket")):
             self._uncounted_bytes = state.acked_bytes - self.written_bytes
 
-    def progress(self, size: int, end: int) -> Upload | None:
+    def progress(self, size: int, end: int, first_bytes: int) -> Upload | None:
         """Return the progress of the `size` bytes before position `end`; None if the connection is
         broken.
         """
@@ -88,12 +91,13 @@ class UploadMeter:
             return None
         state = tcp_send_state(self._transport.get_extra_info("socket"))
         if state is None:
-            return Upload(None, size)
+            return Upload(None, size, first_bytes=first_bytes)
         if state.unacked_packets and state.since_ack_s >= BROKEN_S:
             return None
         buffered_bytes = state.unsent_bytes + self._transport.get_write_buffer_size()
         acked = min(state.acked_bytes - self._uncounted_bytes, self.written_bytes - buffered_bytes)
         if end <= acked and end < self.written_bytes:
-            return Upload(size, size)  # only later requests are moving
+            return Upload(size, size, first_bytes=first_bytes)  # only later requests are moving
         missing_bytes = min(size, max(0, end - acked))
-        return Upload(size - missing_bytes, size, monotonic() - state.idle_s)
+        moved_at = monotonic() - state.idle_s
+        return Upload(size - missing_bytes, size, moved_at, first_bytes, state.unacked_packets > 0)

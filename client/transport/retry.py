@@ -78,6 +78,8 @@ class Attempts:
     preference: Preference | None = None
     abandoned: int = 0
     """Number of consecutive attempts that were given up early at a load balancer."""
+    missing_uploads: int = 0
+    """Number of attempts that ended because no node was receiving their request."""
     is_patient: bool = False
     """True if the deadline is not the user's, so that a transfer in progress may outlast it."""
     slow_transfer: Progress | None = None

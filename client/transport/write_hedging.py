@@ -235,6 +235,7 @@ class HedgedWrite:
             if progress is not None and monotonic() - progress.moved_at < HEDGE_S:
                 return True
             if monotonic() - self._due_at >= DIAGNOSED_S:
+                self._pacing.diagnosis.track_upload(self._node, len(self._call.body or b""))
                 self._pacing.diagnosis.poll(self._node)
         if self._attempts.unanswered:
             return False  # the write has had its chance to succeed alone

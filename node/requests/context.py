@@ -41,6 +41,7 @@ from .connections import Connections
 from .far_timestamps import FarTimestamps
 from .listings.scheduler import ListingScheduler
 from .problems import Problem
+from .slow_clients import SlowUploads
 
 _REQUEST_ID = re.compile(r"[A-Za-z0-9._-]{1,64}", re.ASCII)
 VITALS_S: Final = 0.02
@@ -121,6 +122,7 @@ class Context:
         self.fitness = Fitness()
         self.shares = descriptor_shares()
         self.connections = Connections()
+        self.slow_uploads = SlowUploads()
         self.load = LoadTally()
         self.admission = Admission(self.load, clock.now)
         self.bodies = Budget("request bodies", config.bodies_bytes_max, self.admission.overdraft)

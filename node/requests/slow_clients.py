@@ -3,14 +3,21 @@
 from __future__ import annotations
 
 import asyncio
+from collections import OrderedDict
 from collections.abc import Callable
+from math import inf
+from time import monotonic
 from typing import Any, Final
 
 from cute_logger.common.platforms import tcp_send_state
 from cute_logger.common.units import KiB
+from cute_logger.common.uploads import RECENT_S
 
 PROGRESS_BYTES: Final = 128 * KiB
 """Bytes that a transfer must move within its time limit, to get that time again."""
+SLOW_UPLOAD_S: Final = 0.25
+"""Time after which a request that is still arriving counts as slow."""
+SLOW_UPLOADS_MAX: Final = 4096
 
 
 def delivered_bytes(transport: asyncio.WriteTransport | None) -> int:
@@ -58,3 +65,26 @@ class ProgressTimeout:
             self._schedule_check(moved)
         else:
             self._timeout.reschedule(0)
+
+
+class SlowUploads:
+    """The requests that are arriving slowly, identified by their size.
+
+    Their clients ask for them, because a tunnel or a proxy hides an upload's progress.
+    """
+
+    def __init__(self) -> None:
+        self._moved_at: OrderedDict[int, float] = OrderedDict()
+
+    def record_bytes(self, size: int, began: float) -> None:
+        """Note that more has arrived of a request of `size` bytes."""
+        now = monotonic()
+        if now - began < SLOW_UPLOAD_S:
+            return
+        self._moved_at[size] = now
+        self._moved_at.move_to_end(size)
+        if len(self._moved_at) > SLOW_UPLOADS_MAX:
+            self._moved_at.popitem(last=False)
+
+    def is_arriving(self, size: int) -> bool:
+        return monotonic() - self._moved_at.get(size, -inf) < RECENT_S

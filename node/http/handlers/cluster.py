@@ -8,6 +8,7 @@ import msgspec
 from aiohttp import web
 from msgspec import UNSET, UnsetType
 
+from ....common.uploads import UPLOADS_HEADER, format_sizes, parse_sizes
 from ...addresses import Address, is_loopback, parse_address
 from ...requests.nulls import Null, NullAsAbsent
 from ...requests.problems import invalid
@@ -62,6 +63,11 @@ async def get_cluster(request: Request, query: StatusQuery) -> web.Response:
     status = await request.server.status_rounds.status_for(request.caller)
     if query.probe:
         request.context.live_replica().probe.send()
+    sizes = parse_sizes(request.headers.get(UPLOADS_HEADER, ""))
+    if arriving := format_sizes(filter(request.context.slow_uploads.is_arriving, sizes)):
+        response = respond(request, status)
+        response.headers[UPLOADS_HEADER] = arriving
+        return response
     return send_encoded(request, bytes(encode_part(request, status)))
 
 

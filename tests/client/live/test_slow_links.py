@@ -12,7 +12,13 @@ import pytest
 
 from cute_logger.client import AsyncClient, Client, ClusterUnreachable, OutcomeUnknown, TxAppend
 from cute_logger.client.internal import caller_of
-from cute_logger.client.transport import connections, leader_watch, overtime, subscriptions
+from cute_logger.client.transport import (
+    connections,
+    leader_watch,
+    overtime,
+    progress,
+    subscriptions,
+)
 from cute_logger.client.transport.framed_pool import FramedPool
 from cute_logger.node.http import encodings
 from support.command import cute
@@ -68,12 +74,28 @@ async def test_page_of_a_tail_may_take_any_time(link: SlowProxy) -> None:
     assert link.carried["down"] < 2.3 * SIZE
 
 
-async def test_large_write_is_uploaded_once(link: SlowProxy) -> None:
+@pytest.mark.parametrize("is_hidden", [False, True])
+async def test_large_write_is_uploaded_once(link: SlowProxy, monkeypatch, is_hidden: bool) -> None:
+    if is_hidden:
+        monkeypatch.setattr(progress, "tcp_send_state", lambda _: None)
     async with AsyncClient(link.url, timeout=DEADLINE_S) as log:
         await log.produce("empty", VALUES)
         await log.transact([TxAppend("empty", VALUES)])
         assert (await log.stream("empty")).high_watermark == 2 * len(VALUES)
     assert link.carried["up"] < 2.3 * SIZE
+
+
+@pytest.mark.parametrize("is_framed", [True, False])
+async def test_upload_that_a_proxy_swallows_is_resent(link: SlowProxy, is_framed: bool) -> None:
+    link.bytes_per_s = float("inf")
+    link.stalls_at = SIZE / 10
+    values = VALUES * 5  # by their size, they could take longer than the call's timeout
+    async with AsyncClient(link.url) as log:
+        if is_framed:
+            await log.produce("empty", values)
+        else:
+            await log.transact([TxAppend("empty", values)])
+        assert (await log.stream("empty")).high_watermark == len(values)
 
 
 async def test_response_that_stops_is_requested_again(link: SlowProxy) -> None:

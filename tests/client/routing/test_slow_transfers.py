@@ -15,7 +15,7 @@ from cute_logger.client.producer.producer import BatchingProducer, ProducerConfi
 from cute_logger.client.producer.producer_pool import RegisteredProducer
 from cute_logger.client.transport import overtime, transfer_size
 from cute_logger.client.transport.caller import ClusterCaller
-from cute_logger.client.transport.diagnosis import Cause
+from cute_logger.client.transport.diagnosis import Arrival, Cause
 from cute_logger.client.transport.leader_watch import View, Waiting, is_saved_by
 from cute_logger.client.transport.overtime import Overtime, OvertimeRules
 from cute_logger.client.transport.progress import Download, Upload
@@ -35,10 +35,17 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
 
 
 def end_of(
-    clock: Any, progress: Any, attempts: Attempts, cause: Cause | None = None, url: str = "node"
+    clock: Any,
+    progress: Any,
+    attempts: Attempts,
+    cause: Cause | None = None,
+    url: str = "node",
+    arrival: Any = lambda _: Arrival(),
 ) -> float:
     """Return the time at which an attempt ends whose timeout passes at 10 s."""
-    diagnosis: Any = SimpleNamespace(poll=lambda _: cause)
+    diagnosis: Any = SimpleNamespace(
+        poll=lambda _: cause, track_upload=lambda *_: arrival(clock.now)
+    )
     extension = Overtime(OvertimeRules(diagnosis, "balancer".__eq__), url, attempts, 10)
     while extra_s := extension.extra_s(progress(clock.now)):
         clock.now += extra_s
@@ -94,6 +101,29 @@ def test_stalled_upload_blames_the_link_only_if_the_node_responds(clock, cause) 
     attempts = Attempts(30)
     assert end_of(clock, lambda _: Upload(128 * KiB, MiB, 0), attempts, cause) == 30
     assert (attempts.slow_transfer is None) == (cause is None)
+
+
+@pytest.mark.parametrize("is_patient", [False, True])
+def test_missing_upload_is_resent_twice_and_then_gets_time_by_size(clock, is_patient) -> None:
+    def missing(now: float) -> Arrival:
+        return Arrival(reported_at=now)
+
+    attempts = Attempts(60, is_patient=is_patient)
+    ends = [
+        end_of(clock, lambda _: Upload(MiB, MiB), attempts, Cause.UNEXPLAINED, arrival=missing)
+        for _ in range(3)
+    ]
+    assert ends == [10, 10, 42]
+
+
+@pytest.mark.parametrize("cause", Cause)
+def test_upload_continues_while_its_node_receives_it(clock, cause: Cause) -> None:
+    def arriving(now: float) -> Arrival:
+        return Arrival(reported_at=now, confirmed_at=now - 1)
+
+    assert (
+        end_of(clock, lambda _: Upload(None, MiB), Attempts(99), cause, "balancer", arriving) == 99
+    )
 
 
 def test_patient_upload_keeps_its_deadline_if_no_probe_is_answered(clock) -> None:
