@@ -28,11 +28,12 @@ async def test_members_have_their_partitions_before_any_commit(node, log, shell,
         async with asyncio.timeout(DEADLINE_S):
             while not consumer.assignment():
                 await asyncio.to_thread(consumer.poll, 0.05)
-        listing = await node.call("GET", "/v1/groups?limit=5&uncommitted=1&waits=1", status=200)
+        path = "/v1/groups?limit=5&uncommitted=1"
+        listing = await node.call("GET", f"{path}&totals=1&waits=1", status=200)
         (group,) = listing["groups"]
         assert (listing["total"], group["streams"]) == (1, [])
         assert [member["partitions"] for member in group["members"]] == [partitions]
-        assert (await node.call("GET", "/v1/groups?limit=5", status=200))["groups"] == []
+        assert await node.call("GET", path, status=200) == {"groups": [], "total": 0}
         offsets = [confluent_kafka.TopicPartition("orders", 2, 0)]
         await asyncio.to_thread(consumer.commit, offsets=offsets, asynchronous=False)
         shown = (await shell("group show billing")).stderr
