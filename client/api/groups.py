@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any, TypeVar
 
@@ -207,6 +208,7 @@ class GroupCalls(TermCalls):
         uncommitted: bool = False,
         stream: str | None = None,
         waits: bool = False,
+        unread: bool = False,
         after: int | None = None,
         timeout: float | None = None,
     ) -> list[GroupInfo]:
@@ -221,13 +223,20 @@ class GroupCalls(TermCalls):
         patterns that match it. Nodes before 0.6.0 refuse that with InvalidRequest.
 
         With `waits`, each position has `wait_ms` and `has_lost_records`, which may cost a read.
+        With `waits` or `unread`, a topic's first position has `unread_partitions`.
         """
         query: dict[str, wire.Parameter] = {"uncommitted": 1} if uncommitted else {}
         if stream is not None:
             query["stream"] = checked_stream(stream)
         text = None if pattern is None else checked_patterns(pattern, "group")
         filters: dict[str, wire.Parameter] = {"groups": text, "waits": 1 if waits else None}
-        listed = await self._list_groups(query, filters, after, timeout)
+        listed = None
+        if unread and not waits:
+            # Not among the filters: a node before 0.13.0 would then be asked without the pattern.
+            with suppress(InvalidRequest):
+                listed = await self._list_groups(query | {"unread": 1}, filters, after, timeout)
+        if listed is None:
+            listed = await self._list_groups(query, filters, after, timeout)
         matches = group_matcher(text or "*")
         return [group for group in listed if matches(group.name)]
 
@@ -254,18 +263,21 @@ class GroupCalls(TermCalls):
         name: str,
         *,
         waits: bool = False,
+        unread: bool = False,
         after: int | None = None,
         timeout: float | None = None,
     ) -> GroupInfo:
         """Return a group with its offsets, lags and leases. Raises UnknownGroup.
 
         With `waits`, each position has `wait_ms` and `has_lost_records`, which may cost a read.
+        With `waits` or `unread`, a topic's first position has `unread_partitions`.
         """
         path = wire.build_path("v1", "groups", checked_group(name))
         call = Call.read(path, freshness=Freshness(checked_min_index(after)))
         attempts = self._new_attempts(timeout)
         if not waits:
-            return await self._caller.call(call, attempts, group_from)
+            details = {"unread": 1 if unread else None}
+            return await call_with_filters(self._caller, call, details, attempts, group_from)
         call = replace(call, wait_s=_WAITS_S)
         return await call_with_filters(self._caller, call, {"waits": 1}, attempts, group_from)
 

@@ -49,13 +49,13 @@ def group() -> None:
 async def ls(pattern: str | None, server: str | None, as_json: bool) -> None:
     """List all groups, or those that match PATTERN, with their position in each stream.
 
-    A terminal and --json also show how long the first unprocessed record has been waiting, and
-    the partitions that a group leaves unread.
+    A terminal and --json also show how long the first unprocessed record has been waiting.
+    Partitions that a group leaves unread are named on stderr, or in --json.
     """
     waits = as_json or sys.stdout.isatty()
     async with responding_client(JobCalls, server) as client:
         try:
-            groups = await client.groups(pattern, uncommitted=True, waits=waits)
+            groups = await client.groups(pattern, uncommitted=True, waits=waits, unread=True)
         except InvalidRequest:  # a node before 0.5.0
             groups = await client.groups(pattern)
     if as_json:
@@ -72,7 +72,7 @@ async def ls(pattern: str | None, server: str | None, as_json: bool) -> None:
 async def info(name: str, server: str | None, as_json: bool) -> None:
     """Show the group NAME: offset, lag, waiting time and lease in each of its streams."""
     async with responding_client(JobCalls, server) as client:
-        found = await client.group(name, waits=as_json or sys.stdout.isatty())
+        found = await client.group(name, waits=as_json or sys.stdout.isatty(), unread=True)
     if as_json:
         print_json(asdict(found))
     else:
@@ -89,13 +89,14 @@ async def info(name: str, server: str | None, as_json: bool) -> None:
 async def show(name: str, count: int | None, server: str | None, as_json: bool) -> None:
     """Show the group NAME: its unfinished jobs, and on stderr its positions and members."""
     async with responding_client(JobCalls, server) as client:
-        described = await client.group(name, waits=not as_json)
+        described = await client.group(name, waits=not as_json, unread=True)
         shared = [each.stream for each in described.streams if each.jobs is not None]
         partitions.told.update(shared)  # the group has a position for each partition that it uses
         found: dict[str, list[JobInfo]] = {each.stream: [] for each in described.streams}
         found |= {stream: await client.jobs(stream, name, limit=count) for stream in shared}
     if as_json:
         print_json({stream: [asdict(job) for job in jobs] for stream, jobs in found.items()})
+        _print_missed_records([described])
         return
     rows = [
         (stream, job.offset, job.state, job.attempts, job.member, job.free_in_ms)

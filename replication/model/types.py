@@ -231,8 +231,9 @@ class GroupPosition:
     lost records of this stream in the last hour.
     """
     unread_partitions: list[str] | msgspec.UnsetType = msgspec.UNSET
-    """With `waits=1`, in a topic's first partition: the other partitions that have had records and
-    that the group does not read. Absent if there are none, or the group has chosen its partitions.
+    """With `waits=1` or `unread=1`, in a topic's first partition: the other partitions that have
+    had records and that the group does not read. Absent if there are none, or the group has chosen
+    its partitions.
     """
 
 

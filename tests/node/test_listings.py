@@ -245,6 +245,23 @@ async def test_client_filters_only_if_the_node_refuses_to(shop, monkeypatch, is_
     assert unfiltered == (["/v1/streams", "/v1/groups"] if is_old else [])
 
 
+async def test_node_that_refuses_unread_still_gets_the_pattern(shop, monkeypatch):
+    read_query = routes.read_query
+    served = []
+
+    async def read_like_an_older_node(request, kind):
+        if "unread" in request.rel_url.query:
+            raise invalid("unread", "unknown parameter")
+        if request.path == "/v1/groups":
+            served.append(request.rel_url.query.get("groups"))
+        return await read_query(request, kind)
+
+    monkeypatch.setattr(routes, "read_query", read_like_an_older_node)
+    async with AsyncClient(shop.config.http_url) as log:
+        assert await log.groups("b*", unread=True) == [await log.group("billing", unread=True)]
+    assert served == ["b*"]
+
+
 async def test_listed_streams_are_those_of_one_moment(shop, tiny_steps):
     before = shop.replica.reads.streams()
     steps = shop.replica.reads.list_streams(None)

@@ -1,4 +1,4 @@
-"""The fields that `waits=1` adds to groups, within the bounds of one response."""
+"""The fields that `waits=1` and `unread=1` add to groups, within the bounds of one response."""
 
 from __future__ import annotations
 
@@ -23,8 +23,9 @@ _ROWS_PER_WAIT: Final = 20
 class GroupDetails:
     """Adds waiting times, unread partitions and members' partitions to a response's groups."""
 
-    def __init__(self, request: Request, positions_max: int) -> None:
+    def __init__(self, request: Request, positions_max: int, *, has_waits: bool) -> None:
         """After `positions_max` positions, further groups are returned unchanged."""
+        self._has_waits = has_waits
         self._caller = request.caller
         self._replica = request.context.live_replica()
         self._coverage = self._replica.applications.new_coverage()
@@ -37,7 +38,10 @@ class GroupDetails:
         if self._positions_left <= 0:
             return info
         self._positions_left -= len(info.streams)
-        positions = [await self._with_unread(await self._with_wait(each)) for each in info.streams]
+        positions = [await self._with_unread(each) for each in info.streams]
+        if not self._has_waits:
+            return replace(info, streams=positions)
+        positions = [await self._with_wait(each) for each in positions]
         members = [await self._with_partitions(info.name, each) for each in info.members]
         return replace(info, streams=positions, members=members)
 
@@ -52,7 +56,7 @@ class GroupDetails:
             await self._charge(1 + rows)
         unread = self._coverage.unread(position.group, position.stream)
         self._names_left -= len(unread)
-        await self._charge(len(unread) + self._coverage.pattern_rows(position.group))
+        await self._charge(1 + len(unread) + self._coverage.pattern_rows(position.group))
         return replace(position, unread_partitions=unread) if unread else position
 
     async def _with_partitions(self, group: str, member: KafkaMember) -> KafkaMember:

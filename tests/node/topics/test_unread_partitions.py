@@ -9,6 +9,7 @@ import pytest
 from cute_logger.client import AsyncClient, TxCommit
 from cute_logger.node.http.handlers import group_details
 from cute_logger.replication.api.monitoring import names
+from cute_logger.replication.api.monitoring.applications import Applications
 from cute_logger.replication.model.types import OffsetCommit
 from cute_logger.replication.state.positions import PositionTable
 from support.kafka import join_alone
@@ -69,6 +70,18 @@ async def test_commands_name_the_partitions_on_stderr(shell) -> None:
         done = await shell(line)
         assert note in done.stderr
         assert b"billing" not in done.stdout
+
+
+async def test_piped_listings_name_the_partitions_without_reads(shell, monkeypatch) -> None:
+    monkeypatch.delattr(Applications, "with_wait")
+    for line, output in (
+        ("group ls", b"billing\torders\t1\t1\t0\t-\t-\n"),
+        ("group info billing", b"billing\torders\t1\t1\t0\t-\t-\n"),
+        ("group show billing --json", b'{"orders": []}\n'),
+    ):
+        done = await shell(line)
+        assert (done.code, done.stdout) == (0, output)
+        assert "does not read 2 partitions of orders" in done.stderr
 
 
 async def test_groups_that_chose_their_partitions_are_not_reported(node, log) -> None:
