@@ -225,6 +225,13 @@ async def test_totals_give_a_topic_one_row_among_groups_and_keep_the_longest_wai
     assert totals["wait_ms"] > listed["groups"][0]["streams"][0]["wait_ms"] == 0
 
 
+async def test_totals_measure_only_the_groups_that_contain_the_text(shop, monkeypatch):
+    monkeypatch.setattr("cute_logger.node.http.handlers.groups._WAITS_MAX", 1)
+    await shop.call("PUT", "/v1/groups/a/streams/stock/offset", status=200, json={"offset": 0})
+    listed = await shop.call("GET", "/v1/groups?totals=1&waits=1&limit=9&contains=Bill", status=200)
+    assert listed["totals"]["billing/orders"]["wait_ms"] == 0
+
+
 @pytest.mark.parametrize("is_old", [False, True])
 async def test_client_filters_only_if_the_node_refuses_to(shop, monkeypatch, is_old):
     read_query = routes.read_query
