@@ -4,8 +4,6 @@ added partitions change the result of each.
 
 from __future__ import annotations
 
-import os
-import shlex
 from contextlib import aclosing
 from typing import TYPE_CHECKING
 
@@ -44,8 +42,13 @@ def compaction_caveat(topic: StreamInfo) -> str | None:
     return f"{topic.name} is not compacted, so the key's earlier records stay readable"
 
 
-async def tombstone_caveats(client: AsyncClient, partition: str, key: bytes) -> list[str]:
-    """Describe the values that a tombstone in `partition` leaves, within the time of `advisory`."""
+async def tombstone_caveats(
+    client: AsyncClient, partition: str, key: bytes, advice: str
+) -> list[str]:
+    """Describe the values that a tombstone in `partition` leaves, within the time of `advisory`.
+
+    The list ends with `advice` if other partitions may have a value.
+    """
     topic = base_stream_name(partition)
     caveats: list[str] = []
     with_value: list[str] = []
@@ -70,6 +73,5 @@ async def tombstone_caveats(client: AsyncClient, partition: str, key: bytes) -> 
     if not is_complete:
         caveats.append(f"could not check whether the key has values in other partitions of {topic}")
     if with_value or not is_complete:
-        words = topic, "--key", os.fsdecode(key), "--tombstone", "--all-partitions"
-        caveats.append(f"to delete it everywhere: cute produce {shlex.join(words)}")
+        caveats.append(advice)
     return caveats

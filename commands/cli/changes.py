@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import shlex
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
@@ -28,6 +29,17 @@ dry_run_option = click.option(
 
 def print_note(text: str) -> None:
     click.echo(f"cute: {escape_controls(text)}", err=True)
+
+
+def advised_command(name: str, arguments: Sequence[str], options: Sequence[str] = ()) -> str:
+    """Return a command that the user can paste, for the cluster of the running command."""
+    words = ["cute", *name.split()]
+    context = click.get_current_context()
+    if server := context.params.get("server") or context.find_root().obj:
+        options = [*options, "--server", mask_passwords(server)]
+    if any(each.startswith("-") for each in arguments):
+        return shlex.join([*words, *options, "--", *arguments])
+    return shlex.join([*words, *arguments, *options])
 
 
 def confirm(client: Calls, question: str) -> None:

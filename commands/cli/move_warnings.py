@@ -6,12 +6,9 @@ import shlex
 import time
 from typing import TYPE_CHECKING
 
-import click
-
-from ...client.transport.urls import mask_passwords
 from ...common.units import count_text
 from ...replication.model.patterns import is_global_order
-from .changes import print_note
+from .changes import advised_command, print_note
 from .loss_warnings import note_cut_off, open_jobs_text
 
 if TYPE_CHECKING:
@@ -62,11 +59,4 @@ def _skipped_text(move: Move) -> str:
 
 
 def _return_command(group: str, move: Move) -> str:
-    words = ["cute", "group", "commit"]
-    arguments = [group, move.stream, str(move.return_offset)]
-    context = click.get_current_context()
-    server = context.params.get("server") or context.find_root().obj
-    options = ["--server", mask_passwords(server)] if server else []
-    if any(each.startswith("-") for each in arguments):
-        return shlex.join([*words, *options, "--", *arguments])
-    return shlex.join([*words, *arguments, *options])
+    return advised_command("group commit", [group, move.stream, str(move.return_offset)])

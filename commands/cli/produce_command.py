@@ -22,12 +22,13 @@ from ...client import (
     StreamExists,
 )
 from ...client.partitions import Partitioner
+from ...replication.model.partitions import base_stream_name
 from ..admin.calls import advisory
 from ..admin.keys import KeyRouter, Records, router_for
 from ..admin.tombstones import compaction_caveat, partitions_with_value, tombstone_caveats
 from ..platforms.console import END_OF_INPUT_KEYS
 from ..platforms.paths import with_slashes
-from .changes import advice_on_partitions, print_note
+from .changes import advice_on_partitions, advised_command, print_note
 from .connect import async_command, connected_client, json_option, server_option, stream_argument
 from .lines import open_input, read_lines
 from .option_types import LocalPath
@@ -215,8 +216,15 @@ async def produce(stream: str, server: str | None, as_json: bool, **given: Any) 
         if tally.failure is not None:
             raise tally.failure
         if options.is_tombstone and plan.key is not None:
-            for caveat in await tombstone_caveats(client, router.partitions[0], plan.key):
+            advice = _deletion_advice(base_stream_name(stream), os.fsdecode(plan.key))
+            for caveat in await tombstone_caveats(client, router.partitions[0], plan.key, advice):
                 print_note(caveat)
+
+
+def _deletion_advice(topic: str, key: str) -> str:
+    shown = key if key.isprintable() else "KEY"  # with escapes, it would be another key
+    options = "--key", shown, "--tombstone", "--all-partitions"
+    return f"to delete it everywhere: {advised_command('produce', [topic], options)}"
 
 
 async def _delete_everywhere(

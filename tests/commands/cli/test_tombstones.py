@@ -8,6 +8,7 @@ import json
 import pytest
 
 from cute_logger.client import AsyncClient, Record
+from cute_logger.client.internal import caller_of
 from cute_logger.commands.admin import calls, tombstones
 
 pytestmark = pytest.mark.slow
@@ -40,7 +41,7 @@ async def test_tombstones_go_only_where_the_key_has_a_value(client, shell, monke
 async def test_one_tombstone_names_the_remaining_values(shell) -> None:
     done = await shell("produce users@2 --key 'a b' --tombstone")
     assert "still has a value in users, users@3\n" in done.stderr
-    assert f"cute {DELETE} --all-partitions\n" in done.stderr
+    assert f"cute {DELETE} --all-partitions" in done.stderr
     assert "still has a value in users@3\n" in (await shell(DELETE)).stderr
     assert (await shell("produce users@3 --key 'a b' --tombstone")).stderr == ""
 
@@ -69,3 +70,10 @@ async def test_invalid_forms_append_nothing(client, shell) -> None:
     ):
         assert (await shell(line)).code == code, line
     assert [each.high_watermark for each in await client.streams("users")] == [1, 2, 1, 2]
+
+
+async def test_advice_names_the_cluster_and_no_other_key(client, shell) -> None:
+    url = caller_of(client).urls[0]
+    assert f"--all-partitions --server {url}\n" in (await shell(f"{DELETE} --server {url}")).stderr
+    await client.produce("users@1", "value", key="a\x01")
+    assert "--key KEY " in (await shell("produce users --key a\x01 --tombstone")).stderr
