@@ -5,7 +5,7 @@ import { count } from "../format.js";
 import { Dialog, Field } from "../parts.js";
 import { pathOf } from "../reading.js";
 import { isCompacted } from "../settings.js";
-import { html, useState } from "../vendor/preact.js";
+import { html, useRef, useState } from "../vendor/preact.js";
 import { usePartitionChoice } from "./partition_choice.js";
 import { Receivers } from "./readers.js";
 
@@ -19,13 +19,20 @@ export function AppendRecord({ stream, onAppended, onClose }) {
   const [value, setValue] = useState("");
   const [headers, setHeaders] = useState([]);
   const [unconfirmed, setUnconfirmed] = useState(null); // The request that a retry must repeat.
+  const isClosed = useRef(false); // The user can cancel while a request is in flight.
+  const close = () => {
+    if (!isClosed.current) onClose(); // A late response must not close the next dialog.
+    isClosed.current = true;
+  };
   const act = async () => {
     const request = unconfirmed ?? (await prepare(partition, recordOf(key, value, headers)));
+    if (isClosed.current) return "Nothing was appended.";
     let receipt;
     try {
       receipt = await send("POST", `${request.path}/records`, request.body, { isSequenced: true });
     } catch (problem) {
       if (FINAL_REFUSALS.includes(problem.status)) throw problem;
+      if (isClosed.current) return `The record may have been appended to ${label}. Look for it before you enter it again.`;
       setUnconfirmed(request);
       throw problem.code ? problem : new Problem({ title: "No response", detail: "The append was not confirmed." });
     }
@@ -40,7 +47,7 @@ export function AppendRecord({ stream, onAppended, onClose }) {
     act=${act}
     isReady=${Boolean(partition)}
     isLocked=${Boolean(unconfirmed)}
-    onClose=${onClose}
+    onClose=${close}
   >
     ${field}
     <${Field} label="Key" hint=${needsKey ? "This stream is compacted: the record replaces earlier ones with this key." : "Optional"}>

@@ -239,6 +239,27 @@ async def test_append_survives_a_double_click_and_a_retry(
     assert stored.header_list == expected.header_list
 
 
+@pytest.mark.parametrize("slow_step", ["producers", "records"])
+async def test_append_that_is_cancelled_in_flight_reports_its_outcome(
+    url: str, log: AsyncClient, visit, slow_step: str
+) -> None:
+    stream = f"cancelled-{slow_step}"
+    await log.create_stream(stream)
+    tab = await visit(f"{url}/#/streams/{stream}")
+
+    async def cancel(route: Any) -> None:
+        await tab.get_by_role("button", name="Cancel").click()
+        await tab.get_by_role("dialog").wait_for(state="detached")
+        await (route.continue_() if slow_step == "producers" else route.abort())
+
+    await tab.route(f"**/{slow_step}", cancel, times=1)
+    await tab.get_by_role("button", name="Append a record").click()
+    await tab.get_by_role("button", name="Append", exact=True).click()
+    outcome = "Nothing was appended" if slow_step == "producers" else "may have been appended"
+    await tab.get_by_text(outcome).or_(tab.get_by_text("Appended to")).wait_for()
+    assert await log.read(stream) == []
+
+
 @pytest.mark.beyond_sample
 async def test_append_is_retried_on_another_node(cluster: ProcessCluster, visit) -> None:
     leader = await cluster.leader()
