@@ -105,7 +105,8 @@ class GroupPosition:
     """
     unread_partitions: list[str] | None = field(default=None, hash=False)
     """In a topic's first partition: the other partitions that have had records and that the group
-    does not read. None if there are none, without `waits` or `unread`, or from a node before 0.13.0.
+    does not read. None if there are none, without `waits` or `unread`, or from a node before
+    0.13.0.
     """
 
 
