@@ -96,13 +96,15 @@ def reported_faults(metrics: Scrape) -> list[str]:
     ]
 
 
-async def scraped(ward: Ward, metric: str, wanted: Callable[[float], bool]) -> Scrape:
-    """Wait until n3's `metric` has the wanted value, and return the scrape."""
+async def scraped(
+    ward: Ward, metric: str, wanted: Callable[[float], bool], node: str = "n3"
+) -> Scrape:
+    """Wait until a node's `metric` has the wanted value, and return the scrape."""
     async with asyncio.timeout(DEADLINE_S):
         while True:
             seen = await scrape(ward)
-            of_n3 = (seen[name] for name in seen if name.startswith(metric) and '"n3"' in name)
-            if any(map(wanted, of_n3)):
+            own = (seen[name] for name in seen if name.startswith(metric) and f'"{node}"' in name)
+            if any(map(wanted, own)):
                 return seen
             await asyncio.sleep(SCRAPE_S)
 
@@ -217,6 +219,23 @@ async def test_lagging_group_is_diagnosed(ward: Ward) -> None:
     check_raised(
         ward.folder, {"CuteGroupLag"}, before, after, hours=5, goes_on="cute_group_lag_max"
     )
+
+
+async def test_group_leaves_a_partition_unread(ward: Ward) -> None:
+    async with ward.client() as client:
+        await client.create_stream("sales", partitions=2)
+        await client.commit_offset("invoices", "sales", 0)
+        before = await scrape(ward)
+        await client.produce("sales@1", "missed")
+        after = await scraped(ward, "cute_group_unread_partitions", bool, await ward.leader())
+        book = Runbook("group-partitions", ward, {"billing": "invoices", "orders": "sales"})
+        assert "does not read 1 partition of sales (sales@1)" in await book.do()
+        whole = client.consume("sales", group="invoices", partition="all", until_empty=True)
+        async with whole as records:
+            assert [record.value async for record in records] == [b"missed"]
+        assert not (await client.group("invoices", unread=True)).streams[0].unread_partitions
+        await client.delete_stream("sales")
+    check_raised(ward.folder, {"CuteGroupUnreadPartitions"}, before, after)
 
 
 async def test_jobs_become_dead_letters(ward: Ward) -> None:

@@ -337,7 +337,8 @@ async def test_two_nodes_in_one_process_have_separate_metrics(cluster) -> None:
 @pytest.mark.pages
 async def test_the_reference_has_every_metric(start_node) -> None:
     node: Any = await start_node(checkpoint_period=50)
-    await node.create("orders")
+    await node.call("PUT", "/v1/streams/orders", status=201, json={"partitions": 2})
+    await node.append("orders@1", "unread")
     body = {"kind": "btree", "on": "key"}
     await node.call("PUT", "/v1/streams/orders/indexes/k", status=201, json=body)
     await node.call("PUT", "/v1/groups/g/streams/orders/offset", status=200, json={"offset": 0})
