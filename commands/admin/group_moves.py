@@ -103,17 +103,20 @@ class MovePlan:
 class CommitCheck:
     """The state before a single commit; see `MovePlan` and `kafka_conflict`."""
 
-    origin: Origin
+    origin: Origin | None
+    """None if the group starts in a stream at a given offset, which needs no warning."""
     is_new: bool
     kafka_conflict: str | None
     unmoved_patterns: list[str]
 
-    def move_to(self, offset: int) -> Move:
-        """Return the move to an offset, which may be that of a record that arrived since."""
+    def moves_to(self, offset: int) -> list[Move]:
+        """Return any move to an offset, which may be that of a record that arrived since."""
         origin = self.origin
+        if origin is None:
+            return []
         if origin.info is not None:
             origin = replace(origin, end=max(origin.end, offset))
-        return origin.move_to(offset)
+        return [origin.move_to(offset)]
 
 
 async def plan_move_to_time(
@@ -213,22 +216,40 @@ async def apply_move(client: AsyncClient, plan: MovePlan) -> Outcome:
     return await apply_each(commit, moves)
 
 
-async def check_commit(client: AsyncClient, group: str, stream: str) -> CommitCheck:
+async def check_commit(
+    client: AsyncClient, group: str, stream: str, *, is_to_time: bool
+) -> CommitCheck:
     """Return the facts for the warnings about one commit.
 
     It does not fetch all of the group's positions, which could use up the token's byte quota.
     """
     await require_latest_state(client)
-    positions, conflict = {}, None
+    positions, conflict, origin = {}, None, None
     if is_global_order(stream):
         origin = await _pattern_origin(client, stream, await client.committed_offset(group, stream))
     else:
         for found in await client.groups(group, stream=stream):
             positions = {each.stream: each for each in found.streams}
             conflict = _members_text(found, base_stream_name(stream))
-        origin = _partition_origin(stream, await client.stream(stream), positions)
+        if stream in positions:
+            info = await _bounds_and_settings(client, positions[stream])
+            origin = _partition_origin(stream, info, positions)
+        elif is_to_time:
+            origin = _partition_origin(stream, await client.stream(stream), positions)
     is_new = not positions and not await most_lagging_groups(client, 1, group=group)
     return CommitCheck(origin, is_new, conflict, _unmoved_patterns(positions, [stream]))
+
+
+async def _bounds_and_settings(client: AsyncClient, position: GroupPosition) -> StreamInfo:
+    """Describe a position's partition; only its offsets and settings are valid.
+
+    The description of a first partition names all others, which could use up the byte quota.
+    """
+    name = position.stream
+    if "@" in name or not (second := await client.streams(f"{name}@1")):
+        return await client.stream(name)
+    start, end = position.log_start_offset, position.high_watermark
+    return replace(second[0], log_start_offset=start, high_watermark=end)
 
 
 async def kafka_conflict(client: AsyncClient, group: str, streams: Iterable[str]) -> str | None:

@@ -147,8 +147,11 @@ async def _commit_one(
     *,
     as_json: bool,
 ) -> None:
+    checked = None
     # A lease could expire during the check, and its holder is the group's consumer.
-    checked = await advisory(check_commit(client, name, stream)) if lease is None else None
+    if lease is None:
+        is_to_time = position.timestamp is not None
+        checked = await advisory(check_commit(client, name, stream, is_to_time=is_to_time))
     with advice_on_partitions(stream, "to move the group in all partitions, use a time and --all"):
         offset = await _resolve_offset(client, stream, position)
         try:
@@ -174,7 +177,7 @@ async def _commit_one(
 
 
 def _warn_of_commit(group: str, checked: CommitCheck, offset: int, position: Position) -> None:
-    warn_of_move(group, [checked.move_to(offset)], checked.unmoved_patterns, position)
+    warn_of_move(group, checked.moves_to(offset), checked.unmoved_patterns, position)
     _warn_of_members(checked.kafka_conflict)
 
 
