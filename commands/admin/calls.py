@@ -7,9 +7,13 @@ import time
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass, field
 from enum import Enum, auto
-from typing import Final, TypeVar
+from typing import TYPE_CHECKING, Final, TypeVar
 
-from ...client.errors import CuteError, OutcomeUnknown, Refused
+from ...client.errors import CuteError, Forbidden, OutcomeUnknown, Refused
+from ...common.units import MiB
+
+if TYPE_CHECKING:
+    from ...client.api.tokens import TokenCalls
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -19,6 +23,8 @@ ADVISORY_S: Final = 1.0
 """Time limit of the requests for a warning, which must not hold up a script."""
 INTERACTIVE_FACTOR: Final = 5
 """How much longer they may take if a person is about to decide by their result."""
+AMPLE_BYTES_PER_S: Final = MiB
+"""The smallest byte quota that leaves room for full listings before a change."""
 
 
 async def map_concurrently(call: Callable[[T], Awaitable[R]], items: Iterable[T]) -> list[R]:
@@ -40,12 +46,12 @@ async def map_concurrently(call: Callable[[T], Awaitable[R]], items: Iterable[T]
 
 
 class Effort(Enum):
-    """The requests and the time that a command spends on its warnings."""
+    """The time that a command spends on its warnings."""
 
     BRIEF = auto()
-    """Short listings, and ADVISORY_S in all. Full listings could use up a script's byte quota."""
+    """ADVISORY_S in all. If the token may have a small byte quota, listings are short too."""
     FULL = auto()
-    """Full listings, and the interactive time limit for each lookup."""
+    """The interactive time limit for each lookup."""
     PATIENT = auto()
     """Like FULL, but a lookup whose result is printed on stdout has only the client's timeout."""
 
@@ -58,10 +64,30 @@ class Checks:
         self._started_at = time.monotonic()
         self.unchecked: list[str] = []
         """The subject of each failed lookup, with the reason."""
+        self.is_rationed = False
+        """Whether a long response could use up the byte quota that the change itself needs."""
+        self._has_inspected_token = False
 
-    @property
-    def is_brief(self) -> bool:
-        return self._effort is Effort.BRIEF
+    async def inspect_token(self, client: TokenCalls) -> None:
+        """Set `is_rationed`, and report a token from which nodes may hide groups."""
+        if not self._has_inspected_token:
+            self._has_inspected_token = True
+            await self.run("the token's rights", self._inspect_token(client))
+
+    async def _inspect_token(self, client: TokenCalls) -> None:
+        try:
+            tokens = await client.tokens()
+        except Forbidden:
+            self.unchecked.append("for positions that are hidden from this token: use an admin's")
+            return
+        # A client does not know the name of its token, so any admin's quota may be its own.
+        quotas = [each.bytes_per_s for each in tokens if each.role == "admin" and each.bytes_per_s]
+        is_small = any(quota < AMPLE_BYTES_PER_S for quota in quotas)
+        self.is_rationed = is_small and self._effort is Effort.BRIEF
+
+    def omit(self, subject: str) -> None:
+        """Report a lookup that is left out because of `is_rationed`."""
+        self.unchecked.append(f"{subject}: an admin token has a small quota; a dry run checks all")
 
     async def run(self, subject: str, lookup: Awaitable[T], *, is_output: bool = False) -> T | None:
         """Return the result of a lookup; None if it fails or is slow.
@@ -76,7 +102,7 @@ class Checks:
             return None
 
     def _limit_s(self, *, is_output: bool) -> float | None:
-        if self.is_brief:
+        if self._effort is Effort.BRIEF:
             return self._started_at + ADVISORY_S - time.monotonic()
         if is_output and self._effort is Effort.PATIENT:
             return None

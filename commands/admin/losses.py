@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter, defaultdict
-from collections.abc import Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 
@@ -33,9 +34,7 @@ if TYPE_CHECKING:
 SUBSCRIBED_STREAMS_MAX: Final = 100
 """Streams that are searched for Kafka groups without a commit, at one request each."""
 BRIEF_POSITIONS: Final = 10
-BEYOND_BRIEF: Final = (
-    f"more than the {BRIEF_POSITIONS} positions with the largest lag: a dry run checks all"
-)
+BEYOND_BRIEF: Final = f"more than the {BRIEF_POSITIONS} positions with the largest lag"
 
 Readers: TypeAlias = "dict[str, dict[str, GroupPosition]]"
 """The groups that read one stream, each with its positions by the name of partition or pattern."""
@@ -115,23 +114,34 @@ async def find_readers(client: GroupCalls, topics: Collection[str]) -> dict[str,
     readers: dict[str, Readers] = {topic: defaultdict(dict) for topic in topics}
     if not topics:
         return readers
-    for group in await groups_in_streams(client, [*topics]):
-        for position in group.streams:
-            if (topic := base_stream_name(position.stream)) in readers:
-                readers[topic][group.name][position.stream] = position
-    for group in await groups_on_patterns(client):
-        for position in group.streams:
-            if is_global_order(position.stream):
-                patterns = map(base_stream_name, position.stream[1:].split(","))
-                for topic in filter(Patterns(",".join(patterns)).match, topics):
+
+    async def add_positions() -> None:
+        for group in await groups_in_streams(client, [*topics]):
+            for position in group.streams:
+                if (topic := base_stream_name(position.stream)) in readers:
+                    readers[topic][group.name][position.stream] = position
+
+    async def add_patterns() -> None:
+        for group in await groups_on_patterns(client):
+            for position in group.streams:
+                for topic in _topics_on_pattern(position.stream, topics):
                     readers[topic][group.name][position.stream] = position
 
     async def add_subscribers(topic: str) -> None:
         for group in await client.groups(stream=topic):
             readers[topic].setdefault(group.name, {})
 
-    await map_concurrently(add_subscribers, islice(topics, SUBSCRIBED_STREAMS_MAX))
+    lookups: list[Callable[[], Awaitable[None]]] = [add_positions, add_patterns]
+    lookups += [partial(add_subscribers, each) for each in islice(topics, SUBSCRIBED_STREAMS_MAX)]
+    await map_concurrently(lambda lookup: lookup(), lookups)
     return readers
+
+
+def _topics_on_pattern(position_name: str, topics: Collection[str]) -> list[str]:
+    if not is_global_order(position_name):
+        return []
+    patterns = map(base_stream_name, position_name[1:].split(","))
+    return [*filter(Patterns(",".join(patterns)).match, topics)]
 
 
 async def find_losses(
@@ -145,7 +155,10 @@ async def find_losses(
     for removal in removals:
         by_topic.setdefault(base_stream_name(removal.partition.name), []).append(removal)
     affected = {topic: own for topic, own in by_topic.items() if _count(own)}
-    group_lookup = _find_group_losses(client, by_topic if is_deletion else affected, checks)
+    with_groups = by_topic if is_deletion else affected
+    if with_groups:
+        await checks.inspect_token(client)
+    group_lookup = _find_group_losses(client, with_groups, checks)
     group_losses, letters, states = await asyncio.gather(
         checks.run("for unread records and open jobs", group_lookup, is_output=True),
         checks.run("for open dead letters", _count_letters(client, affected, checks)),
@@ -164,7 +177,7 @@ async def find_losses(
             partitions=_names_if_partial([removal.partition for removal in own]),
             at_risk={group: lost.worst_case[group] for group in at_risk},
             open_jobs=dict(sorted((+lost.open_jobs).items())),
-            dead_letters=(letters or {}).get(topic, 0),
+            dead_letters=letters[topic] if letters else 0,
             state=states.get(topic),
             groups=None if group_losses is None else sorted(lost.groups),
             unchecked=checks.unchecked,
@@ -207,6 +220,9 @@ async def _count_letters(client: AsyncClient, by_topic: _ByTopic, checks: Checks
     lost = Counter[str]()
     if not by_topic:
         return lost
+    if checks.is_rationed:  # the counts cover all streams, and a letter can be large
+        checks.omit("for open dead letters")
+        return lost
     counted = await count_open_letters(client)
     if not counted.is_complete:
         checks.unchecked.append("for all open dead letters: the node is still counting them")
@@ -235,7 +251,7 @@ async def _may_reach_open_letter(client: AsyncClient, removal: Removal) -> bool:
 async def _find_group_losses(
     client: AsyncClient, by_topic: _ByTopic, checks: Checks
 ) -> dict[str, _GroupLosses]:
-    all_readers = {} if checks.is_brief else await find_readers(client, by_topic)
+    all_readers = {} if checks.is_rationed else await find_readers(client, by_topic)
     losses = {topic: _GroupLosses() for topic in by_topic}
 
     async def add_losses(topic: str) -> None:
@@ -243,7 +259,7 @@ async def _find_group_losses(
         nonempty = [removal for removal in by_topic[topic] if removal.count_from()]
         for removal in nonempty or by_topic[topic][:1]:
             name, worst_case = removal.partition.name, removal.worst_case
-            if checks.is_brief:
+            if checks.is_rationed:
                 readers = await _slowest_readers(client, name, checks)
             else:
                 readers = all_readers[topic]
@@ -255,14 +271,18 @@ async def _find_group_losses(
                 lost.worst_case[group] += at_risk
                 lost.open_jobs[group] += open_jobs_among(positions.get(name), at_risk)
 
-    await map_concurrently(add_losses, by_topic)
+    if checks.is_rationed:  # concurrent requests would all be admitted before the quota applies
+        for topic in by_topic:
+            await add_losses(topic)
+    else:
+        await map_concurrently(add_losses, by_topic)
     return losses
 
 
 async def _slowest_readers(client: GroupCalls, partition: str, checks: Checks) -> Readers:
     groups = await most_lagging_groups(client, BRIEF_POSITIONS, partition=partition)
     if sum(len(group.streams) for group in groups) == BRIEF_POSITIONS:
-        checks.unchecked.append(BEYOND_BRIEF)
+        checks.omit(BEYOND_BRIEF)
     return {group.name: {each.stream: each for each in group.streams} for group in groups}
 
 

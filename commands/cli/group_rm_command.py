@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 import click
 
 from ...client.api.jobs import JobCalls
+from ...client.api.tokens import TokenCalls
 from ...client.errors import LeaseLost, UnknownGroup
 from ...client.internal import most_lagging_groups
 from ...common.units import count_text
@@ -24,6 +25,10 @@ from .output import can_prompt, print_result
 
 if TYPE_CHECKING:
     from ...client import GroupInfo, GroupPosition
+
+
+class _Client(JobCalls, TokenCalls):
+    """The calls that this command needs."""
 
 
 @click.command(
@@ -52,37 +57,47 @@ async def rm(
     positions that have unread records or open jobs.
     """
     is_selection = idle_ms is not None or any(each in name for each in "*?[")
-    async with responding_client(JobCalls, server) as client:
+    async with responding_client(_Client, server) as client:
         if is_selection:
             found = await matching_groups(client, name, idle_ms)
             if is_dry:
-                return _preview_removal(found, as_json=as_json)
+                return await _preview_removal(client, found, as_json=as_json)
             return await _remove_all(client, found, is_sure=is_sure, as_json=as_json)
         if is_dry:
-            return _preview_removal([await client.group(name)], as_json=as_json)
+            return await _preview_removal(client, [await client.group(name)], as_json=as_json)
         await _remove_one(client, name)
     print_result({"name": name, "deleted": True}, f"{name} deleted", as_json=as_json)
     return 0
 
 
-async def _remove_one(client: JobCalls, name: str) -> None:
+async def _remove_one(client: _Client, name: str) -> None:
     checks = Checks(Effort.BRIEF)
-    lookup = most_lagging_groups(client, BRIEF_POSITIONS, group=name)
-    found = await checks.run("for unread records and open jobs", lookup) or []
-    if any(len(group.streams) == BRIEF_POSITIONS for group in found):
-        checks.unchecked.append(BEYOND_BRIEF)
+
+    async def describe() -> list[GroupInfo]:
+        if not checks.is_rationed:
+            return [await client.group(name)]
+        groups = await most_lagging_groups(client, BRIEF_POSITIONS, group=name)
+        if any(len(group.streams) == BRIEF_POSITIONS for group in groups):
+            checks.omit(BEYOND_BRIEF)
+        return groups
+
+    await checks.inspect_token(client)
+    found = await checks.run("for unread records and open jobs", describe()) or []
     await client.delete_group(name)
     _warn_of_backlogs(found)
     note_unchecked(checks.unchecked)
 
 
-def _preview_removal(groups: list[GroupInfo], *, as_json: bool) -> int:
+async def _preview_removal(client: _Client, groups: list[GroupInfo], *, as_json: bool) -> int:
     names = [each.name for each in groups]
     kept = {each.name for each in groups if has_consumers(each)}
     lines = [f"{name}: has consumers, will be kept" if name in kept else name for name in names]
     lines.append(f"{count_text(len(names) - len(kept), 'group')} would be deleted")
     print_result({"matched": names, "kept": sorted(kept)}, "\n".join(lines), as_json=as_json)
     _warn_of_backlogs(groups)
+    checks = Checks(Effort.FULL)
+    await checks.inspect_token(client)
+    note_unchecked(checks.unchecked)
     return 0
 
 

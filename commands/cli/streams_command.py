@@ -46,6 +46,7 @@ if TYPE_CHECKING:
     from ..admin.losses import Loss
 
 _LATEST_STATE: Final = "whether the node is up to date"
+_RATIONED_PARTITIONS: Final = 10
 
 
 @click.group(epilog="Example: cute stream create orders --config retention.ms=7d")
@@ -139,12 +140,17 @@ async def _confirm_removal(client: AsyncClient, name: str) -> None:
 
 async def _remove_unconfirmed(client: AsyncClient, name: str) -> None:
     """Delete one stream, and warn only if that succeeds."""
+    checks = Checks(Effort.BRIEF)
+    topic = base_stream_name(name)
 
     async def describe() -> Topics:
         await require_latest_state(client)
-        return {base_stream_name(name): await _partitions(client, await client.stream(name))}
+        if checks.is_rationed and await client.streams(f"{topic}@{_RATIONED_PARTITIONS}"):
+            checks.omit(f"a stream with more than {_RATIONED_PARTITIONS} partitions")
+            return {}
+        return await matching_topics(client, topic)
 
-    checks = Checks(Effort.BRIEF)
+    await checks.inspect_token(client)
     topics = await checks.run("what the deletion removes", describe()) or {}
     losses = await find_deletion_losses(client, topics, checks)
     await client.delete_stream(name)

@@ -82,10 +82,26 @@ async def test_skip_state_also_skips_a_named_stream(client, shell) -> None:
     assert (await client.get("prices", "a")).value == b"1"
 
 
-async def test_brief_check_says_that_it_omits_groups(log, shell) -> None:
-    for number in range(11):
-        await log.commit_offset(f"g{number}", "s", 0)
-    assert "could not check more than the 10" in (await shell("stream trim s --before 1")).stderr
+@pytest.mark.parametrize(
+    "line",
+    [
+        "stream trim wide --before 1",
+        "stream alter wide --config retention.records=1",
+        "stream rm wide",
+        "stream rm wid* --yes",
+        "group rm g0",
+    ],
+)
+async def test_change_names_as_many_positions_as_its_preview(client, shell, line: str) -> None:
+    wide = await client.create_stream("wide", partitions=12)
+    for number, name in enumerate(wide.partitions):
+        await client.produce(name, [*"ab"])
+        await client.commit_offset("g0", name, 0)
+        await client.commit_offset(f"g{number}", "wide", 0)
+    warning = r"group g\d+ (?:has not read|loses) [^;\n]*|could not"
+    expected = re.findall(warning, (await shell(f"{line} --dry-run")).stderr)
+    assert len(expected) == 12
+    assert re.findall(warning, (await shell(line)).stderr) == expected
 
 
 async def test_idle_deletion_is_announced(client, shell) -> None:

@@ -26,16 +26,46 @@ async def test_plain_forms_fit_a_byte_quota_beside_many_positions(tmp_path: Path
         await log.commit_offset("slow", "s", 0)
         await calls.map_concurrently(lambda name: log.commit_offset("g", name, 0), wide.partitions)
         await calls.map_concurrently(lambda n: log.commit_offset(f"{n:0200}", "s", 4), range(600))
+        await log.create_stream("many", partitions=600)
+        await log.produce(wide.name, [*"abc"])
         for name, line, warning in (
             ("commit", "group commit g s 4", ""),
             ("trim", "stream trim s --before 1", "slow has not read 1"),
             ("alter", "stream alter s --config retention.records=1", "slow has not read 2"),
             ("harmless", f"stream alter {wide.name} --config segment.ms=1h", ""),
+            ("wide", f"group commit g {wide.name} 2", "g skips 2 unread records"),
+            ("first", f"group commit h {wide.name} 2", "created the new group"),
+            ("group", "group rm g", "could not check more than the 10 positions"),
+            ("rm", "stream rm s", "slow has not read"),
+            ("many", "stream rm many", "could not check a stream with more than 10 partitions"),
         ):
             token = await log.create_token(name, "admin", bytes_per_s=4096)
             done = await cute_here(*line.split(), "--server", *node.urls, CUTE_TOKEN=token)
             assert done.code == 0, done.stderr
             assert warning in done.stderr if warning else not done.stderr, done.stderr
+
+
+async def test_preview_says_that_its_token_may_hide_groups(tmp_path: Path) -> None:
+    async with (
+        ProcessCluster.running(tmp_path, count=1, root_token="the-root-token") as node,
+        AsyncClient(node.urls, token="the-root-token") as log,
+    ):
+        await log.produce("s", [*"ab"], create=True)
+        await log.commit_offset("billing", "s", 0)
+        admin = await log.create_token("operator", "admin")
+        restricted = await log.create_token("reports", "read", groups=["reports"])
+        for line in (
+            "stream trim s --before latest",
+            "stream alter s --config retention.records=1",
+            "stream rm s",
+            "group rm *",
+        ):
+            words = [*line.split(), "--dry-run", "--server", *node.urls]
+            for token in (admin, restricted):
+                done = await cute_here(*words, CUTE_TOKEN=token)
+                assert done.code == 0, done.stderr
+                assert ("group billing" in done.stderr) == (token == admin), line
+                assert ("hidden from this token" in done.stderr) == (token == restricted), line
 
 
 @pytest.mark.parametrize("line", ["trim s --before 1", "alter s --config retention.records=1"])
