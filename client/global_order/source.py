@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Iterable, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping
 from dataclasses import replace
 from functools import partial
 from time import monotonic
-from typing import Protocol
+from typing import Protocol, TypeAlias
 
 from ...common.type_mismatch import TypeMismatch
 from ..api.read_options import ReadOptions
@@ -22,6 +22,8 @@ from ..transport.freshness import Freshness
 from ..transport.retry import Attempts
 from ..transport.transfer_size import TransferSize
 from .options import LogOptions, Streams
+
+ReadLogPage: TypeAlias = Callable[[LogOptions], Awaitable[LogPage]]
 
 
 class PageSource(Protocol):
@@ -65,9 +67,8 @@ class NodePages:
         attempts = self._new_attempts(timeout, options.wait_ms / 1000)
         return await request_page(self._caller, stream, options, attempts, is_exact=is_exact)
 
-    async def log_pages(
-        self, options: LogOptions, timeout: float | None = None
-    ) -> AsyncGenerator[LogPage, None]:
+    def log_page_reader(self, options: LogOptions, timeout: float | None) -> ReadLogPage:
+        """Return a function that reads an iterator's pages in a size that suits the link."""
         seconds = self._timeout if timeout is None else checked_timeout(timeout)
         bytes_max = READ_BYTES if options.max_bytes is None else options.max_bytes
         page_size = TransferSize(bytes_max, seconds + options.wait_ms / 1000)
@@ -81,6 +82,12 @@ class NodePages:
                 return await self.log_page(wanted, timeout)
             return await page_size.fetch(partial(read_sized, wanted))
 
+        return read
+
+    async def log_pages(
+        self, options: LogOptions, timeout: float | None = None
+    ) -> AsyncGenerator[LogPage, None]:
+        read = self.log_page_reader(options, timeout)
         while True:
             page = await read(options.for_request())
             since, before = options.times

@@ -15,6 +15,7 @@ import xxhash
 
 from cute_logger.client import AsyncClient, LeaseLost, OffsetTrimmed, Page, Record, StreamInfo
 from cute_logger.client.internal import caller_of, default_timeout_s
+from cute_logger.client.transport.transfer_size import TransferSize
 
 from .catalog import Catalog, Commit, DataFile, LastRecord, MissingFile
 from .cluster import Cluster
@@ -89,8 +90,12 @@ class Source:
     async def pages(self, after: int, start: int) -> AsyncIterator[list[Record]]:
         """Yield the records after a Raft index and from an offset on, with their Raft indexes."""
         within = None
+        size = TransferSize(PAGE["max_bytes"], default_timeout_s(self.client))
         while True:
-            page = await self.client.read_log_page(self.pattern, after, within=within, **PAGE)
+            with size.measuring():
+                page = await self.client.read_log_page(
+                    self.pattern, after, within=within, limit=PAGE["limit"], max_bytes=size.bytes
+                )
             if records := [each for each in page.records if each.offset >= start]:
                 yield records
             if not page.more:

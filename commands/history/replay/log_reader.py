@@ -17,6 +17,7 @@ from cute_logger.client.api.read_options import to_epoch_ms
 from cute_logger.client.arguments import checked_patterns
 from cute_logger.client.errors import Gap, UnknownStream
 from cute_logger.client.global_order.options import LogOptions
+from cute_logger.client.global_order.source import ReadLogPage
 from cute_logger.client.internal import all_gaps
 
 from ...admin.state_streams import is_compacted
@@ -48,9 +49,10 @@ class LogReader:
     ) -> AsyncGenerator[LogPage, None]:
         """Yield consecutive pages, until the caller stops."""
         self._copies.drop_incomplete()
+        read = self._cluster.log_page_reader(options, timeout)
         while True:
             self._copies.drop_idle()
-            page, merge = await self._next_page(options.for_request(), timeout)
+            page, merge = await self._next_page(options.for_request(), read)
             if merge is None:
                 yield page
             else:
@@ -60,7 +62,7 @@ class LogReader:
             options = options.next_options(page)
 
     async def _next_page(
-        self, options: LogOptions, timeout: float | None
+        self, options: LogOptions, read: ReadLogPage
     ) -> tuple[LogPage, Merge | None]:
         """Return the nodes' page, and the merge that replaces it if the location adds records."""
         # Nodes list no gaps after 0, and none before `from_time`. Entry 1 never has records.
@@ -75,7 +77,7 @@ class LogReader:
         if isinstance(options.until, str | datetime):
             until = to_epoch_ms("until", options.until) or 0
             asked = replace(asked, until=await self._index_before(asked, until, is_end=True))
-        page = await self._cluster.log_page(asked, timeout)
+        page = await read(asked)
         trims, gaps = await self._fill_gaps(page, asked)
         compacted = await self._compacted_copies(page, asked, trims)
         began = page.index if trims or options.is_first else page.began
