@@ -386,9 +386,11 @@ class LeaderWatch:
         awaited = {each.node for each in self._waiting if now >= each.since + WAITED_S}
         spared = steady if awaited <= steady else set()
         views = self._steady_views.items()
+        rested = {node for node, (at, took_s) in views if now - at < SPARED_LATENCIES * took_s}
+        if len(self._heard_at) == 1:
+            return spared | rested  # only another node's response can end an attempt
         responsive = {node for node, (at, took_s) in views if now - at < max(OVERDUE_S, 2 * took_s)}
         if awaited <= responsive and not any(each.needs_leader_index for each in self._waiting):
-            rested = {node for node, (at, took_s) in views if now - at < SPARED_LATENCIES * took_s}
             spared |= rested - awaited
         return spared
 

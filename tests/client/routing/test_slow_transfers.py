@@ -161,6 +161,16 @@ def test_slow_link_carries_probes_of_other_nodes_only_in_doubt(latency_s, silent
     assert watch._spared_nodes(10 + silent_s) == spared
 
 
+@pytest.mark.parametrize(("heard", "spared"), [([N1], {N1}), ([N1, N2], set())])
+def test_only_reachable_node_is_probed_rarely_over_a_slow_link(heard, spared) -> None:
+    watch = ClusterCaller(topology())._watch
+    watch._waiting[Waiting(N1, 0, 1, True, pytest.fail)] = None
+    watch._heard_at = dict.fromkeys(heard, 10.0)
+    watch._steady_views = {N1: (10.0, 0.2)}
+    assert watch._spared_nodes(13) == spared
+    assert not watch._spared_nodes(15)
+
+
 def test_download_restarts_only_early_and_at_one_node() -> None:
     rate = DownloadRate(0, 0)
     rate.update(Download(100, 1000, 1), 1)
