@@ -112,7 +112,9 @@ class Campaign:
     async def prepare_backups(self) -> None:
         await cute_at(self.cluster, "backup", "create", self.folder / "empty")
         for number in range(SMALL_STREAMS):
-            await self.log.produce(f"small-{number}", SMALL, create=True)
+            # With `create=True`, the archive would also get the refused first attempt.
+            await self.log.create_stream(f"small-{number}")
+            await self.log.produce(f"small-{number}", SMALL)
         await fill(self.log, "lost")
 
     async def prepare_others(self) -> None:
