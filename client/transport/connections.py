@@ -28,12 +28,12 @@ from .endpoints import Endpoints
 from .failures import NoResponse, NoRoute, NotSent, RefusedByProxy
 from .framed import error_from_frame
 from .framed_pool import FramedPool, FramedResponse
-from .hedging import SCAN_EXTRA_S, HedgedRead, Hedging
+from .hedging import HEDGE_S, SCAN_EXTRA_S, HedgedRead, Hedging
 from .http import HttpPool, HttpResponse, build_response, parse_destination
 from .leader_watch import LAG_S, WAITED_S, LeaderWatch, Waiting
 from .lifetime import Lifetime
 from .overtime import Overtime, OvertimeRules
-from .progress import Progress
+from .progress import Download, Progress
 from .retry import Attempts, is_conclusive
 from .session import Session
 from .write_hedging import HedgedWrite, WritePacing
@@ -176,11 +176,18 @@ class Connections:
         def is_receiving() -> bool:
             return self._http.is_receiving(attempts) or bool(direct and direct.is_receiving())
 
+        def count_downloads() -> int:
+            found = [*self._http.transfers(attempts), direct.progress() if direct else None]
+            recently = monotonic() - HEDGE_S
+            return sum(isinstance(each, Download) and each.moved_at > recently for each in found)
+
         since = waiting.since - call.wait_s + call.poll_s
         if call.hedge == "scan":
             since += SCAN_EXTRA_S
         send_copy = partial(self._send_copy, call, waiting.node, attempts)
-        read = HedgedRead(waiting.node, since, send_copy, is_receiving, waiting.give_up)
+        read = HedgedRead(
+            waiting.node, since, send_copy, is_receiving, waiting.give_up, count_downloads
+        )
         self._hedging.begin(read)
         return read
 

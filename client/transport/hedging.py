@@ -3,6 +3,7 @@
 Probes of a balancer reach any of its nodes, so they cannot show whether a read is at a frozen one.
 A silent read is therefore sent again, and the first response wins. The original stays in flight,
 since it may be a long scan. A budget keeps the copies from adding much to an overload.
+Copies end if their responses arrive beside the original's, with which they share a slow link.
 """
 
 from __future__ import annotations
@@ -97,6 +98,8 @@ class HedgedRead(msgspec.Struct, eq=False):
     is_receiving: Callable[[], bool]
     give_up: Callable[[str], None]
     """A function that ends the original attempt, given the reason."""
+    count_downloads: Callable[[], int] = lambda: 0
+    """A function that returns the number of the read's responses whose bytes are moving."""
     copies: int = 0
     has_unsent_copy: bool = False
     """True while a copy is paid for, but not sent yet."""
@@ -104,6 +107,12 @@ class HedgedRead(msgspec.Struct, eq=False):
     response: HttpResponse | None = None
     """The response of the copy that won."""
     winner_s: float | None = None
+
+    def cancel_redundant_copies(self) -> None:
+        running = [task for task in self.tasks if not task.done()]
+        if running and self.count_downloads() > len(running):
+            for task in running:
+                task.cancel()
 
 
 class Hedging:
@@ -152,6 +161,7 @@ class Hedging:
             pause_s = self.budget.pause_s(read.copies) if read.copies else HEDGE_S
             if now < read.since + pause_s or read.has_unsent_copy or read.response is not None:
                 continue
+            read.cancel_redundant_copies()
             if not self.budget.take(now):
                 break
             if read.is_receiving():

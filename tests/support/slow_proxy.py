@@ -20,6 +20,8 @@ class SlowProxy(TcpProxy):
         """Bytes by direction: `up` and `down`."""
         self.stalls_at = inf
         """Total of bytes at which one connection stops for good."""
+        self.sends_responses = asyncio.Event()
+        self.sends_responses.set()
 
     def intercept(self, client: StreamReader, server: StreamReader) -> tuple[Chunks, Chunks]:
         return self._paced(client, "up"), self._paced(server, "down")
@@ -30,5 +32,7 @@ class SlowProxy(TcpProxy):
             if self.carried.total() >= self.stalls_at and len(data) == PIECE_BYTES:
                 self.stalls_at = inf
                 await asyncio.Event().wait()
+            if direction == "down":
+                await self.sends_responses.wait()
             yield data
             await asyncio.sleep(len(data) / self.bytes_per_s)

@@ -23,7 +23,7 @@ from cute_logger.client.transport.framed_pool import FramedPool
 from cute_logger.node.http import encodings
 from support.command import cute
 from support.slow_proxy import SlowProxy
-from support.waiting import DEADLINE_S
+from support.waiting import DEADLINE_S, until
 
 pytestmark = pytest.mark.slow
 
@@ -65,6 +65,19 @@ async def test_arriving_response_is_downloaded_once(link: SlowProxy) -> None:
         for records in await asyncio.gather(log.read("batch"), asyncio.to_thread(read_blocking)):
             assert [record.value for record in records] == VALUES
     assert link.carried["down"] < 2.3 * SIZE
+
+
+async def test_late_response_ends_the_copy_of_its_read(link: SlowProxy, monkeypatch) -> None:
+    monkeypatch.setattr(connections, "ATTEMPT_S", DEADLINE_S)
+    link.bytes_per_s = SIZE / 4
+    link.sends_responses.clear()
+    async with AsyncClient(link.url, timeout=DEADLINE_S) as log:
+        reading = asyncio.create_task(log.read("batch"))
+        hedged = caller_of(log)._connections._hedging._reads
+        await until(lambda: any(read.copies for read in hedged))
+        link.sends_responses.set()
+        assert [record.value for record in await reading] == VALUES
+    assert link.carried["down"] < 1.8 * SIZE
 
 
 async def test_page_of_a_tail_may_take_any_time(link: SlowProxy) -> None:
