@@ -40,8 +40,8 @@ class Move:
     """An upper bound on the unfinished jobs among them."""
     return_offset: int
     """The offset to commit in order to return to them."""
-    is_first: bool
-    """Whether the group had no position in any partition of the stream."""
+    skips_records: bool
+    """False if none of them is a record of this position: entries may be those of other streams."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,14 +57,12 @@ class Origin:
     first_unread: int
     """The highest offset whose commit skips nothing."""
     end: int
-    is_first: bool
 
     def move_to(self, offset: int) -> Move:
         info = self.info
         start = info.log_start_offset if info else 0
-        skipped = 0
-        if (reached := min(offset, self.end)) > self.first_unread:
-            skipped = reached - max(self.old_offset or 0, start)
+        reached = min(offset, self.end)
+        skipped = max(0, reached - max(self.old_offset or 0, start))
         open_jobs = open_jobs_among(self.position, skipped)
         return Move(
             stream=self.stream,
@@ -76,7 +74,7 @@ class Origin:
             is_exact=info is not None and not is_compacted(info) and not open_jobs,
             open_jobs=open_jobs,
             return_offset=start if self.old_offset is None else self.old_offset,
-            is_first=self.is_first,
+            skips_records=reached > self.first_unread,
         )
 
 
@@ -182,10 +180,9 @@ async def plan_move(client: AsyncClient, group: str, offsets: dict[str, int]) ->
 
 def _partition_origin(name: str, info: StreamInfo, positions: dict[str, GroupPosition]) -> Origin:
     position = positions.get(name)
-    is_first = position is None and base_stream_name(name) not in map(base_stream_name, positions)
     old = position.offset if position else None
     first_unread = max(old or 0, info.log_start_offset)
-    return Origin(name, info, old, position, first_unread, info.high_watermark, is_first)
+    return Origin(name, info, old, position, first_unread, info.high_watermark)
 
 
 async def _pattern_origin(client: AsyncClient, name: str, old: int | None) -> Origin:
@@ -195,7 +192,7 @@ async def _pattern_origin(client: AsyncClient, name: str, old: int | None) -> Or
         page = await advisory(client.read_log_page(name[1:], first_unread, limit=1))
         if page is not None and page.records:
             first_unread = page.records[0].index - 1
-    return Origin(name, None, old, None, first_unread, end, is_first=old is None)
+    return Origin(name, None, old, None, first_unread, end)
 
 
 def _unmoved_patterns(positions: Iterable[str], moved: Collection[str]) -> list[str]:
@@ -226,7 +223,9 @@ async def check_commit(
     await require_latest_state(client)
     positions, conflict, origin = {}, None, None
     if is_global_order(stream):
-        origin = await _pattern_origin(client, stream, await client.committed_offset(group, stream))
+        old = await client.committed_offset(group, stream)
+        if old is not None or is_to_time:
+            origin = await _pattern_origin(client, stream, old)
     else:
         for found in await client.groups(group, stream=stream):
             positions = {each.stream: each for each in found.streams}

@@ -12,7 +12,7 @@ import click
 from ...client.errors import CuteError, LeaseLost, OutcomeUnknown
 from ...client.internal import partial_results, require_latest_state
 from ...common.moments import END_MS
-from ..admin.calls import advisory, map_concurrently
+from ..admin.calls import Checks, Effort, advisory, map_concurrently
 from ..admin.group_moves import (
     CommitCheck,
     MovePlan,
@@ -40,6 +40,7 @@ from .connect import (
     server_option,
 )
 from .global_order.log import index_before_last, warn_of_unmatched_patterns
+from .loss_warnings import note_unchecked
 from .move_warnings import warn_of_move
 from .option_types import Position, PositionType
 from .output import print_json, print_result, print_table
@@ -130,12 +131,18 @@ async def commit(
             )
             if is_dry:
                 _preview(plan, position, as_json=as_json)
-                return 0
-            return await _commit_all(client, plan, position, as_json=as_json)
+                code = 0
+            else:
+                code = await _commit_all(client, plan, position, as_json=as_json)
         except LeaseLost as refusal:
             if lease is None:
                 refusal.add_note(STOP_CONSUMERS_HINT)
             raise
+        if scope is None:  # last, so that it cannot use up the byte quota of the move
+            checks = Checks(Effort.FULL if is_dry else Effort.BRIEF)
+            await checks.inspect_token(client)
+            note_unchecked(checks.unchecked)
+    return code
 
 
 async def _commit_one(
@@ -152,7 +159,7 @@ async def _commit_one(
     if lease is None:
         is_to_time = position.timestamp is not None
         checked = await advisory(check_commit(client, name, stream, is_to_time=is_to_time))
-    with advice_on_partitions(stream, "to move the group in all partitions, use a time and --all"):
+    with advice_on_partitions(stream, _partitions_advice(stream, position)):
         offset = await _resolve_offset(client, stream, position)
         try:
             receipt = await client.commit_offset(name, stream, offset, lease=lease)
@@ -174,6 +181,15 @@ async def _commit_one(
             f"could not check whether {name} skips unread records, or has Kafka members, which"
             " would undo this"
         )
+
+
+def _partitions_advice(stream: str, position: Position) -> str:
+    if position.timestamp is not None:
+        return "to move the group in all partitions, add --all"
+    return (
+        f"each partition has its own offsets: to move another one, name it, such as {stream}@1."
+        " --all is only for a time, earliest or latest"
+    )
 
 
 def _warn_of_commit(group: str, checked: CommitCheck, offset: int, position: Position) -> None:

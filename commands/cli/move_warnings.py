@@ -25,7 +25,7 @@ def warn_of_move(
     is_dry: bool = False,
 ) -> None:
     """Name what the group skips and, unless it is a dry run, the commands that return to it."""
-    skips = [move for move in moves if move.skipped and not _is_chosen_start(move, target)]
+    skips = [move for move in moves if move.skips_records]
     if skips and target.timestamp and target.timestamp <= time.time() * 1000:
         note_cut_off(target.timestamp)
     for move in skips:
@@ -38,11 +38,6 @@ def warn_of_move(
             f"warning: {group} has a position on {pattern}, which `consume_log` uses and this does"
             f" not move; to move it, give {shlex.quote(pattern)} as the stream"
         )
-
-
-def _is_chosen_start(move: Move, target: Position) -> bool:
-    """Return whether the group starts in a stream at a given offset, as when it is copied."""
-    return move.is_first and target.offset is not None
 
 
 def _skipped_text(move: Move) -> str:

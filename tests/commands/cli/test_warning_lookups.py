@@ -45,7 +45,7 @@ async def test_plain_forms_fit_a_byte_quota_beside_many_positions(tmp_path: Path
             assert warning in done.stderr if warning else not done.stderr, done.stderr
 
 
-async def test_preview_says_that_its_token_may_hide_groups(tmp_path: Path) -> None:
+async def test_command_says_that_its_token_may_hide_positions(tmp_path: Path) -> None:
     async with (
         ProcessCluster.running(tmp_path, count=1, root_token="the-root-token") as node,
         AsyncClient(node.urls, token="the-root-token") as log,
@@ -66,6 +66,20 @@ async def test_preview_says_that_its_token_may_hide_groups(tmp_path: Path) -> No
                 assert done.code == 0, done.stderr
                 assert ("group billing" in done.stderr) == (token == admin), line
                 assert ("hidden from this token" in done.stderr) == (token == restricted), line
+
+        await log.produce("hidden", "a", create=True)
+        await log.commit_offset("billing", "hidden", 1)
+        writer = await log.create_token("shop", "write", streams=["s"])
+        for token, line, is_warned, hidden_offset in (
+            (writer, "earliest --dry-run", True, 1),
+            (writer, "earliest", True, 1),
+            (writer, "s earliest", False, 1),
+            (admin, "earliest", False, 0),
+        ):
+            words = ["group", "commit", "billing", *line.split(), "--all", "--server", *node.urls]
+            done = await cute_here(*words, CUTE_TOKEN=token)
+            assert (done.code, "hidden from this token" in done.stderr) == (0, is_warned), line
+            assert await log.committed_offset("billing", "hidden") == hidden_offset
 
 
 @pytest.mark.parametrize("line", ["trim s --before 1", "alter s --config retention.records=1"])

@@ -124,7 +124,7 @@ COMMANDS: Table = {
     "export": [Covers(run("export TOPIC"))],
     "get": [Covers(each_key("get TOPIC KEY"))],
     "group commit": [
-        Signals(run("group commit TOPIC TOPIC 1"), "use a time and --all"),
+        Signals(run("group commit TOPIC TOPIC 1"), "each partition has its own offsets"),
         Covers(run("group commit TOPIC TOPIC latest --all"), has_group_at_the_end),
     ],
     "group dead-letters": DEAD_LETTERS,
