@@ -39,7 +39,6 @@ from .stream_views import print_stream
 if TYPE_CHECKING:
     from ...client import AsyncClient, StreamInfo
     from ...replication.model.types import StreamConfig
-    from ..admin.losses import Loss
     from ..admin.settings import StreamPlan
 
 
@@ -124,7 +123,7 @@ async def _declare(
 
     if is_dry:
         plan = await plan_declaration(client, name, config, partitions)
-        print_result(_plan_fields([plan]), _plan_text(plan), as_json=as_json)
+        print_result(_plan_fields([plan]), _preview_text(plan), as_json=as_json)
         _warn([plan])
         return 1 if plan.differs else 0
     stream, plan = await declare_stream(client, name, config, partitions)
@@ -198,13 +197,13 @@ async def _alter_all(
 
     topics = {plan.name: plan.partitions for plan in plans if plan.will_change}
     streams = count_text(len(topics), "stream")
-    text = "\n".join(map(_plan_text, plans))
     if is_dry:
+        text = "\n".join(map(_preview_text, plans))
         print_result(_plan_fields(plans), f"{text}\n{streams} would be altered", as_json=as_json)
         _warn(plans)
         _note_if_nothing_is_removed(plans)
         return 0
-    print(text, file=sys.stderr)
+    print("\n".join(map(_plan_text, plans)), file=sys.stderr)
     _warn(plans)
     recreated = set[str]()
     if topics and not is_sure:
@@ -260,14 +259,16 @@ def _plan_text(plan: StreamPlan) -> str:
         lines.append(f"cannot be altered: {plan.refusal}")
     elif plan.new_values.get("immutable"):
         lines.append("this cannot be undone, and the stream can never be deleted")
-    if plan.loss.records:
-        lines += _loss_texts(plan.loss)
     return "\n  ".join(lines)
 
 
-def _loss_texts(loss: Loss) -> list[str]:
-    estimate = f"the new settings remove {loss_text(loss)} (an estimate)"
-    return [estimate, *unread_texts(loss)]
+def _preview_text(plan: StreamPlan) -> str:
+    """Return a plan with its loss, for stdout; on stderr, the warnings describe the loss."""
+    lines = [_plan_text(plan)]
+    if plan.differs and plan.loss.records:
+        lines.append(f"the new settings remove {loss_text(plan.loss)} (an estimate)")
+        lines += unread_texts(plan.loss)
+    return "\n  ".join(lines)
 
 
 def _plan_fields(plans: list[StreamPlan]) -> dict[str, object]:

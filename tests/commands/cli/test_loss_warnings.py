@@ -8,7 +8,7 @@ import time
 
 import pytest
 
-from cute_logger.client import AsyncClient, Forbidden, OutcomeUnknown, Record
+from cute_logger.client import AsyncClient, Forbidden, OutcomeUnknown, Record, partitions
 from cute_logger.client.transport.caller import ClusterCaller
 
 pytestmark = pytest.mark.slow
@@ -130,3 +130,37 @@ async def test_way_back_is_printed_if_the_outcome_is_unknown(log, shell, url, mo
         done = await shell(f"group commit g {words}")
         assert done.code == 3
         assert f": cute group commit g s@1 1 --server {url}\n" in done.stderr
+
+
+async def test_way_back_does_not_advise_a_move_by_time(log, shell) -> None:
+    moved = await shell("group commit g latest --all")
+    partitions.told.clear()
+    lines = re.findall("to return to them: cute (.*)", moved.stderr)
+    first, second = [(await shell(line)).stderr for line in lines]
+    assert ("use a time" in first, "such as s@1" in first, second) == (False, True, "")
+    assert [each.offset for each in (await log.group("g")).streams] == [1, 1]
+    partitions.told.clear()
+    assert "add --all" in (await shell("group commit g s earliest")).stderr
+
+
+async def test_move_on_a_pattern_counts_entries_but_warns_only_of_records(log, shell) -> None:
+    old = (await log.read_log_page("s", order="desc", limit=1)).records[0].index
+    await log.commit_offset("view", "@s", old)
+    await log.produce("s", "new")
+    unread = (await log.read_log_page("s", old)).records[0].index
+    for index in (unread - 1, unread):
+        done = await shell(f"group commit view @s {index} --dry-run --json")
+        assert json.loads(done.stdout)["positions"][0]["skipped"] == index - old > 0
+        assert ("would skip" in done.stderr) == (index == unread)
+
+
+async def test_dry_run_of_a_first_commit_names_the_skipped_records(log, shell) -> None:
+    for words, skipped in {"s 3": "3 unread records of s", "@s -1": "unread records of @s"}.items():
+        preview = await shell(f"group commit new {words} --dry-run")
+        assert f"new would skip {skipped}" in preview.stderr
+
+
+@pytest.mark.parametrize("words", ["alter s* --yes", "create s --update"])
+async def test_alteration_names_unread_records_once(log, shell, words: str) -> None:
+    done = await shell(f"stream {words} --config retention.records=1")
+    assert done.stderr.count("group g has not read") == 1
