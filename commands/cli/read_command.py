@@ -25,6 +25,7 @@ from ...common.moments import END_MS
 from ...common.units import MiB
 from ..platforms.console import on_interrupt
 from .added_partitions import follow_partitions
+from .changes import print_note
 from .connect import (
     async_command,
     connected_client,
@@ -329,18 +330,30 @@ async def _newest_ranges(
 
 
 async def newest_of_key(
-    client: AsyncClient, partitions: Iterable[tuple[str, str | None]], key: str, consistency: str
-) -> tuple[str | None, Record]:
+    client: AsyncClient, partitions: Iterable[str], key: str, consistency: str
+) -> tuple[str, Record]:
     """Return the newest record of a key by time, and its partition. Raises UnknownKey, also if
-    that record is a tombstone.
+    that record is a tombstone; a note then names the partitions that still have a value.
     """
-    ranges = {told_as: Range(name, None, None) for name, told_as in partitions}
-    read = partial(client.read_pages, key=key, consistency=consistency)
-    async with aclosing(_find_records(read, ranges, None, 1, is_reverse=True)) as found:
-        part = await anext(found, None)
-    if part is None or part[1][0].value is None:
-        raise UnknownKey("the key was deleted" if part else "no record has this key")
-    return part[0], part[1][0]
+    newest: dict[str, Record] = {}
+    for name in partitions:
+        records = client.read_iter(
+            name, key=key, order="desc", page_records=1, consistency=consistency
+        )
+        async with aclosing(records):
+            if record := await anext(records, None):
+                newest[name] = record
+    if not newest:
+        raise UnknownKey("no record has this key")
+    partition = max(newest, key=lambda name: newest[name].timestamp or 0)
+    if newest[partition].value is not None:
+        return partition, newest[partition]
+    if with_value := [name for name, each in newest.items() if each.value is not None]:
+        print_note(
+            f"the key still has an older value in {', '.join(with_value)}; to delete it everywhere,"
+            " use `cute produce` with --tombstone and --all-partitions"
+        )
+    raise UnknownKey("the key was deleted")
 
 
 class Output(NamedTuple):

@@ -106,7 +106,12 @@ async def test_key_is_found_in_every_partition(clicks) -> None:
     assert (json.loads(got.stdout)["stream"], got.stderr) == ("clicks@1", "")
     assert (await cute("get", "clicks@2", "c7", *server)).stdout == b"older\n"
     await append("clicks", None, 10_000)
-    assert "the key was deleted" in (await cute("get", "clicks", "c7", *server)).stderr
+    await append("clicks@2", None, 8_500)
+    got = await cute("get", "clicks", "c7", *server)
+    assert (got.code, got.stdout, "the key was deleted" in got.stderr) == (1, b"", True)
+    assert "still has an older value in clicks@1;" in got.stderr
+    await append("clicks@1", None, 11_000)
+    assert "older value" not in (await cute("get", "clicks", "c7", *server)).stderr
 
 
 async def test_offset_is_read_from_the_partitions_that_have_it(clicks) -> None:

@@ -178,7 +178,8 @@ async def get(
     partition, unless STREAM names another, such as clicks@1.
     """
     async with connected_client(server) as client:
-        names = [] if as_of is not None else await partitions_of(client, stream)
+        partitions = [] if as_of is not None else await partitions_of(client, stream)
+        names = [name for name, _ in partitions]
         if len(names) > 1:
             told_as, record = await newest_of_key(client, names, key, consistency)
         else:
