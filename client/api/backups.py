@@ -38,6 +38,8 @@ class BackupCalls(Calls):
         self._timeout = client._timeout
         self._holder: Affinity | None = None
         """The node that serves segments during `held_checkpoint`."""
+        self.source_node: str | None = None
+        """The id of the node that served the last `held_checkpoint`, if its response named it."""
         self._window = TransferWindow()
 
     async def checkpoint(self) -> bytes:
@@ -75,6 +77,7 @@ class BackupCalls(Calls):
         except InvalidRequest:  # nodes before 0.5.0 refuse the parameter
             state = await self._fetch_checkpoint(None, holder)
         self._holder = holder
+        self.source_node = holder.node_id
         try:
             yield state
         finally:

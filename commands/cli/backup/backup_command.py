@@ -128,7 +128,7 @@ async def create(
         except (StorageError, OSError) as error:
             failure = _pruning_failure(error)
     facts = backup_json(made) | {"sent_bytes": taken.sent_bytes, "removed": len(removed)}
-    facts["url"] = location.url
+    facts |= {"url": location.url, "node": calls.source_node}
     if as_json:
         print_json(facts)
     else:
@@ -137,6 +137,8 @@ async def create(
             f" {count_text(len(made.streams), 'stream')}, {made.bytes} bytes, {taken.sent_bytes}"
             f" sent in {time.monotonic() - began:.1f} s to {location.url}"
         )
+        if calls.source_node and sys.stdout.isatty():
+            print(f"read from node {calls.source_node}")
         if removed:
             print(f"{count_text(len(removed), 'older backup')} removed")
     if failure is not None:

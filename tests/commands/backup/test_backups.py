@@ -560,6 +560,21 @@ async def test_a_backup_gives_up_without_a_leader(
     assert "copy its data folder" in done.stderr
 
 
+async def test_backup_names_the_node_that_served_it(
+    cluster: list[Node], place: Folder, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The preferred node is unavailable, so the result must name its replacement."""
+    _, serving, stopped = cluster
+    urls = [stopped.config.http_url, serving.config.http_url]
+    monkeypatch.setattr(create, "preferred_nodes", lambda *_: urls)
+    await stopped.replica.stop()
+    stopped.context.replica = None
+    words = "backup", "create", place.url, "--server", serving.config.http_url
+    assert json.loads((await cute_here(*words, "--json")).stdout)["node"] == serving.config.id
+    piped = await cute_here(*words)
+    assert (piped.stdout.decode().endswith(f" s to {place.url}\n"), piped.stderr) == (True, "")
+
+
 async def test_too_short_a_retention_error_names_the_minimum(place: Folder) -> None:
     done = await cute_here("backup", "create", place.url, "--keep", "1h")
     assert (done.code, "1h is too short, the minimum is 1d" in done.stderr) == (2, True)
