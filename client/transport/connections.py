@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import ssl
-from collections.abc import Awaitable, Collection
+from collections.abc import Awaitable, Mapping
 from dataclasses import replace
 from functools import partial
 from time import monotonic
@@ -17,12 +17,12 @@ from ..errors import (
     NoLeader,
     Refused,
 )
-from ..models.cluster import cluster_from
+from ..models.cluster import ClusterInfo, cluster_from
 from ..protocol import wire
 from ..protocol.frames import ProblemResponse
 from . import selection
 from .call import Call
-from .diagnosis import Diagnosis, Report
+from .diagnosis import Arrival, Diagnosis
 from .direct import BATCH_BYTES_MAX, DirectConnection, DirectHttp, DirectPool, DirectReads
 from .endpoints import Endpoints
 from .failures import NoResponse, NoRoute, NotSent, RefusedByProxy
@@ -85,7 +85,7 @@ class Connections:
         self._direct = DirectPool(trust, token, DirectConnection, application_name)
         self._direct_reads = DirectReads(trust)
         self._hedging = Hedging(self._responds)
-        self._diagnosis = Diagnosis(self._fetch_report)
+        self._diagnosis = Diagnosis(self._fetch_view)
         may_be_balancer = partial(selection.may_be_balancer, endpoints)
         self._pacing = WritePacing(self._diagnosis, may_be_balancer)
         self.overtime = OvertimeRules(self._diagnosis, may_be_balancer)
@@ -221,16 +221,19 @@ class Connections:
     async def _responds(self, node: str, timeout_s: float) -> bool:
         return await self._send_copy(_PROBE, node, Attempts(monotonic() + timeout_s)) is not None
 
-    async def _fetch_report(self, node: str, timeout_s: float, sizes: Collection[int]) -> Report:
-        """Probe a URL on a new connection; see `diagnosis.FetchReport`."""
+    async def _fetch_view(
+        self, node: str, timeout_s: float, uploads: Mapping[int, Arrival]
+    ) -> ClusterInfo | None:
+        """Probe a URL on a new connection; see `diagnosis.FetchView`."""
         attempts = Attempts(monotonic() + timeout_s)
-        probe = replace(_PROBE, headers={UPLOADS_HEADER: format_sizes(sizes)}) if sizes else _PROBE
+        probe = replace(_PROBE, headers={UPLOADS_HEADER: format_sizes(uploads)} if uploads else {})
         try:
             response = await self.send_http(probe, node, attempts, reuses_connection=False)
-            view = cluster_from(response.parse_body()) if response.status == 200 else None
-            return Report(view, parse_sizes(response.headers.get(UPLOADS_HEADER, "")))
+            for size in uploads.keys() & parse_sizes(response.headers.get(UPLOADS_HEADER, "")):
+                uploads[size].confirmed_at = monotonic()
+            return cluster_from(response.parse_body()) if response.status == 200 else None
         except (NoRoute, RefusedByProxy, wire.MalformedResponse):
-            return Report()
+            return None
         except (NotSent, NoResponse, ClientUnusable) as error:
             raise ConnectionError(str(error)) from error
 

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from enum import Enum, auto
 from math import inf
 from time import monotonic
-from typing import NamedTuple, TypeAlias
+from typing import TypeAlias
 
 from ...common.uploads import SIZES_MAX
 from ..models.cluster import ClusterInfo, NodeInfo
@@ -26,19 +26,12 @@ SLOW_MS = 500
 SILENT_MS = 1_500
 """Time without contact after which a member counts as silent; members report every second."""
 
-
-class Report(NamedTuple):
-    """The response to a probe."""
-
-    view: ClusterInfo | None = None
-    """The node's view of the cluster; None for any other response."""
-    arriving: Collection[int] = ()
-    """The sizes of those uploads in question that the node is receiving."""
-
-
-FetchReport: TypeAlias = Callable[[str, float, Collection[int]], Awaitable[Report]]
-"""A function of a URL, a timeout and the sizes of uploads. It raises ConnectionError if there is no
-response.
+FetchView: TypeAlias = Callable[
+    [str, float, Mapping[int, "Arrival"]], Awaitable[ClusterInfo | None]
+]
+"""A function of a URL, a timeout and uploads by size. It confirms the uploads that the node is
+receiving. It returns the node's view of the cluster, or None for another response, and raises
+ConnectionError if there is none.
 """
 
 
@@ -85,8 +78,8 @@ def _is_silent(node: NodeInfo) -> bool:
 class Diagnosis:
     """The probes that all overdue writes of a client share; used on its event loop."""
 
-    def __init__(self, fetch_report: FetchReport) -> None:
-        self._fetch_report = fetch_report
+    def __init__(self, fetch_view: FetchView) -> None:
+        self._fetch_view = fetch_view
         self._uploads: dict[tuple[str, int], Arrival] = {}
         """The uploads in question, by URL and size."""
         self._cause: Cause | None = None
@@ -125,16 +118,14 @@ class Diagnosis:
     async def _probe(self, url: str) -> None:
         uploads = self._uploads_to(url)
         try:
-            view, arriving = await self._fetch_report(url, RESPONSE_S, uploads)
+            view = await self._fetch_view(url, RESPONSE_S, uploads)
         except ConnectionError:
             return
         self._cause = cause_in(view)
         now = monotonic()
         self._valid_until = now + VALID_S
-        for size, arrival in uploads.items():
+        for arrival in uploads.values():
             arrival.reported_at = now
-            if size in arriving:
-                arrival.confirmed_at = now
 
     async def close(self) -> None:
         self._next_probe_at = float("inf")
