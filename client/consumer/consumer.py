@@ -15,7 +15,7 @@ from typing import Any, Literal, NamedTuple, Protocol, Self, get_args
 from ..api.groups import GroupCalls
 from ..arguments import checked_choice, checked_count, checked_timeout
 from ..cancellation import shielded_cleanup
-from ..concurrency import for_each
+from ..concurrency import cancel_tasks, for_each
 from ..errors import ClientUnusable, ConditionFailed, CuteError
 from ..generated_keys import GeneratedKey
 from ..iterators import mark_retrieved
@@ -141,7 +141,7 @@ class Consumer:
             )
         except BaseException:
             with suppress(CuteError):
-                await self._log.release_lease(lease, timeout=LEAVING_S)
+                await self._held.release(LEAVING_S)
             raise
         return replace(lease, offset=offset)
 
@@ -159,14 +159,14 @@ class Consumer:
         self._in_hand = None
         try:
             try:
-                await _cancel_tasks(committing, *([page] if page else []))
+                await cancel_tasks(committing, *([page] if page else []))
                 await self._pages.aclose()
                 if is_idle:
                     await self._skip_filtered_records()
                 await self._commit_last()
             finally:
-                await _cancel_tasks(keeping)  # last: a commit may take as long as the lease lasts
-            await self._log.release_lease(self._lease, timeout=LEAVING_S)
+                await cancel_tasks(keeping)  # last: a commit may take as long as the lease lasts
+            await self._held.release(LEAVING_S)
         except CuteError as failure:
             if error is None:
                 raise
@@ -387,9 +387,3 @@ class Consumer:
 
         await for_each(self._commits_up_to(done), send)
         self._mark_committed(done)
-
-
-async def _cancel_tasks(*tasks: asyncio.Future[Any]) -> None:
-    for task in tasks:
-        task.cancel()
-    await asyncio.gather(*tasks, return_exceptions=True)

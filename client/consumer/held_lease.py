@@ -21,10 +21,12 @@ from typing import Any, NoReturn
 
 from ...common.leases import AWAY_S
 from ..api.groups import GroupCalls
+from ..cancellation import shielded_cleanup
 from ..errors import CuteError, InvalidRequest, LeaseLost, OutcomeUnknown, Throttled, UnknownStream
 from ..iterators import mark_retrieved
 from ..loggers import get_logger
 from ..models.groups import Lease
+from ..transport.numbering import CallIdentity
 from ..uptime import uptime_s
 
 _log = get_logger(__name__)
@@ -46,6 +48,8 @@ NOTICE_S = 0.1
 """Time by which the holder may notice a closed connection later than the leader."""
 STOPPING_S = 5.0
 """Time for which a standby still waits for the lease after it was stopped."""
+CANCELLED_S = 1.0
+"""Timeout for releasing a lease that a cancelled `acquire` may have been granted."""
 STANDBY_WARNING_S = 20.0
 """Wait after which a standby logs a warning; longer than the lease of a crashed holder."""
 _HOST_CHARS_MAX = 100
@@ -116,7 +120,7 @@ class _Standby:
 
 
 class HeldLease:
-    """One consumer's lease on a group's offset in a stream: acquiring it, and renewing it.
+    """One consumer's lease on a group's offset in a stream: acquiring, renewing, releasing it.
 
     It owns the holder's name and the local expiry time. That time counts from when the request was
     sent, so `remaining_s` never overestimates the lease.
@@ -130,6 +134,10 @@ class HeldLease:
         self._holder = f"{self._name}#{secrets.token_hex(4)}"
         self._seen_holder = ""
         """The lease's holder according to the latest response."""
+        self._granted: dict[str, Lease] = {}
+        """The latest lease in each stream, until it is released."""
+        self._requested: dict[str, tuple[CallIdentity, int]] = {}
+        """The latest request in each stream with its TTL in milliseconds, unless it succeeded."""
         self._ends_at = 0.0
         self._renewed = asyncio.Event()
         self._unnoticed_since = math.inf
@@ -189,11 +197,13 @@ class HeldLease:
         while True:
             asked_at = uptime_s()
             try:
-                lease = await self._log.lease(
-                    self._group, self._stream, member=self._holder, ttl_ms=_first_ttl_ms()
-                )
+                lease = await self._request(self._stream, _first_ttl_ms())
                 self._ends_at = asked_at + _first_ttl_ms() / 1000
                 return lease
+            except asyncio.CancelledError:
+                with suppress(CuteError):
+                    await self.release(CANCELLED_S)
+                raise
             except CuteError as failure:
                 if (older := holder_in(failure)) is None:
                     raise
@@ -206,6 +216,46 @@ class HeldLease:
                 await asyncio.sleep(pause_s)
                 pause_s = min(2 * pause_s, POLL_S)
                 await self._wait_until_free(standby)
+
+    async def _request(
+        self, stream: str, ttl_ms: int, identity: CallIdentity | None = None, **options: Any
+    ) -> Lease:
+        """Acquire or renew the lease in `stream`, and keep what its release needs."""
+        identity = identity or CallIdentity()
+        self._requested[stream] = identity, ttl_ms
+        with identity.in_use():
+            lease = await self._log.lease(
+                self._group, stream, member=self._holder, ttl_ms=ttl_ms, **options
+            )
+        self._requested.pop(stream, None)
+        self._granted[stream] = lease
+        return lease
+
+    @shielded_cleanup
+    async def release(self, timeout: float) -> None:
+        """Release the lease, whose renewals must have ended. Raises as `release_lease` does.
+
+        The release continues if the caller is cancelled.
+        """
+        releasing = asyncio.create_task(self._release_in(self._stream, timeout))
+        releasing.add_done_callback(mark_retrieved)
+        await asyncio.wait({releasing})
+        releasing.result()
+
+    async def _release_in(self, stream: str, timeout: float) -> None:
+        began = uptime_s()
+        with suppress(CuteError):  # the release reports a lasting failure
+            await self._repeat_unanswered(stream, timeout / 2)
+        if (lease := self._granted.pop(stream, None)) is not None:
+            left_s = max(timeout - (uptime_s() - began), timeout / 2)
+            await self._log.release_lease(lease, timeout=left_s)
+
+    async def _repeat_unanswered(self, stream: str, timeout: float) -> None:
+        """Supersede a request that could arrive after the release, and acquire the lease again."""
+        if stream in self._requested:
+            identity, ttl_ms = self._requested[stream]
+            if identity.is_unanswered:
+                await self._request(stream, ttl_ms, identity, timeout=timeout)
 
     def _is_same_member(self, holder: str) -> bool:
         return holder.rpartition("#")[0] == self._name
@@ -248,14 +298,8 @@ class HeldLease:
                     pause_s *= 2
 
     async def _renew(self, hold_ms: int = 0) -> Lease:
-        return await self._log.lease(
-            self._group,
-            self._stream,
-            member=self._holder,
-            ttl_ms=TTL_MS,
-            hold_ms=hold_ms,
-            resend=not hold_ms,
-            timeout=TRY_S,
+        return await self._request(
+            self._stream, TTL_MS, hold_ms=hold_ms, resend=not hold_ms, timeout=TRY_S
         )
 
     async def _is_taken(self) -> bool:

@@ -15,7 +15,7 @@ from typing import NoReturn
 
 from ..api.groups import GroupCalls
 from ..api.topic import Topic
-from ..concurrency import for_each, run_together
+from ..concurrency import cancel_tasks, for_each, run_together
 from ..errors import CuteError, LeaseLost
 from ..models.groups import Lease
 from ..uptime import uptime_s
@@ -39,6 +39,8 @@ class TopicLease(HeldLease):
         self._others_end_at = math.inf
         """Earliest expiry of a lease but the first."""
         self._changing = asyncio.Lock()
+        self._renewing: asyncio.Task[None] | None = None
+        """The task that renews the other leases."""
 
     @property
     def remaining_s(self) -> float:
@@ -73,7 +75,7 @@ class TopicLease(HeldLease):
         while (asked_at := uptime_s()) < self._ends_at:
             ttl_s = self._others_ttl_s
             try:
-                self.leases[partition] = await self._request(partition, ttl_s)
+                self.leases[partition] = await self._request_other(partition, ttl_s)
             except CuteError as failure:
                 if (holder := holder_in(failure)) is None:
                     raise
@@ -87,15 +89,24 @@ class TopicLease(HeldLease):
     async def wait_for_partition(self, partition: str, is_stopped: Callable[[], bool]) -> None:
         """Wait as a standby until no other member holds `partition`. Raises as `acquire` does."""
         standby = HeldLease(self._log, self._group, partition, self._name)
-        await self._log.release_lease(await standby.acquire(is_stopped))
+        await standby.acquire(is_stopped)
+        await standby.release(TTL_MS / 1000)
 
-    async def _request(self, partition: str, ttl_s: float) -> Lease:
-        ttl_ms = math.ceil(ttl_s * 1000)
-        return await self._log.lease(self._group, partition, member=self._holder, ttl_ms=ttl_ms)
+    async def _request_other(self, partition: str, ttl_s: float) -> Lease:
+        return await self._request(partition, math.ceil(ttl_s * 1000))
 
     async def keep_renewing(self, lease: Lease) -> NoReturn:
-        await run_together([super().keep_renewing(lease), self._keep_renewing_others()])
+        await run_together([super().keep_renewing(lease), self._renew_others_until_release()])
         raise AssertionError("renewals end only by failing")
+
+    async def _renew_others_until_release(self) -> None:
+        renewing = self._renewing = asyncio.create_task(self._keep_renewing_others())
+        try:
+            await asyncio.wait({renewing})
+        finally:
+            await cancel_tasks(renewing)
+        if not renewing.cancelled():
+            renewing.result()
 
     async def _keep_renewing_others(self) -> NoReturn:
         while True:
@@ -113,7 +124,7 @@ class TopicLease(HeldLease):
         ttl_s = self._others_ttl_s
 
         async def renew(lease: Lease) -> None:
-            await self._check_renewed(lease, await self._request(lease.stream, ttl_s))
+            await self._check_renewed(lease, await self._request_other(lease.stream, ttl_s))
 
         async with self._changing:
             asked_at = uptime_s()
@@ -124,13 +135,10 @@ class TopicLease(HeldLease):
     async def release_others(self, timeout: float) -> None:
         """Stop renewing all leases but the first, and release them."""
 
-        async def release(lease: Lease) -> None:
+        async def release(partition: str) -> None:
             with suppress(LeaseLost):  # a successor has it
-                await self._log.release_lease(lease, timeout=timeout)
+                await self._release_in(partition, timeout)
 
-        # A renewal in flight would acquire a released lease again.
-        with suppress(TimeoutError):
-            async with asyncio.timeout(timeout), self._changing:
-                pass
-        self._others_end_at = math.inf
-        await for_each(self._others, release)
+        if self._renewing is not None:
+            await cancel_tasks(self._renewing)
+        await for_each(self._topic.partitions[1:], release)

@@ -6,8 +6,9 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from dataclasses import replace
 from typing import Any, Final, Generic, TypeAlias, TypeVar
 
@@ -27,25 +28,54 @@ TICKETS_MAX: Final = 3
 _INCONCLUSIVE: Final = (ClientUnusable, DiskFull, Unauthenticated)
 
 
-class NumberedCall(Generic[T]):
+class CallIdentity:
     """The id of one call, and the number of its attempts so far."""
+
+    def __init__(self) -> None:
+        self.id = os.urandom(12).hex()
+        self.number = 0
+        self.is_unanswered = False
+        """True if an attempt is in flight, was cancelled, or got no response."""
+
+    @contextmanager
+    def in_use(self) -> Iterator[None]:
+        """Send the block's one write as further attempts of this call; its body must be the same.
+
+        Once the leader has responded, no earlier attempt can take effect.
+        """
+        previous = _given_identity.get()
+        _given_identity.set(self)
+        try:
+            yield
+        finally:
+            _given_identity.set(previous)  # `reset` would fail in the garbage collector's context
+
+
+_given_identity: Final = ContextVar[CallIdentity | None]("call_identity", default=None)
+
+
+class NumberedCall(Generic[T]):
+    """The sender of one call's attempts."""
 
     def __init__(self, send: Send[T], session: Session, endpoints: Endpoints) -> None:
         self._send = send
         self._session = session
         self._endpoints = endpoints
-        self._id = os.urandom(12).hex()
-        self._number = 0
+        self._identity = _given_identity.get() or CallIdentity()
 
     async def attempt(
         self, call: Call, node: str, attempts: Attempts, decode: Callable[[Any], T]
     ) -> T | CuteError:
         """Send the next attempt, and repeat it at once if the leader asks for another ticket."""
-        self._number += 1
+        identity = self._identity
+        identity.number += 1
+        number = identity.number
         ticket = max(self._session.ticket, Ticket(self._endpoints.term))
         for _ in range(TICKETS_MAX):
-            headers = {**call.headers, ATTEMPT_HEADER: str(Attempt(self._id, self._number, ticket))}
+            headers = {**call.headers, ATTEMPT_HEADER: str(Attempt(identity.id, number, ticket))}
+            identity.is_unanswered = True
             outcome = await self._send(replace(call, headers=headers), node, attempts, decode)
+            identity.is_unanswered = attempts.unanswered
             if not isinstance(outcome, CuteError) or outcome.code != STALE_TICKET:
                 return outcome
             with suppress(ValueError):
