@@ -9,9 +9,27 @@ import logging
 import threading
 from collections.abc import Callable
 from functools import partial
+from math import inf
+from time import monotonic
 from typing import Final
 
+REPEAT_S: Final = 5.0
+"""Shortest time between two warnings that share a `WarningLimit`."""
 _this_thread: Final = threading.local()
+
+
+class WarningLimit:
+    """A rate limit for a warning that every partition of a topic would log."""
+
+    def __init__(self) -> None:
+        self._next_at = -inf
+
+    def take(self) -> bool:
+        """Return whether the warning may be logged now, and count it if so."""
+        if monotonic() < self._next_at:
+            return False
+        self._next_at = monotonic() + REPEAT_S
+        return True
 
 
 def get_logger(name: str) -> logging.Logger:

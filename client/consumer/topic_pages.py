@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from ...common.units import MiB
 from ..concurrency import REQUESTS_MAX
 from ..errors import Gap
+from ..loggers import WarningLimit
 from ..models.groups import Lease
 from ..models.streams import Page
 from ..record import Record
@@ -58,6 +59,7 @@ class TopicPages:
 
     def __init__(self, open_tail: OpenTail) -> None:
         self._open_tail = open_tail
+        self._retry_warnings = WarningLimit()
         self._readers: dict[str, asyncio.Task[None]] = {}
         self._unwatched: dict[str, _Unwatched] = {}
         self._buffers: deque[_Buffer] = deque()
@@ -81,6 +83,7 @@ class TopicPages:
     def add(self, lease: Lease, *, is_watched: bool) -> None:
         """Read a partition from the lease's offset on; if it is not watched, up to `set_end`."""
         tail = self._open_tail(lease, is_watched)
+        tail.retry_warnings = self._retry_warnings
         if is_watched:
             self._start_reader(lease.stream, self._follow(tail, lease.stream))
         else:

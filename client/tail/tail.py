@@ -14,7 +14,7 @@ from ..errors import (
     OffsetTrimmed,
     Refused,
 )
-from ..loggers import get_logger
+from ..loggers import WarningLimit, get_logger
 from ..models.streams import Page
 from ..transport.retry import Backoff, is_retryable
 from .pushed_pages import PushedPages
@@ -52,6 +52,8 @@ class Tail:
         self._check_start = check_start
         self._backoff = Backoff()
         self._consistency = "local"
+        self.retry_warnings: WarningLimit | None = None
+        """A limit shared with other tails; without one, every retry is logged."""
 
     @property
     def offset(self) -> int | None:
@@ -104,12 +106,13 @@ class Tail:
         except Refused as failure:
             if not is_retryable(failure):
                 raise
-            _log.warning(
-                "tail of stream %s failed, retrying: %s",
-                self._source.stream,
-                failure.detail,
-                extra={"stream": self._source.stream, "error": failure.detail},
-            )
+            if self.retry_warnings is None or self.retry_warnings.take():
+                _log.warning(
+                    "tail of stream %s failed, retrying: %s",
+                    self._source.stream,
+                    failure.detail,
+                    extra={"stream": self._source.stream, "error": failure.detail},
+                )
         return None
 
     def _skip_gap(self, trimmed: OffsetTrimmed) -> None:

@@ -23,6 +23,7 @@ from ..api.jobs import JobCalls
 from ..api.topic import WATCHED_MAX, Topic
 from ..concurrency import REQUESTS_MAX, for_each, run_together
 from ..errors import CuteError
+from ..loggers import WarningLimit
 from ..models.groups import GroupPosition
 from ..partitions import no_partition_warning
 from ..transport.retry import Backoff
@@ -45,6 +46,7 @@ class TopicWorker(Worker):
         super().__init__(log, new_exchange(topic.name), topic.group, topic.name, **options)
         self._topic = topic
         self._new_exchange = new_exchange
+        self._retry_warnings = WarningLimit()
         self._served_at: dict[str, float] = {}
         """For each joined partition, the time at which a loop last got one of its jobs."""
         self._due: dict[str, None] = {}
@@ -68,6 +70,10 @@ class TopicWorker(Worker):
         with suppress(IndexError):
             self._served_at[self._ready[0]._stream] = monotonic()
         return super()._take_ready()
+
+    def _warn_of_retry(self, failure: CuteError) -> None:
+        if self._retry_warnings.take():
+            super()._warn_of_retry(failure)
 
     # ---- finding the partitions that have jobs
 

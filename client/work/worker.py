@@ -670,6 +670,10 @@ class Worker:
     async def _wait_or_raise(self, failure: CuteError, pause_s: float) -> None:
         if not failure.retryable:
             raise failure
+        self._warn_of_retry(failure)
+        await asyncio.sleep(pause_s)
+
+    def _warn_of_retry(self, failure: CuteError) -> None:
         _log.warning(
             "worker request of group %s on stream %s failed, retrying: %s",
             self._group,
@@ -677,7 +681,6 @@ class Worker:
             failure.detail,
             extra={"error": failure.detail},
         )
-        await asyncio.sleep(pause_s)
 
 
 def _drain_deque(items: deque[T]) -> list[T]:

@@ -21,10 +21,12 @@ from cute_logger.client import (
     Record,
     TxAppend,
     UnknownStream,
+    loggers,
     partitions,
 )
 from cute_logger.client.api import topic
-from cute_logger.client.consumer import held_lease, topic_lease, topic_pages
+from cute_logger.client.consumer import held_lease, topic_consumer, topic_lease, topic_pages
+from cute_logger.client.tail.pushed_pages import PushedPages
 from cute_logger.client.work import worker
 from support.extent import beyond_sample
 from support.waiting import until
@@ -174,6 +176,31 @@ async def test_latest_applies_only_to_a_group_without_any_offset(node, log) -> N
     assert await drain(log, "consume", start="latest", group="other") == expected
 
 
+async def test_interrupted_start_at_the_end_skips_no_later_record(log, monkeypatch) -> None:
+    monkeypatch.setattr(topic_consumer, "COMMITS_MAX", 2)
+    old = await fill(log, 1)
+    transact, committed = log.transact, []
+
+    async def interrupt(*, commits: list[Any]) -> None:
+        monkeypatch.setattr(log, "transact", transact)
+        await transact(commits=commits)
+        committed.extend(each.stream for each in commits)
+        raise asyncio.CancelledError
+
+    monkeypatch.setattr(log, "transact", interrupt)
+    with pytest.raises(asyncio.CancelledError):
+        await drain(log, "consume", start="latest")
+    expected = await fill(log, 1) + [place for place in old if place[0] not in committed]
+    results = await asyncio.gather(*(drain(log, "consume", start="latest") for _ in range(2)))
+    assert sorted(results) == [[], sorted(expected)]
+
+
+async def test_latest_skips_nothing_after_a_worker_has_joined_one_partition(log) -> None:
+    await drain(log, "work", partition=None)
+    places = await fill(log, 1)
+    assert await drain(log, "consume", start="latest") == places
+
+
 async def test_batch_is_committed_in_all_its_partitions_or_in_none(log) -> None:
     await fill(log, 2)
     async with log.consume("orders", **ALL) as orders:
@@ -279,6 +306,26 @@ async def test_failed_listing_is_retried(log, monkeypatch, kind) -> None:
     monkeypatch.setattr(topic.Topic, "positions", fail_once)
     async with getattr(log, kind)("orders", **ALL) as items:
         assert finish(await anext(items)) == ("orders@1", 0)
+
+
+@both_kinds
+async def test_partitions_share_their_retry_warnings(log, monkeypatch, caplog, kind) -> None:
+    failures = 0
+
+    async def fail(*_: object, **__: object) -> None:
+        nonlocal failures
+        failures += 1
+        raise ClusterUnreachable("no node is reachable")
+
+    monkeypatch.setattr(loggers, "REPEAT_S", 3600)
+    monkeypatch.setattr(PushedPages, "page", fail)
+    monkeypatch.setattr(worker.Worker, "_poll", fail)
+    async with getattr(log, kind)("orders", **ALL) as items:
+        waiting = asyncio.ensure_future(anext(items, None))
+        await until(lambda: failures >= 6)
+        items.stop()
+        await waiting
+    assert caplog.text.count("retrying: no node is reachable") == 1
 
 
 async def test_full_buffer_only_delays_partitions(log, monkeypatch) -> None:
