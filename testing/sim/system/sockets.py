@@ -6,6 +6,7 @@ import errno
 import os
 import select
 import socket
+import sys
 from collections.abc import Sequence
 from typing import Any, Final, NoReturn, Self
 
@@ -105,7 +106,10 @@ class Socket:
         if (level, option) == (socket.SOL_SOCKET, socket.SO_ERROR):
             error, endpoint.error = endpoint.error, 0
             return error
-        return endpoint.options.get((level, option), 0)
+        value = endpoint.options.get((level, option), 0)
+        if size and isinstance(value, int):  # a structure such as TCP_INFO is all zeros
+            return value.to_bytes(4, sys.byteorder, signed=True).ljust(size, b"\0")[:size]
+        return value
 
     def getsockname(self) -> Address:
         return self._endpoint.local
