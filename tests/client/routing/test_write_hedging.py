@@ -33,10 +33,7 @@ class Balanced(ScriptedCalls):
     def __init__(self, endpoints: Endpoints) -> None:
         super().__init__(endpoints)
         self.view = view("n1", n3=SILENT)
-        self.caller._connections._diagnosis._fetch_report = self._report
-
-    async def _report(self, *_: object) -> diagnosis.Report:
-        return await asyncio.sleep(0, diagnosis.Report(self.view))
+        self.caller._connections._diagnosis._fetch_view = lambda *_: asyncio.sleep(0, self.view)
 
     def after(self, requests: int, outcome: HttpResponse | Exception, ticks: int = 10) -> Step:
         """Return a step that ends some checks after the client has sent that many requests."""
