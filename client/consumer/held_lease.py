@@ -48,8 +48,6 @@ NOTICE_S = 0.1
 """Time by which the holder may notice a closed connection later than the leader."""
 STOPPING_S = 5.0
 """Time for which a standby still waits for the lease after it was stopped."""
-CANCELLED_S = 1.0
-"""Timeout for releasing a lease that a cancelled `acquire` may have been granted."""
 STANDBY_WARNING_S = 20.0
 """Wait after which a standby logs a warning; longer than the lease of a crashed holder."""
 _HOST_CHARS_MAX = 100
@@ -200,10 +198,6 @@ class HeldLease:
                 lease = await self._request(self._stream, _first_ttl_ms())
                 self._ends_at = asked_at + _first_ttl_ms() / 1000
                 return lease
-            except asyncio.CancelledError:
-                with suppress(CuteError):
-                    await self.release(CANCELLED_S)
-                raise
             except CuteError as failure:
                 if (older := holder_in(failure)) is None:
                     raise

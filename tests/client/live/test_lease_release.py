@@ -1,4 +1,4 @@
-"""A consumer that is cancelled leaves no lease, whichever of its requests is in flight."""
+"""A holder that is cancelled leaves no lease, whichever of its requests is in flight."""
 
 from __future__ import annotations
 
@@ -46,7 +46,6 @@ async def proxy(node, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Stalling
     monkeypatch.setattr(held_lease, "TTL_MS", 3_600_000)
     monkeypatch.setattr(held_lease, "HOLD_MS", 50)
     monkeypatch.setattr(held_lease, "TRY_S", 60)
-    monkeypatch.setattr(held_lease, "CANCELLED_S", 60)
     async with StallingProxy([node.config.http_url], Random(0)) as proxy:
         yield proxy
 
@@ -76,7 +75,6 @@ def leased(node) -> list[str]:
 @pytest.mark.parametrize(
     ("partition", "pattern", "skipped"),
     [
-        pytest.param(None, FIRST, 0, id="entry"),
         pytest.param(None, RENEWAL, 2, id="renewal"),
         pytest.param("all", RENEWAL, 2, id="renewal of the first partition"),
         pytest.param("all", OTHER, 0, id="entry into another partition"),
@@ -99,6 +97,18 @@ async def test_request_in_flight_leaves_no_lease(
     if is_late:
         await proxy.deliver(proxy.stalled)
     assert leased(node) == []
+
+
+async def test_cancelled_entry_sends_no_further_request(node, proxy, log) -> None:
+    """Waiting for one would prolong the caller's own timeout."""
+    proxy.pattern = FIRST
+    consuming = asyncio.create_task(consume(log))
+    await until(lambda: proxy.stalled)
+    proxy.stalled = b""
+    consuming.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await consuming
+    assert not proxy.stalled
 
 
 async def test_cancelled_scope_leaves_no_lease_while_the_start_is_committed(
