@@ -32,11 +32,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import islice
 from time import monotonic
-
-import msgspec
 
 from ..errors import CuteError, NotCaughtUp, ShuttingDown
 from ..loggers import get_logger
@@ -96,7 +94,8 @@ RESPONSE_S = 5.0
 """Time limit of a probe while no attempt waits for it."""
 
 
-class Waiting(msgspec.Struct, eq=False):
+@dataclass(eq=False)  # without slots, the fields that are set later add no work to each call
+class Waiting:
     """One attempt that waits for its response."""
 
     node: str
@@ -113,16 +112,16 @@ class Waiting(msgspec.Struct, eq=False):
     """
     index: int = 0
     """Raft index that a read under `read_from` needs, and that the node may lack; else 0."""
-    committed_at: float | None = None
+    committed_at: float | None = field(default=None, init=False)
     """A time at which `index` was known to be committed; never set for a forged index."""
-    needs_leader_index: bool = False
+    needs_leader_index: bool = field(default=False, init=False)
     """True for a linearizable read under `read_from`, until a probe of the leader sets `index`."""
-    lag_timer: asyncio.TimerHandle | None = None
+    lag_timer: asyncio.TimerHandle | None = field(default=None, init=False)
     progress: Callable[[], Progress | None] | None = None
     """A function that returns the progress of the attempt's transfer."""
     is_bound: bool = False
     """True if the attempt belongs to a series that one node should serve."""
-    rate: slow_links.DownloadRate | None = None
+    rate: slow_links.DownloadRate | None = field(default=None, init=False)
 
 
 @dataclass(frozen=True, slots=True)
