@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import defaultdict, deque
+from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from time import monotonic
@@ -21,9 +21,6 @@ from ..transport.call import Call
 from ..transport.caller import ClusterCaller
 from ..transport.retry import Attempts
 from . import reruns
-
-ABANDONED_MAX = 100
-"""Maximum number of unreported abandoned polls; the jobs of older ones return after `ttl`."""
 
 
 @dataclass(slots=True)  # not frozen, which would cost a microsecond for each job
@@ -89,8 +86,6 @@ class Exchange:
         self._timeout_s = timeout_s
         self.knows_ahead: bool | None = None
         """True if the cluster distinguishes begun from prefetched jobs; None until it responds."""
-        self.abandoned: deque[str] = deque(maxlen=ABANDONED_MAX)
-        """Ids of the polls that ended without a response, and may have taken jobs."""
         self._taken_index: int | None = None
         """Raft index at which this worker last got jobs."""
         self._term = 0

@@ -209,7 +209,7 @@ class TopicWorker(Worker):
     async def _send_reports(self, kept: Sequence[Job] = (), timeout_s: float = 0.0) -> None:
         renewed = _by_partition(kept)
         ended = _by_partition([job for job, _ in [*self._ended]])
-        abandoned = [name for name, exchange in self._exchanges.items() if exchange.abandoned]
+        abandoned = [name for name, polls in self._abandoned.items() if polls]
 
         async def send(name: str) -> None:
             await self._send(name, kept=renewed.get(name, ()), timeout_s=timeout_s)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass
@@ -41,6 +41,8 @@ LEAVING_S = 10.0
 """Timeout for reporting the final job outcomes, when the worker's `with` block exits."""
 ABANDONING_S = 1.0
 """Timeout of the worker's last request if it has no outcomes, and only abandons polls."""
+ABANDONED_MAX = 100
+"""Maximum number of unreported abandoned polls; the jobs of older ones return after `ttl`."""
 GAPS_MAX = 100
 """Maximum number of Gap errors queued for the application's loops; older ones are only logged."""
 
@@ -119,6 +121,8 @@ class Worker:
         self._ended: deque[tuple[Job, Report]] = deque()
         self._starting: set[Job] = set()
         """Jobs that are being reported as begun."""
+        self._abandoned = defaultdict[str, deque[str]](lambda: deque(maxlen=ABANDONED_MAX))
+        """Ids of the polls that ended without a response, and may have taken jobs, by stream."""
         self._turns = Turns(lambda: [*self._held, *(job for job, _ in [*self._ended])])
         self._suspects = SuspectQueue(
             attempts,
@@ -575,7 +579,7 @@ class Worker:
         return True
 
     def _has_abandoned_polls(self) -> bool:
-        return any(exchange.abandoned for exchange in self._exchanges.values())
+        return any(self._abandoned.values())
 
     async def _send_reports(self, kept: Sequence[Job] = (), timeout_s: float = 0.0) -> None:
         """Report all outcomes and abandoned polls, and renew the leases of `kept`."""
@@ -609,8 +613,8 @@ class Worker:
         reports += [job.said("kept") for job in kept] + [job.said("begun") for job in begun]
         ends_at = uptime_s() + self._ttl_s
         poll = os.urandom(8).hex() if take else None
-        abandoned = [*exchange.abandoned]
-        exchange.abandoned.clear()
+        abandoned = [*self._abandoned[stream]]
+        self._abandoned[stream].clear()
         try:
             taken = await exchange.send_reports(
                 reports,
@@ -623,9 +627,9 @@ class Worker:
             )
         except BaseException:
             self._ended.extendleft(reversed(ended))
-            exchange.abandoned.extend(abandoned)
+            self._abandoned[stream].extend(abandoned)
             if poll is not None:
-                exchange.abandoned.append(poll)
+                self._abandoned[stream].append(poll)
             raise
         for job, _ in ended:
             job.is_noted = True
