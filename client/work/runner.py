@@ -7,13 +7,11 @@ only watches them.
 from __future__ import annotations
 
 import inspect
-import os
 import signal
 import sys
 import threading
 import traceback
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
 from contextvars import copy_context
 from datetime import timedelta
 from math import inf
@@ -25,6 +23,7 @@ from ..errors import LeaseLost
 from ..loggers import get_logger
 from .backoff import checked_seconds
 from .job import Job
+from .stop_signals import handling_stop_signals
 
 _log = get_logger(__name__)
 
@@ -88,7 +87,7 @@ class Runner:
 
     def run(self) -> None:
         """Run jobs until the worker stops; then raise the first error, if there was one."""
-        with _handling_stop_signals(self._on_signal):
+        with handling_stop_signals(self._on_signal):
             try:
                 self._start_threads()
                 self._watch()
@@ -210,27 +209,3 @@ class Runner:
         got = f"one whose {type(result).__name__} would never run"
         self._stop_with(TypeError(f"handler: expected a blocking function, got {got}"))
         return False
-
-
-@contextmanager
-def _handling_stop_signals(on_signal: Callable[[int], None]) -> Iterator[None]:
-    """Handle SIGTERM and SIGINT for the duration of the block, if this is the main thread."""
-    if threading.current_thread() is not threading.main_thread():
-        yield
-        return
-    pid = os.getpid()
-    previous = {int(each): signal.getsignal(each) for each in (signal.SIGTERM, signal.SIGINT)}
-
-    def handle(number: int, _frame: object) -> None:
-        if os.getpid() == pid:
-            on_signal(number)
-        else:  # a job has forked, and `Process.terminate` must still end the child
-            signal.signal(number, previous[number])
-            signal.raise_signal(number)
-
-    with ExitStack() as restoring:
-        for number, handler in previous.items():
-            if handler is not None:  # Python cannot restore the handler of a host such as uWSGI
-                restoring.callback(signal.signal, number, handler)
-                signal.signal(number, handle)
-        yield

@@ -209,25 +209,30 @@ def test_process_exits_although_a_thread_hangs(
 
 
 FORKING = """
-import multiprocessing
+import multiprocessing, os
+
+os.register_at_fork(after_in_child=lambda: time.sleep(0.1))
 
 def wait(started):
     started.send(True)
-    for _ in range(6000):
-        time.sleep(0.01)
+    sum(range(10**10))  # Python runs no signal handler during this call
 
 def handle(job):
     ours, theirs = multiprocessing.Pipe()
     child = multiprocessing.get_context("fork").Process(target=wait, args=[theirs])
     child.start()
-    ours.recv()
+    if job.record.value == b"running":
+        ours.recv()
+        time.sleep(0.1)
     child.terminate()
-    child.join()
+    child.join(20)
     print(child.exitcode, jobs.is_stopped)
+    child.kill()
 """
 
 
 @pytest.mark.interpreter
-def test_handler_can_terminate_its_forked_child(url: str, log: Client, queue: str) -> None:
-    log.produce(queue, "job")
+@pytest.mark.parametrize("child", ["starting", "running"])
+def test_handler_can_terminate_its_forked_child(url, log, queue, child):
+    log.produce(queue, child)
     assert run_program(url, queue, FORKING, "jobs.run(handle)").stdout == "-15 False\n"
