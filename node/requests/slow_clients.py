@@ -9,7 +9,7 @@ from math import inf
 from time import monotonic
 from typing import Any, Final
 
-from cute_logger.common.platforms import tcp_send_state
+from cute_logger.common.platforms import TcpSendState, tcp_send_state
 from cute_logger.common.units import KiB
 from cute_logger.common.uploads import RECENT_S
 
@@ -27,7 +27,7 @@ def delivered_bytes(transport: asyncio.WriteTransport | None) -> int:
     """
     if transport is None:
         return 0
-    state = tcp_send_state(transport.get_extra_info("socket"))
+    state = _send_state(transport)
     if state is not None:
         return state.acked_bytes
     return 0 if transport.is_closing() else -transport.get_write_buffer_size()
@@ -35,8 +35,16 @@ def delivered_bytes(transport: asyncio.WriteTransport | None) -> int:
 
 def is_sending(transport: asyncio.WriteTransport | None) -> bool:
     """Return whether packets are on their way to the client; False if the system cannot tell."""
-    state = None if transport is None else tcp_send_state(transport.get_extra_info("socket"))
+    state = None if transport is None else _send_state(transport)
     return state is not None and state.unacked_packets > 0
+
+
+def _send_state(transport: asyncio.WriteTransport) -> TcpSendState | None:
+    try:
+        connection = transport.get_extra_info("socket")
+    except AttributeError:  # from a TLS transport that was closed twice, or by both ends
+        return None
+    return tcp_send_state(connection)
 
 
 class ProgressTimeout:
