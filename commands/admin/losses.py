@@ -252,6 +252,10 @@ async def _find_group_losses(
     client: AsyncClient, by_topic: _ByTopic, checks: Checks
 ) -> dict[str, _GroupLosses]:
     all_readers = {} if checks.is_rationed else await find_readers(client, by_topic)
+    if len(all_readers) > SUBSCRIBED_STREAMS_MAX:
+        checks.unchecked.append(
+            f"for Kafka groups without a commit beyond the first {SUBSCRIBED_STREAMS_MAX} streams"
+        )
     losses = {topic: _GroupLosses() for topic in by_topic}
 
     async def add_losses(topic: str) -> None:

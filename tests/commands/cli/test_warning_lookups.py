@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from cute_logger.client import AsyncClient
-from cute_logger.commands.admin import calls
+from cute_logger.commands.admin import calls, losses
 from cute_logger.testing.cluster import ProcessCluster
 from support.command import cute_here
 
@@ -99,3 +99,12 @@ async def test_commit_under_a_lease_has_no_lookup(client, shell, monkeypatch) ->
     done = await shell(f"group commit g s 1 --lease {lease.number}")
     await client.release_lease(lease)
     assert (done.code, done.stderr) == (0, "")
+
+
+async def test_preview_says_that_it_left_out_subscriptions(client, shell, monkeypatch) -> None:
+    monkeypatch.setattr(losses, "SUBSCRIBED_STREAMS_MAX", 2)
+    for count in (1, 2, 3):
+        await client.produce(f"s{count}", "a", create=True)
+        done = await shell("stream trim s* --before latest --dry-run")
+        assert done.code == 0, done.stderr
+        assert done.stderr.count("could not check for Kafka groups") == (count > 2)
