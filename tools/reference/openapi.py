@@ -17,6 +17,7 @@ from msgspec import UnsetType, inspect
 from cute_logger.node.http.bodies import BATCHES, JSON, JSON_LINES, MSGPACK, TEXT, BodyTypes
 from cute_logger.node.http.handlers import events, health
 from cute_logger.node.http.handlers.backups import get_checkpoint, note_verification
+from cute_logger.node.http.handlers.cluster import get_cluster
 from cute_logger.node.http.handlers.global_order.events import LogHeartbeat
 from cute_logger.node.http.handlers.global_order.forms import LOG
 from cute_logger.node.http.handlers.global_order.log import read_log
@@ -182,6 +183,8 @@ def _request_headers(route: Route) -> Iterator[str]:
         yield "Last-Event-ID"
     if route.handler in (get_checkpoint, note_verification):
         yield "Cute-Level"
+    if route.handler is get_cluster:
+        yield "Cute-Uploads"
     if route.takes_attempts:
         yield "Cute-Attempt"
     if route.handler in (delete_stream, trim_stream):

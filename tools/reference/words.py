@@ -176,6 +176,8 @@ REQUEST_HEADERS: Final = {
     "Cute-If-Stream-Id": "A condition: the stream's id. Any other stream is `unknown_stream`.",
     "Cute-Prefer-Index": "A Raft index and a wait in ms, such as `42;500`. A fit node waits that"
     " long for the index, at most 1 s, and then serves the read with or without it.",
+    "Cute-Uploads": "Up to 100 sizes of bodies or frames in flight, separated by commas. The same"
+    " header of the response has those that are arriving slowly, or `none`.",
     "Cute-Level": "The highest feature level that the calling command supports; 8 by default.",
     "Cute-Stream": "The stream that gets the logs; `logs` by default.",
     "Cute-Parse": "With `auto`, recognize time and level in text that has no severity.",
