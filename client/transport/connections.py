@@ -10,7 +10,7 @@ from functools import partial
 from time import monotonic
 from typing import TypeAlias, TypeVar
 
-from ...common.uploads import UPLOADS_HEADER, format_sizes, parse_sizes
+from ...common.uploads import UPLOADS_HEADER, format_sizes
 from ..errors import (
     ClientUnusable,
     CuteError,
@@ -229,9 +229,13 @@ class Connections:
         probe = replace(_PROBE, headers={UPLOADS_HEADER: format_sizes(uploads)} if uploads else {})
         try:
             response = await self.send_http(probe, node, attempts, reuses_connection=False)
-            for size in uploads.keys() & parse_sizes(response.headers.get(UPLOADS_HEADER, "")):
-                uploads[size].confirmed_at = monotonic()
-            return cluster_from(response.parse_body()) if response.status == 200 else None
+            if response.status != 200:
+                return None
+            view = cluster_from(response.parse_body())
+            node_count = len(view.nodes) if selection.may_be_balancer(self._endpoints, node) else 1
+            for size, arrival in uploads.items():
+                arrival.record(size, response, node_count)
+            return view
         except (NoRoute, RefusedByProxy, wire.MalformedResponse):
             return None
         except (NotSent, NoResponse, ClientUnusable) as error:

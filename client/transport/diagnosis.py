@@ -10,8 +10,9 @@ from math import inf
 from time import monotonic
 from typing import TypeAlias
 
-from ...common.uploads import SIZES_MAX
+from ...common.uploads import SIZES_MAX, UPLOADS_HEADER, parse_sizes
 from ..models.cluster import ClusterInfo, NodeInfo
+from .http import HttpResponse
 
 PERIOD_S = 0.5
 """Shortest time between two probes."""
@@ -21,6 +22,8 @@ VALID_S = 5.0
 """Time for which a probe's result is used."""
 TRACKED_S = 2.0
 """Time after `track_upload` for which probes ask for that upload."""
+DENIALS_PER_NODE = 4
+"""Probes that a balancer may pass to each other node before one reaches an upload's node."""
 SLOW_MS = 500
 """Wait of the leader for its disk or for a majority at which the cluster counts as slow."""
 SILENT_MS = 1_500
@@ -29,8 +32,8 @@ SILENT_MS = 1_500
 FetchView: TypeAlias = Callable[
     [str, float, Mapping[int, "Arrival"]], Awaitable[ClusterInfo | None]
 ]
-"""A function of a URL, a timeout and uploads by size. It confirms the uploads that the node is
-receiving. It returns the node's view of the cluster, or None for another response, and raises
+"""A function of a URL, a timeout and uploads by size. It records the node's response in each
+upload. It returns the node's view of the cluster, or None for another response, and raises
 ConnectionError if there is none.
 """
 
@@ -40,14 +43,27 @@ class Arrival:
     """The probes' findings on one upload."""
 
     polled_at: float = -inf
-    reported_at: float = -inf
-    """Time of the latest response to a probe that asked for the upload."""
     confirmed_at: float = -inf
-    """The same for a node that was receiving it. A balancer passes probes to other nodes too."""
+    """Time of the latest response from a node that was receiving it."""
+    denials: int = 0
+    """Number of consecutive responses from nodes that would know of it, and do not."""
+    is_missing: bool = False
 
-    @property
-    def is_missing(self) -> bool:
-        return self.reported_at > self.confirmed_at + VALID_S
+    def record(self, size: int, response: HttpResponse, node_count: int) -> None:
+        """Note the response to a probe that may have reached any of `node_count` nodes."""
+        now = monotonic()
+        if size in parse_sizes(response.headers.get(UPLOADS_HEADER, "")):
+            self.confirmed_at = now
+            self.denials = 0
+        else:
+            self.denials = self.denials + 1 if _sees_uploads(response) else 0
+        is_denied = self.denials > DENIALS_PER_NODE * (node_count - 1)
+        self.is_missing = is_denied and now > self.confirmed_at + VALID_S
+
+
+def _sees_uploads(response: HttpResponse) -> bool:
+    """Return False for an older node, and behind a proxy like nginx, which may buffer requests."""
+    return UPLOADS_HEADER in response.headers and "aiohttp" in response.headers.get("Server", "")
 
 
 class Cause(Enum):
@@ -116,16 +132,12 @@ class Diagnosis:
         return dict(found[:SIZES_MAX])
 
     async def _probe(self, url: str) -> None:
-        uploads = self._uploads_to(url)
         try:
-            view = await self._fetch_view(url, RESPONSE_S, uploads)
+            view = await self._fetch_view(url, RESPONSE_S, self._uploads_to(url))
         except ConnectionError:
             return
         self._cause = cause_in(view)
-        now = monotonic()
-        self._valid_until = now + VALID_S
-        for arrival in uploads.values():
-            arrival.reported_at = now
+        self._valid_until = monotonic() + VALID_S
 
     async def close(self) -> None:
         self._next_probe_at = float("inf")

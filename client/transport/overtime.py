@@ -25,9 +25,9 @@ SLOW_LINK_BYTES_PER_S: Final = 32 * 1024
 """Rate that is assumed for an upload without visible progress."""
 RESENT_BYTES_PER_S: Final = 4 * 1024
 """The same for a patient call, once an attempt has had no response."""
-MISSING_MAX: Final = 2
+MISSING_MAX: Final = 1
 """Number of a call's attempts that may end as missing. A slow upload seems missing too if a proxy
-buffers all of it, or if its node is older than 0.13.0.
+buffers all of it, and passes on the node's header `Server`.
 """
 CHECK_S: Final = 1.0
 """Interval at which an attempt in overtime is checked."""

@@ -63,10 +63,10 @@ async def get_cluster(request: Request, query: StatusQuery) -> web.Response:
     status = await request.server.status_rounds.status_for(request.caller)
     if query.probe:
         request.context.live_replica().probe.send()
-    sizes = parse_sizes(request.headers.get(UPLOADS_HEADER, ""))
-    if arriving := format_sizes(filter(request.context.slow_uploads.is_arriving, sizes)):
+    if sizes := parse_sizes(request.headers.get(UPLOADS_HEADER, "")):
+        arriving = filter(request.context.slow_uploads.is_arriving, sizes)
         response = respond(request, status)
-        response.headers[UPLOADS_HEADER] = arriving
+        response.headers[UPLOADS_HEADER] = format_sizes(arriving) or "none"
         return response
     return send_encoded(request, bytes(encode_part(request, status)))
 

@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import aclosing
+from itertools import cycle
 from random import Random
 from typing import Any
+from urllib.parse import urlsplit
 
 import pytest
 
@@ -14,6 +16,7 @@ from cute_logger.client import AsyncClient, Client, ClusterUnreachable, OutcomeU
 from cute_logger.client.internal import caller_of
 from cute_logger.client.transport import (
     connections,
+    diagnosis,
     leader_watch,
     overtime,
     progress,
@@ -21,7 +24,9 @@ from cute_logger.client.transport import (
 )
 from cute_logger.client.transport.framed_pool import FramedPool
 from cute_logger.node.http import encodings
+from cute_logger.node.http.handlers import cluster as cluster_routes
 from support.command import cute
+from support.nginx import DEFAULTS, nginx
 from support.slow_proxy import SlowProxy
 from support.waiting import DEADLINE_S, until
 
@@ -96,6 +101,38 @@ async def test_large_write_is_uploaded_once(link: SlowProxy, monkeypatch, is_hid
         await log.transact([TxAppend("empty", VALUES)])
         assert (await log.stream("empty")).high_watermark == 2 * len(VALUES)
     assert link.carried["up"] < 2.3 * SIZE
+
+
+async def check_hidden_upload(link: SlowProxy, url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(progress, "tcp_send_state", lambda _: None)
+    monkeypatch.setattr(diagnosis, "cause_in", lambda _: diagnosis.Cause.UNEXPLAINED)  # under load
+    link.bytes_per_s = SIZE / (4 * LIMIT_S)
+    async with AsyncClient(url, timeout=DEADLINE_S) as log:
+        await log.transact([TxAppend("empty", VALUES)])
+    assert SIZE < link.carried["up"] < 1.1 * SIZE
+
+
+async def test_upload_to_an_older_node_is_sent_once(link: SlowProxy, monkeypatch) -> None:
+    monkeypatch.setattr(cluster_routes, "UPLOADS_HEADER", "Unknown")
+    await check_hidden_upload(link, link.url, monkeypatch)
+
+
+async def test_upload_that_nginx_buffers_is_sent_once(
+    link: SlowProxy, tmp_path, monkeypatch
+) -> None:
+    with nginx(tmp_path, DEFAULTS, ["http://{}:{}".format(*link.node)]) as url:
+        link.node = link.host, urlsplit(url).port
+        await check_hidden_upload(link, f"{link.url}/cute", monkeypatch)
+
+
+async def test_upload_through_a_round_robin_is_sent_once(cluster: Any, monkeypatch) -> None:
+    await cluster[0].create("empty")
+    monkeypatch.setattr(connections, "ATTEMPT_S", LIMIT_S)
+    monkeypatch.setattr(leader_watch.LeaderWatch, "_start_probe", lambda *_: None)
+    turns = cycle([node.config.http] for node in cluster)
+    async with SlowProxy() as link:
+        monkeypatch.setattr(link, "servers_for", lambda _: next(turns))
+        await check_hidden_upload(link, link.url, monkeypatch)
 
 
 @pytest.mark.parametrize("is_framed", [True, False])

@@ -104,22 +104,22 @@ def test_stalled_upload_blames_the_link_only_if_the_node_responds(clock, cause) 
 
 
 @pytest.mark.parametrize("is_patient", [False, True])
-def test_missing_upload_is_resent_twice_and_then_gets_time_by_size(clock, is_patient) -> None:
-    def missing(now: float) -> Arrival:
-        return Arrival(reported_at=now)
+def test_missing_upload_is_resent_once_and_then_gets_time_by_size(clock, is_patient) -> None:
+    def missing(_: float) -> Arrival:
+        return Arrival(is_missing=True)
 
     attempts = Attempts(60, is_patient=is_patient)
     ends = [
         end_of(clock, lambda _: Upload(MiB, MiB), attempts, Cause.UNEXPLAINED, arrival=missing)
-        for _ in range(3)
+        for _ in range(2)
     ]
-    assert ends == [10, 10, 42]
+    assert ends == [10, 42]
 
 
 @pytest.mark.parametrize("cause", Cause)
 def test_upload_continues_while_its_node_receives_it(clock, cause: Cause) -> None:
     def arriving(now: float) -> Arrival:
-        return Arrival(reported_at=now, confirmed_at=now - 1)
+        return Arrival(confirmed_at=now - 1)
 
     assert (
         end_of(clock, lambda _: Upload(None, MiB), Attempts(99), cause, "balancer", arriving) == 99
