@@ -81,7 +81,7 @@ class Connections:
         self._lifetime = lifetime
         self._watch = watch
         self._http = HttpPool(trust, token, application_name)
-        self.framed = FramedPool(trust, token, application_name)
+        self.framed = FramedPool(trust, token, application_name, endpoints.may_lead)
         self._direct = DirectPool(trust, token, DirectConnection, application_name)
         self._direct_reads = DirectReads(trust)
         self._hedging = Hedging(self._responds)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import ssl
+from collections.abc import Callable
 from functools import partial
 from time import monotonic
 from typing import Any
@@ -22,7 +23,7 @@ from ..protocol.frames import AppendHead, ProblemResponse, ReceiptResponse
 from .connecting import CONNECT_TIMEOUT_S, connect_protocol
 from .failures import NotSent
 from .framed import SILENT_S, FramedConnection, FramesUnsupported, error_from_frame
-from .progress import ExtraTime, Progress, no_extra_time
+from .progress import UPLOAD_BYTES_MIN, ExtraTime, Progress, no_extra_time
 from .trust import current_tls_context, failure_reason
 
 _log = get_logger(__name__)
@@ -89,9 +90,11 @@ class FramedPool:
         trust: ssl.SSLContext | None = None,
         token: str | None = None,
         application_name: str | None = None,
+        may_lead: Callable[[str], bool] = lambda _: True,
     ) -> None:
         """`trust` is the TLS context for https; None for the system's CAs."""
         self._trust = trust
+        self._may_lead = may_lead
         self._token = token
         self._application_name = application_name
         self._connections: dict[str, FramedConnection] = {}
@@ -111,7 +114,8 @@ class FramedPool:
         extra_time: ExtraTime = no_extra_time,
     ) -> FramedResponse | None:
         """Send one append to `node` and return its response; None if it lacks the framed protocol,
-        or does not belong to `cluster`.
+        or does not belong to `cluster`. A large append also gets None if the node proves to be a
+        follower while the connection opens: it would refuse the frame only after its upload.
 
         `timeout_ms` is the node's time limit. Raises NotSent or NoResponse.
         """
@@ -123,6 +127,9 @@ class FramedPool:
             connection = await self.connection_to(node, cluster, timeout_s)
             timeout_s -= monotonic() - began
             if connection is None:
+                return None
+            is_large = len(batch) >= UPLOAD_BYTES_MIN
+            if is_large and append.idempotency_key is None and not self._may_lead(node):
                 return None
         head = append.head(timeout_ms)
         if frames.append_size(head, batch) > connection.frame_bytes_max:

@@ -22,6 +22,7 @@ from cute_logger.client.transport import (
     progress,
     subscriptions,
 )
+from cute_logger.client.transport.framed import FramedConnection
 from cute_logger.client.transport.framed_pool import FramedPool
 from cute_logger.node.http import encodings
 from cute_logger.node.http.handlers import cluster as cluster_routes
@@ -229,3 +230,19 @@ async def test_large_first_batch_is_uploaded_to_a_follower_once(cluster: Any, mo
     await cluster[0].create("s")
     async with AsyncClient(str(cluster[1].url("")), timeout=DEADLINE_S) as log:
         assert (await log.produce("s", VALUES)).count == len(VALUES)
+
+
+async def test_batch_is_no_frame_if_the_leader_is_found_while_connecting(
+    cluster: Any, monkeypatch
+) -> None:
+    connect = FramedPool.connection_to
+
+    async def connect_slowly(*arguments: Any) -> Any:
+        await until(lambda: caller_of(log)._endpoints.leader_url)
+        return await connect(*arguments)
+
+    monkeypatch.setattr(FramedPool, "connection_to", connect_slowly)
+    monkeypatch.setattr(FramedConnection, "append", lambda *_: pytest.fail("a follower refuses it"))
+    await cluster[0].create("s")
+    async with AsyncClient(str(cluster[1].url("")), timeout=DEADLINE_S) as log:
+        assert (await log.produce("s", VALUES[:13])).count == 13
