@@ -163,7 +163,7 @@ class Hedging:
                 continue
             read.cancel_redundant_copies()
             if not self.budget.take(now):
-                break
+                continue
             if read.is_receiving():
                 self.budget.refund(1)
                 continue

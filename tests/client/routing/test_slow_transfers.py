@@ -16,6 +16,7 @@ from cute_logger.client.producer.producer_pool import RegisteredProducer
 from cute_logger.client.transport import overtime, transfer_size
 from cute_logger.client.transport.caller import ClusterCaller
 from cute_logger.client.transport.diagnosis import Arrival, Cause
+from cute_logger.client.transport.hedging import HedgedRead, Hedging
 from cute_logger.client.transport.leader_watch import View, Waiting, is_saved_by
 from cute_logger.client.transport.overtime import Overtime, OvertimeRules
 from cute_logger.client.transport.progress import Download, Upload
@@ -24,6 +25,7 @@ from cute_logger.client.transport.slow_links import DownloadRate, SlowNodes
 from cute_logger.client.transport.transfer_size import TransferSize, TransferWindow
 from cute_logger.common.units import KiB, MiB
 from support.routing import N1, N2, N3, topology
+from support.waiting import DEADLINE_S
 
 
 @pytest.fixture
@@ -169,6 +171,18 @@ def test_only_reachable_node_is_probed_rarely_over_a_slow_link(heard, spared) ->
     watch._steady_views = {N1: (10.0, 0.2)}
     assert watch._spared_nodes(13) == spared
     assert not watch._spared_nodes(15)
+
+
+async def test_redundant_copies_of_all_reads_end_without_a_budget(monkeypatch) -> None:
+    hedging = Hedging(pytest.fail)
+    monkeypatch.setattr(hedging.budget, "take", lambda _: False)
+    copies = [asyncio.create_task(asyncio.Event().wait()) for _ in range(4)]
+    for copy in copies:
+        read = HedgedRead(N1, -99, pytest.fail, lambda: True, pytest.fail, lambda: 2, tasks=(copy,))
+        hedging.begin(read)
+    await asyncio.wait(copies[:1], timeout=DEADLINE_S)
+    hedging.close()
+    assert all(copy.cancelled() for copy in copies)
 
 
 def test_download_restarts_only_early_and_at_one_node() -> None:
