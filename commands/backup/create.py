@@ -148,6 +148,14 @@ def preferred_nodes(info: ClusterInfo, given: Mapping[str, str] | None = None) -
     return list(dict.fromkeys(urls))
 
 
+def avoided_learner(info: ClusterInfo, given: Mapping[str, str]) -> str | None:
+    """Return the id of the first given node if it is a learner that `preferred_nodes` omits."""
+    first = member_of(info, next(iter(given.values()), None))
+    if first is None or first.role != "learner" or first.http in preferred_nodes(info, given):
+        return None
+    return first.id
+
+
 def _is_current(node: NodeInfo, info: ClusterInfo) -> bool:
     if node.id == info.node:  # it knows its lag only from the leader's reports
         leader = member_of(info, info.leader)

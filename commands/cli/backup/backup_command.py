@@ -105,7 +105,13 @@ async def create(
     from cute_logger.client.api.backups import BackupCalls
     from cute_logger.replication.levels import NEWEST_LEVEL
 
-    from ...backup.create import create_backup, identify_nodes, preferred_nodes, remove_older
+    from ...backup.create import (
+        avoided_learner,
+        create_backup,
+        identify_nodes,
+        preferred_nodes,
+        remove_older,
+    )
 
     began = time.monotonic()
     with report_errors():
@@ -113,6 +119,8 @@ async def create(
         async with connected_client(server) as client:
             info = await client.cluster()
             given = await identify_nodes(client, server_urls(server), info)
+        if learner := avoided_learner(info, given):
+            _warn(f"learner {learner} is behind or has a slow disk, so another node is preferred")
         urls = [*preferred_nodes(info, given), *server_urls(server)]
         async with connected_client(",".join(urls)) as client:
             await check_predecessors(client, predecessors)

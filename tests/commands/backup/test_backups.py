@@ -575,6 +575,24 @@ async def test_backup_names_the_node_that_served_it(
     assert (piped.stdout.decode().endswith(f" s to {place.url}\n"), piped.stderr) == (True, "")
 
 
+async def test_backup_warns_if_it_passes_over_the_given_learner(
+    cluster: list[Node], place: Folder, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    _, voter, learner = (node.config for node in cluster)
+    async with AsyncClient(learner.http_url) as client:
+        await client.add_member(learner.id, "{}:{}".format(*learner.raft), role="learner")
+
+        async def is_learner() -> bool:
+            return any(node.role == "learner" for node in (await client.cluster()).nodes)
+
+        await until(is_learner)
+    monkeypatch.setattr(create, "BEHIND_MS", 0)
+    for given in (voter, learner):
+        done = await cute_here("backup", "create", place.url, "--server", given.http_url)
+        assert done.code == 0, done.stderr
+        assert (f"learner {given.id} is behind" in done.stderr) == (given is learner)
+
+
 async def test_too_short_a_retention_error_names_the_minimum(place: Folder) -> None:
     done = await cute_here("backup", "create", place.url, "--keep", "1h")
     assert (done.code, "1h is too short, the minimum is 1d" in done.stderr) == (2, True)

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from cute_logger.client.models.cluster import ClusterInfo, NodeInfo
-from cute_logger.commands.backup.create import preferred_nodes
+from cute_logger.commands.backup.create import avoided_learner, preferred_nodes
 
 SLOW = {"fsync_recent_ms": 3000}
 
@@ -59,4 +59,6 @@ def test_given_node_serves_if_it_is_current_and_otherwise_a_voter(
     given: dict[str, str], changes: dict[str, dict], expected: str
 ) -> None:
     nodes = [replace(node, **changes.get(name, {})) for name, node in MEMBERS.items()]
-    assert preferred_nodes(ClusterInfo("id", "a", "b", 1, 1, 1, nodes=nodes), given) == [*expected]
+    info = ClusterInfo("id", "a", "b", 1, 1, 1, nodes=nodes)
+    assert preferred_nodes(info, given) == [*expected]
+    assert avoided_learner(info, given) == ("a" if given == {"a": "a"} and changes else None)
