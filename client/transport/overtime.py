@@ -29,6 +29,8 @@ MISSING_MAX: Final = 1
 """Number of a call's attempts that may end as missing. A slow upload seems missing too if a proxy
 buffers all of it, and passes on the node's header `Server`.
 """
+RESEND_S: Final = 5.0
+"""Time that a call keeps for resending an upload that a proxy may have lost."""
 CHECK_S: Final = 1.0
 """Interval at which an attempt in overtime is checked."""
 UNDIAGNOSED_S: Final = 0.125
@@ -139,4 +141,9 @@ class Overtime(msgspec.Struct):
             return self.confirmed_at + VALID_S
         is_resent = self.attempts.is_patient and self.attempts.unanswered
         bytes_per_s = RESENT_BYTES_PER_S if is_resent else SLOW_LINK_BYTES_PER_S
-        return max(self.began, self.moved_at) + upload.total_bytes / bytes_per_s
+        due_at = max(self.began, self.moved_at) + upload.total_bytes / bytes_per_s
+        if self.attempts.is_patient or self._has_moved_late or upload.is_on_the_wire:
+            return due_at
+        resend_at = self.attempts.deadline - RESEND_S
+        has_time_for_probes = resend_at >= self.began + VALID_S
+        return min(due_at, resend_at) if has_time_for_probes else due_at

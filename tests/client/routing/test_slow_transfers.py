@@ -100,8 +100,8 @@ def test_upload_gets_time_by_size_unless_it_may_be_at_a_failed_node(clock, url, 
 
 @pytest.mark.parametrize("cause", [None, Cause.UNEXPLAINED])
 def test_stalled_upload_blames_the_link_only_if_the_node_responds(clock, cause) -> None:
-    attempts = Attempts(30)
-    assert end_of(clock, lambda _: Upload(128 * KiB, MiB, 0), attempts, cause) == 30
+    attempts = Attempts(18)  # too short for a resend
+    assert end_of(clock, lambda _: Upload(128 * KiB, MiB, 0), attempts, cause) == 18
     assert (attempts.slow_transfer is None) == (cause is None)
 
 
@@ -116,6 +116,11 @@ def test_missing_upload_is_resent_once_and_then_gets_time_by_size(clock, is_pati
         for _ in range(2)
     ]
     assert ends == [10, 42]
+
+
+@pytest.mark.parametrize("arrived", [None, 128 * KiB, MiB])
+def test_upload_that_nobody_confirms_leaves_time_for_a_resend(clock, arrived) -> None:
+    assert end_of(clock, lambda _: Upload(arrived, MiB), Attempts(30), Cause.UNEXPLAINED) == 25
 
 
 @pytest.mark.parametrize("cause", Cause)
