@@ -1,6 +1,6 @@
 """The handlers of SIGTERM and SIGINT while a worker runs, which a forked child does not inherit.
 
-`Process.terminate` must end the child of a job, even inside a call that runs no Python handler.
+`Process.terminate` thus has the same effect on the child of a job as it has without a worker.
 """
 
 from __future__ import annotations
