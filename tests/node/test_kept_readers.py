@@ -104,7 +104,10 @@ async def two_sites(folder: Path, *, keep_readers: bool = True) -> AsyncIterator
         await voter.append("orders", "old")
         await voter.replica.members.add("n2", second.raft, "learner", timeout_s=DEADLINE_S)
         await until(lambda: learner.replica.status.is_standing_copy)
-        yield Sites(voter, learner, far)
+        sites = Sites(voter, learner, far)
+        if keep_readers:
+            await until(lambda: all(sites.report(at).is_receiving for at in (learner, voter)))
+        yield sites
 
 
 @pytest.fixture
