@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+import json
 import shutil
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
+from urllib.request import urlopen
 
 import pytest
 
+from cute_logger.testing.cluster import ProcessCluster
+
 from .programs import why_missing
+from .waiting import DEADLINE_S, until_blocking
 
 PROGRAM = shutil.which("chromium-headless-shell") or shutil.which("chromium")
 """The headless shell is the same engine without the browser's UI, at a third of the CPU time."""
@@ -58,3 +63,17 @@ async def shows(tab: Any, selector: str, texts: list[str]) -> None:
     except Exception as error:
         found = await tab.evaluate(f"(selector) => {TEXTS}", selector)
         raise AssertionError(f"{selector}: expected {texts}, got {found}") from error
+
+
+def wait_for_addresses(cluster: ProcessCluster) -> None:
+    """Wait until the started nodes know each other's URLs, so that a page may call all of them."""
+
+    def knows_all(name: str) -> bool:
+        try:
+            with urlopen(f"{cluster.url(name)}/v1/cluster", timeout=DEADLINE_S) as response:
+                nodes = json.load(response)["nodes"]
+        except OSError:
+            return False
+        return {node["id"] for node in nodes if node["http"]} == set(cluster.processes)
+
+    until_blocking(lambda: all(map(knows_all, cluster.processes)))

@@ -126,7 +126,7 @@ async def test_deletion_renews_its_ticket_and_its_copy_changes_nothing(
 async def test_node_lifecycle_in_the_web_ui(cluster: ProcessCluster, visit) -> None:
     leader = await cluster.leader()
     successor = next(name for name in cluster.initial_members if name != leader)
-    tab = await visit(cluster.url(successor))
+    tab = await visit(cluster.url(successor), starting=[cluster.url("n4")])
     dialog = tab.get_by_role("dialog")
 
     await tab.get_by_role("button", name=f"Manage {successor}").click()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import re
 from dataclasses import replace
@@ -11,7 +12,7 @@ from random import Random
 from cute_logger import AsyncClient
 from cute_logger.common.units import KiB, MiB
 from cute_logger.testing.cluster import ProcessCluster
-from support.browser import ONE_LOOP
+from support.browser import ONE_LOOP, wait_for_addresses
 from support.builds import RELEASE_0_11, command_of
 from support.command import cute_here
 from support.processes import PATIENT, http
@@ -44,12 +45,8 @@ async def test_progress_is_shown_until_the_catch_up_ends(
             cluster.start("n3")
             await log.add_member("n3", f"127.0.0.1:{cluster.raft['n3']}", "learner")
 
-        async def knows_all_addresses() -> bool:
-            _, status, _ = await http("GET", f"{server}/v1/cluster")
-            return sum(bool(node["http"]) for node in status["nodes"]) == 3
-
-        await until(knows_all_addresses)  # the page may connect only to those known at its load
-        tab = await visit(server)
+        await asyncio.to_thread(wait_for_addresses, cluster)
+        tab = await visit(server, starting=[cluster.url("n3")])
         shown = tab.locator('[data-node="n3"] .catch-up')
         await shown.get_by_text(re.compile(r"of [\d.]+ MiB.* about .+ left")).wait_for()
         assert 0 < await shown.locator("progress").evaluate("bar => bar.position") < 1

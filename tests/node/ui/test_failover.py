@@ -10,8 +10,9 @@ import time
 
 import pytest
 
+from cute_logger import AsyncClient
 from cute_logger.testing.cluster import ProcessCluster
-from support.browser import ONE_LOOP
+from support.browser import ONE_LOOP, wait_for_addresses
 from support.extent import beyond_sample
 from support.load import Load
 from support.processes import http
@@ -94,6 +95,38 @@ async def test_page_shows_each_nodes_reads_and_no_old_rates_without_a_majority(
         await tab.evaluate("import('./page/format.js').then((format) => format.about(0))")
         == "under 1 s"
     )
+
+
+async def test_page_uses_a_restarted_node_once_that_knows_its_origin(
+    cluster: ProcessCluster, visit
+) -> None:
+    await cluster.leader()
+    tab = await visit(cluster.url("n1"), starting=[cluster.url("n3")])
+    await tab.wait_for_selector(".leader")
+
+    cluster.kill("n2", "n3")
+    cluster.signal(signal.SIGSTOP, "n1")
+    async with tab.expect_console_message(lambda message: "CORS" in message.text):
+        cluster.start("n3")
+
+    cluster.signal(signal.SIGCONT, "n1")
+    await cluster.leader()
+    cluster.kill("n1")
+    await tab.get_by_text("does not respond. Now using n3").wait_for()
+
+
+@pytest.mark.beyond_sample
+async def test_page_uses_only_the_nodes_known_at_its_load(cluster: ProcessCluster, visit) -> None:
+    await cluster.leader()
+    tab = await visit(cluster.url("n1"), starting=[cluster.url("n4")])
+    cluster.start("n4")
+    async with AsyncClient(cluster.url("n1"), timeout=DEADLINE_S) as log:
+        await log.add_member("n4", f"127.0.0.1:{cluster.raft['n4']}")
+    await asyncio.to_thread(wait_for_addresses, cluster)
+
+    async with tab.expect_console_message(lambda message: "Security Policy" in message.text):
+        cluster.kill("n4")
+    await tab.get_by_text("n4 is down").first.wait_for()
 
 
 async def _elected(cluster: ProcessCluster, dead: str, living: list[str]) -> tuple[str, float]:

@@ -56,11 +56,14 @@ def cut_link(cluster: CuteCluster, name: str) -> None:
     cluster.partition([name, between], [between, other])
 
 
-FAULTS: dict[str, Callable[[CuteCluster, str], None]] = {  # those that restart nodes come first
+RESTARTING: dict[str, Callable[[CuteCluster, str], None]] = {
     "damage_all": lambda cluster, _: damage(cluster, *cluster.nodes),
     "damage": damage,
     "low_disk": partial(reserve, 2),
     "full_disk": partial(reserve, 9),
+}
+FAULTS: dict[str, Callable[[CuteCluster, str], None]] = {  # in the order of their injection
+    **RESTARTING,
     "clock": lambda cluster, name: cluster.shift_clock(name, 60),
     "slow_disk": lambda cluster, name: cluster.slow_disk(name, 0.25),
     "slow_network": lambda cluster, name: cluster.slow_network(name, 0.1),
@@ -192,13 +195,15 @@ async def test_verdict_agrees_with_appends_and_reads(nodes: CuteCluster, visit, 
     faults = {name: each for name, each in zip(names, case.split("/"), strict=True) if each != "-"}
     for name in sorted(faults, key=lambda name: [*FAULTS].index(faults[name])):
         FAULTS[faults[name]](nodes, name)
+    # A later fault may keep a restarted node from connecting to any of the others.
+    starting = nodes.urls if RESTARTING.keys() & faults.values() else []
     tabs = {}
 
     async def check() -> None:
         report = await compare(urls, faults)
         url = urls[report["leader"] or next(name for name in names if name not in faults)]
         if url not in tabs:
-            tabs[url] = await visit(url)
+            tabs[url] = await visit(url, starting)
             report = await compare(urls, faults)  # the agreement lasts
         await compare_displays(url, tabs[url], report)
         logs = logs_of(nodes)
