@@ -195,11 +195,3 @@ class _ServerTlsProtocol(TlsProtocol):
         )
         self._ssl_buffer = handshakes.buffer
         self._ssl_buffer_view = memoryview(handshakes.buffer)
-
-    def _write_appdata(self, list_of_data: Any) -> None:
-        """Discard data for a broken socket, for which asyncio would log each write.
-
-        In Python 3.11, the TLS transport's `is_closing` is still false at that point.
-        """
-        if self._transport is not None and not self._transport.is_closing():
-            super()._write_appdata(list_of_data)

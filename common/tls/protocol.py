@@ -77,6 +77,10 @@ class TlsProtocol(SSLProtocol):
         super().eof_received()
 
     def _write_appdata(self, list_of_data: Any) -> None:
+        # asyncio would log each write to a broken socket, and in Python 3.11 the writer cannot
+        # tell: the TLS transport's `is_closing` is still false.
+        if self._transport is None or self._transport.is_closing():
+            return
         if (
             isinstance(list_of_data, tuple)  # `writelines` takes anything that can be iterated
             and len(list_of_data) == 1
