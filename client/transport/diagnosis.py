@@ -43,6 +43,8 @@ class Arrival:
     """The probes' findings on one upload."""
 
     polled_at: float = -inf
+    probed_at: float = -inf
+    """Time of the latest response to a probe that asked for it, even a proxy's refusal."""
     confirmed_at: float = -inf
     """Time of the latest response from a node that was receiving it."""
     denials: int = 0
@@ -132,10 +134,13 @@ class Diagnosis:
         return dict(found[:SIZES_MAX])
 
     async def _probe(self, url: str) -> None:
+        uploads = self._uploads_to(url)
         try:
-            view = await self._fetch_view(url, RESPONSE_S, self._uploads_to(url))
+            view = await self._fetch_view(url, RESPONSE_S, uploads)
         except ConnectionError:
             return
+        for arrival in uploads.values():
+            arrival.probed_at = monotonic()
         self._cause = cause_in(view)
         self._valid_until = monotonic() + VALID_S
 

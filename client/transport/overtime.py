@@ -3,7 +3,7 @@
 A download shows its progress. An upload may not: a tunnel or a local proxy acknowledges megabytes
 at once, and only Linux reports acknowledgments. So probes ask the node whether the upload is
 arriving. It gets time by its size unless they find it missing, or a load balancer may have passed
-it to a node that has failed.
+it to a node that has failed. If they cannot confirm it, the call keeps time for another attempt.
 """
 
 from __future__ import annotations
@@ -29,8 +29,6 @@ MISSING_MAX: Final = 1
 """Number of a call's attempts that may end as missing. A slow upload seems missing too if a proxy
 buffers all of it, and passes on the node's header `Server`.
 """
-RESEND_S: Final = 5.0
-"""Time that a call keeps for resending an upload that a proxy may have lost."""
 CHECK_S: Final = 1.0
 """Interval at which an attempt in overtime is checked."""
 UNDIAGNOSED_S: Final = 0.125
@@ -68,6 +66,8 @@ class Overtime(msgspec.Struct):
     moved_at: float = -inf
     confirmed_at: float = -inf
     """Time at which a node last reported that the upload is arriving."""
+    is_unconfirmed: bool = False
+    """True if probes get responses, and no recent one has reported the upload."""
     counted_bytes: int = 0
     counted_at: float = -inf
     """Time at which the download last advanced by `TRICKLE_BYTES`, to `counted_bytes`."""
@@ -117,6 +117,7 @@ class Overtime(msgspec.Struct):
         """Return whether a proxy seems to have lost the upload, and note the nodes' reports."""
         arrival = self.rules.diagnosis.track_upload(self.node, upload.first_bytes)
         self.confirmed_at = arrival.confirmed_at
+        self.is_unconfirmed = arrival.probed_at > arrival.confirmed_at + VALID_S
         self.moved_at = max(self.moved_at, arrival.confirmed_at - RECENT_S)
         return arrival.is_missing and not (upload.is_on_the_wire or self._has_moved_late)
 
@@ -144,6 +145,7 @@ class Overtime(msgspec.Struct):
         due_at = max(self.began, self.moved_at) + upload.total_bytes / bytes_per_s
         if self.attempts.is_patient or self._has_moved_late or upload.is_on_the_wire:
             return due_at
-        resend_at = self.attempts.deadline - RESEND_S
-        has_time_for_probes = resend_at >= self.began + VALID_S
-        return min(due_at, resend_at) if has_time_for_probes else due_at
+        can_resend = self.attempts.deadline - self.began >= _SLACK_S
+        if self.is_unconfirmed and can_resend:
+            return min(due_at, self.attempts.deadline - self.timeout_s)
+        return due_at

@@ -22,6 +22,7 @@ from cute_logger.client.transport import (
     progress,
     subscriptions,
 )
+from cute_logger.client.transport.connections import ATTEMPT_S
 from cute_logger.client.transport.framed import FramedConnection
 from cute_logger.client.transport.framed_pool import FramedPool
 from cute_logger.node.http import encodings
@@ -147,6 +148,22 @@ async def test_upload_that_a_proxy_swallows_is_resent(link: SlowProxy, is_framed
         else:
             await log.transact([TxAppend("empty", values)])
         assert (await log.stream("empty")).high_watermark == len(values)
+
+
+@pytest.mark.parametrize("is_framed", [True, False])
+async def test_swallowed_upload_to_an_older_node_is_resent_within_a_short_timeout(
+    link: SlowProxy, monkeypatch, is_framed: bool
+) -> None:
+    monkeypatch.setattr(cluster_routes, "UPLOADS_HEADER", "Unknown")
+    monkeypatch.setattr(connections, "ATTEMPT_S", ATTEMPT_S)
+    link.bytes_per_s = float("inf")
+    link.stalls_at = SIZE / 10
+    async with AsyncClient(link.url, timeout=2 * ATTEMPT_S) as log:
+        if is_framed:
+            await log.produce("empty", VALUES)
+        else:
+            await log.transact([TxAppend("empty", VALUES)])
+        assert (await log.stream("empty")).high_watermark == len(VALUES)
 
 
 async def test_response_that_stops_is_requested_again(link: SlowProxy) -> None:

@@ -100,8 +100,8 @@ def test_upload_gets_time_by_size_unless_it_may_be_at_a_failed_node(clock, url, 
 
 @pytest.mark.parametrize("cause", [None, Cause.UNEXPLAINED])
 def test_stalled_upload_blames_the_link_only_if_the_node_responds(clock, cause) -> None:
-    attempts = Attempts(18)  # too short for a resend
-    assert end_of(clock, lambda _: Upload(128 * KiB, MiB, 0), attempts, cause) == 18
+    attempts = Attempts(30)
+    assert end_of(clock, lambda _: Upload(128 * KiB, MiB, 0), attempts, cause) == 30
     assert (attempts.slow_transfer is None) == (cause is None)
 
 
@@ -119,8 +119,23 @@ def test_missing_upload_is_resent_once_and_then_gets_time_by_size(clock, is_pati
 
 
 @pytest.mark.parametrize("arrived", [None, 128 * KiB, MiB])
-def test_upload_that_nobody_confirms_leaves_time_for_a_resend(clock, arrived) -> None:
-    assert end_of(clock, lambda _: Upload(arrived, MiB), Attempts(30), Cause.UNEXPLAINED) == 25
+@pytest.mark.parametrize(("deadline", "end"), [(10, 10), (11, 10), (20, 10), (30, 20), (99, 42)])
+def test_unconfirmed_upload_leaves_an_attempts_time_for_a_resend(
+    clock, arrived, deadline: int, end: int
+) -> None:
+    def probed(now: float) -> Arrival:
+        return Arrival(probed_at=now)
+
+    attempts, upload = Attempts(deadline), Upload(arrived, MiB)
+    assert end_of(clock, lambda _: upload, attempts, Cause.UNEXPLAINED, arrival=probed) == end
+    assert (attempts.slow_transfer is not None) == (end == deadline)
+
+
+def test_upload_with_a_short_timeout_waits_for_its_first_probe(clock) -> None:
+    def arriving(now: float) -> Arrival:
+        return Arrival(probed_at=now, confirmed_at=now) if now > 11 else Arrival()
+
+    assert end_of(clock, lambda _: Upload(None, MiB), Attempts(15), arrival=arriving) == 15
 
 
 @pytest.mark.parametrize("cause", Cause)
