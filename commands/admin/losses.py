@@ -11,7 +11,6 @@ from functools import partial
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 
-from ...client.api.dead_letters import Selection
 from ...client.internal import (
     count_open_letters,
     dead_letter_pages,
@@ -240,6 +239,8 @@ async def _count_letters(client: AsyncClient, by_topic: _ByTopic, checks: Checks
 
 async def _may_reach_open_letter(client: AsyncClient, removal: Removal) -> bool:
     """Look for the first open letter, with at most one request."""
+    from ...client.api.dead_letters import Selection  # `cute stream ls` must start quickly
+
     if removal.before == removal.partition.high_watermark:
         return True
     selection = Selection(removal.partition.name, until=removal.before)

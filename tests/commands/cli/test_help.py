@@ -113,6 +113,13 @@ def test_up_imports_no_heavy_libraries() -> None:
     assert (done.stdout, done.stderr) == ("[]\n", "")
 
 
+def test_stream_commands_import_no_calls_that_read_records() -> None:
+    script = "import sys, cute_logger.commands.cli.streams_command; print(*sys.modules)"
+    modules = subprocess.check_output([sys.executable, "-c", script], text=True, timeout=60).split()
+    assert "cute_logger.client.api.streams" in modules
+    assert "cute_logger.client.api.reads" not in modules
+
+
 async def test_client_command_imports_only_the_modules_it_needs(node: ScriptedNode) -> None:
     """Imports dominate the run time of a small command."""
     script = (
