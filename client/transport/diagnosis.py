@@ -43,8 +43,8 @@ class Arrival:
     """The probes' findings on one upload."""
 
     polled_at: float = -inf
-    probed_at: float = -inf
-    """Time of the latest response to a probe that asked for it, even a proxy's refusal."""
+    is_probed: bool = False
+    """True once a probe that asked for it has had a response, even a proxy's refusal."""
     confirmed_at: float = -inf
     """Time of the latest response from a node that was receiving it."""
     denials: int = 0
@@ -140,7 +140,7 @@ class Diagnosis:
         except ConnectionError:
             return
         for arrival in uploads.values():
-            arrival.probed_at = monotonic()
+            arrival.is_probed = True
         self._cause = cause_in(view)
         self._valid_until = monotonic() + VALID_S
 

@@ -17,7 +17,7 @@ from typing import Final
 import msgspec
 
 from ...common.uploads import RECENT_S
-from .diagnosis import VALID_S, Cause, Diagnosis
+from .diagnosis import RESPONSE_S, VALID_S, Cause, Diagnosis
 from .progress import STALL_S, Download, Progress, Upload
 from .retry import Attempts
 
@@ -66,8 +66,8 @@ class Overtime(msgspec.Struct):
     moved_at: float = -inf
     confirmed_at: float = -inf
     """Time at which a node last reported that the upload is arriving."""
-    is_unconfirmed: bool = False
-    """True if probes get responses, and no recent one has reported the upload."""
+    is_probed: bool = False
+    """True once a probe for the upload has had a response, or the time for one."""
     counted_bytes: int = 0
     counted_at: float = -inf
     """Time at which the download last advanced by `TRICKLE_BYTES`, to `counted_bytes`."""
@@ -117,7 +117,7 @@ class Overtime(msgspec.Struct):
         """Return whether a proxy seems to have lost the upload, and note the nodes' reports."""
         arrival = self.rules.diagnosis.track_upload(self.node, upload.first_bytes)
         self.confirmed_at = arrival.confirmed_at
-        self.is_unconfirmed = arrival.probed_at > arrival.confirmed_at + VALID_S
+        self.is_probed = arrival.is_probed or monotonic() >= self.began + RESPONSE_S
         self.moved_at = max(self.moved_at, arrival.confirmed_at - RECENT_S)
         return arrival.is_missing and not (upload.is_on_the_wire or self._has_moved_late)
 
@@ -146,6 +146,7 @@ class Overtime(msgspec.Struct):
         if self.attempts.is_patient or self._has_moved_late or upload.is_on_the_wire:
             return due_at
         can_resend = self.attempts.deadline - self.began >= _SLACK_S
-        if self.is_unconfirmed and can_resend:
-            return min(due_at, self.attempts.deadline - self.timeout_s)
-        return due_at
+        if not (self.is_probed and can_resend):
+            return due_at
+        resend_at = max(self.attempts.deadline - self.timeout_s, self.confirmed_at + VALID_S)
+        return min(due_at, resend_at)

@@ -100,8 +100,8 @@ def test_upload_gets_time_by_size_unless_it_may_be_at_a_failed_node(clock, url, 
 
 @pytest.mark.parametrize("cause", [None, Cause.UNEXPLAINED])
 def test_stalled_upload_blames_the_link_only_if_the_node_responds(clock, cause) -> None:
-    attempts = Attempts(30)
-    assert end_of(clock, lambda _: Upload(128 * KiB, MiB, 0), attempts, cause) == 30
+    attempts, upload = Attempts(30), Upload(128 * KiB, MiB, 0, is_on_the_wire=True)
+    assert end_of(clock, lambda _: upload, attempts, cause) == 30
     assert (attempts.slow_transfer is None) == (cause is None)
 
 
@@ -123,17 +123,22 @@ def test_missing_upload_is_resent_once_and_then_gets_time_by_size(clock, is_pati
 def test_unconfirmed_upload_leaves_an_attempts_time_for_a_resend(
     clock, arrived, deadline: int, end: int
 ) -> None:
-    def probed(now: float) -> Arrival:
-        return Arrival(probed_at=now)
+    def probed(_: float) -> Arrival:
+        return Arrival(is_probed=True)
 
     attempts, upload = Attempts(deadline), Upload(arrived, MiB)
     assert end_of(clock, lambda _: upload, attempts, Cause.UNEXPLAINED, arrival=probed) == end
     assert (attempts.slow_transfer is not None) == (end == deadline)
 
 
+@pytest.mark.parametrize(("deadline", "end"), [(15, 13), (30, 20)])
+def test_upload_is_resent_although_no_probe_gets_a_response(clock, deadline, end) -> None:
+    assert end_of(clock, lambda _: Upload(None, MiB), Attempts(deadline)) == end
+
+
 def test_upload_with_a_short_timeout_waits_for_its_first_probe(clock) -> None:
     def arriving(now: float) -> Arrival:
-        return Arrival(probed_at=now, confirmed_at=now) if now > 11 else Arrival()
+        return Arrival(is_probed=True, confirmed_at=now) if now > 11 else Arrival()
 
     assert end_of(clock, lambda _: Upload(None, MiB), Attempts(15), arrival=arriving) == 15
 
