@@ -18,6 +18,7 @@ from cute_logger.client.internal import caller_of
 from cute_logger.client.tail import tail
 from cute_logger.client.transport import leader_watch, site, site_watch
 from cute_logger.client.transport.endpoints import BEHIND_MS
+from cute_logger.commands.backup import create
 from cute_logger.common.health.status import NodeInfo, member_of
 from cute_logger.node.kafka import follower_reads
 from cute_logger.replication.engine import reception
@@ -322,8 +323,11 @@ async def test_search_for_a_learner_does_not_choose_the_cluster(
 
 
 async def test_backup_reads_at_the_given_learner_only_while_that_is_current(
-    sites: Sites, tmp_path: Path
+    sites: Sites, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(create, "IDENTIFY_S", DEADLINE_S)
+    monkeypatch.setattr(create, "FSYNC_SLOW_MS", math.inf)
+
     async def crosses_link(folder: str) -> bool:
         async with TcpProxy(sites.learner.config.http) as alias:
             done = await cute_here(
