@@ -17,7 +17,7 @@ import pytest
 
 from cute_logger.testing import CuteCluster
 from support.skips import needs_programs
-from support.waiting import until_blocking
+from support.waiting import until_blocking, until_replicated
 
 ROOT = Path(__file__).parents[2]
 TIMEOUT_S = 120
@@ -61,11 +61,12 @@ def localized(cluster: CuteCluster, text: str) -> str:
 
 def run(cluster: CuteCluster, command: list[str]) -> str:
     """Run a command against this cluster, and return its output."""
+    until_replicated(cluster.urls)
     variables = {
         "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
         "CUTE_SERVER": ",".join(cluster.urls),
     }
-    return subprocess.run(
+    output = subprocess.run(
         [localized(cluster, each) for each in command],
         check=True,
         env=os.environ | variables,
@@ -73,6 +74,8 @@ def run(cluster: CuteCluster, command: list[str]) -> str:
         text=True,
         timeout=TIMEOUT_S,
     ).stdout
+    until_replicated(cluster.urls)
+    return output
 
 
 def python(cluster: CuteCluster, program: str) -> str:

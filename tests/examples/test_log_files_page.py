@@ -10,6 +10,7 @@ from pathlib import Path
 
 from cute_logger.testing import CuteCluster
 from support.sessions import session_of
+from support.waiting import until_replicated
 
 PAGE = (Path(__file__).parents[2] / "docs/log-files.md").read_text()
 
@@ -31,5 +32,6 @@ def test_session_prints_the_documented_output(cute_cluster: CuteCluster, tmp_pat
         )
         unwrapped = shown.replace("\n ", "")
         assert re.fullmatch(re.escape(unwrapped).replace("…", '[^"]*'), printed), (command, printed)
+        until_replicated(cute_cluster.urls)
     levels = [record.json()["level"] for record in cute_cluster.client().read("logs")]
     assert levels == ["ERROR", "INFO", "INFO"]

@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import inspect
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from contextlib import closing
+from http.client import HTTPConnection
 from typing import Any
 
 DEADLINE_S = 120.0
@@ -36,3 +38,19 @@ def until_blocking(condition: Callable[[], object], deadline_s: float = DEADLINE
     while not condition():
         assert time.monotonic() < deadline, f"not within {deadline_s} s: the condition"
         time.sleep(0.02)
+
+
+def until_replicated(urls: Sequence[str]) -> None:
+    """Wait until these nodes have applied every acknowledged write.
+
+    A new process has no session, so it may read at a follower that lacks the previous one's writes.
+    """
+
+    def is_current(url: str) -> bool:
+        with closing(HTTPConnection(url.removeprefix("http://"), timeout=DEADLINE_S)) as connection:
+            connection.request("GET", "/v1/streams?consistency=linearizable")
+            response = connection.getresponse()
+            response.read()
+            return response.status == 200
+
+    until_blocking(lambda: all(map(is_current, urls)))
