@@ -21,7 +21,9 @@ from .disks import MIB, Disk
 from .load import Load
 from .netns import Network
 from .ports import free_ports
+from .processes import http
 from .tracing import Injection
+from .waiting import until
 
 NAMES: Final = ("n1", "n2", "n3")
 DISK_BYTES: Final = 512 * MIB
@@ -116,6 +118,16 @@ class Arena:
                 while process.poll() is None:
                     await asyncio.sleep(0.002)
         return process.poll()
+
+    async def agreed_leader(self) -> str:
+        """Wait until all nodes name one leader, even those that a fault keeps from being ready."""
+
+        async def leader_of_all() -> str | None:
+            responses = [await http("GET", f"{url}/v1/cluster") for url in self.cluster.urls]
+            leaders = {status.get("leader") for _, status, _ in responses}
+            return leaders.pop() if len(leaders) == 1 else None
+
+        return await until(leader_of_all, "all nodes name one leader")
 
     async def term(self) -> int:
         """The leader's term."""

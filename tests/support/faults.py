@@ -195,7 +195,7 @@ async def hang_leaders_fsync(arena: Arena, load: Load) -> None:
     arena.inject(leader, SYNCS, f"delay_exit={HUNG_FSYNC_US}")
     load.strike()
     await load.goes_on()
-    assert await arena.cluster.leader() != leader
+    assert await arena.agreed_leader() != leader
     arena.stop_injecting()
 
 
