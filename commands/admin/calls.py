@@ -10,9 +10,11 @@ from enum import Enum, auto
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from ...client.errors import CuteError, Forbidden, OutcomeUnknown, Refused
+from ...client.internal import require_latest_state
 from ...common.units import MiB
 
 if TYPE_CHECKING:
+    from ...client.api.base import Calls
     from ...client.api.tokens import TokenCalls
 
 T = TypeVar("T")
@@ -84,6 +86,10 @@ class Checks:
         quotas = [each.bytes_per_s for each in tokens if each.role == "admin" and each.bytes_per_s]
         is_small = any(quota < AMPLE_BYTES_PER_S for quota in quotas)
         self.is_rationed = is_small and self._effort is Effort.BRIEF
+
+    async def catch_up(self, client: Calls) -> None:
+        """Make later reads include what is committed now, or report that they may be stale."""
+        await self.run("whether the node is up to date", require_latest_state(client))
 
     def omit(self, subject: str) -> None:
         """Report a lookup that is left out because of `is_rationed`."""

@@ -9,7 +9,7 @@ import click
 from ...client.api.jobs import JobCalls
 from ...client.api.tokens import TokenCalls
 from ...client.errors import LeaseLost, UnknownGroup
-from ...client.internal import most_lagging_groups
+from ...client.internal import most_lagging_groups, require_latest_state
 from ...common.units import count_text
 from ...replication.model.patterns import is_global_order
 from ..admin.calls import Checks, Effort
@@ -58,13 +58,18 @@ async def rm(
     """
     is_selection = idle_ms is not None or any(each in name for each in "*?[")
     async with responding_client(_Client, server) as client:
-        if is_selection:
-            found = await matching_groups(client, name, idle_ms)
+        if is_dry or is_selection:
+            is_interactive = is_dry or (can_prompt() and not is_sure)
+            checks = Checks(Effort.FULL if is_interactive else Effort.BRIEF)
+            await checks.catch_up(client)
+            if is_selection:
+                found = await matching_groups(client, name, idle_ms)
+            else:
+                found = [await client.group(name)]
             if is_dry:
-                return await _preview_removal(client, found, as_json=as_json)
+                return await _preview_removal(client, found, checks, as_json=as_json)
+            note_unchecked(checks.unchecked)
             return await _remove_all(client, found, is_sure=is_sure, as_json=as_json)
-        if is_dry:
-            return await _preview_removal(client, [await client.group(name)], as_json=as_json)
         await _remove_one(client, name)
     print_result({"name": name, "deleted": True}, f"{name} deleted", as_json=as_json)
     return 0
@@ -74,6 +79,7 @@ async def _remove_one(client: _Client, name: str) -> None:
     checks = Checks(Effort.BRIEF)
 
     async def describe() -> list[GroupInfo]:
+        await require_latest_state(client)
         if not checks.is_rationed:
             return [await client.group(name)]
         groups = await most_lagging_groups(client, BRIEF_POSITIONS, group=name)
@@ -88,14 +94,15 @@ async def _remove_one(client: _Client, name: str) -> None:
     note_unchecked(checks.unchecked)
 
 
-async def _preview_removal(client: _Client, groups: list[GroupInfo], *, as_json: bool) -> int:
+async def _preview_removal(
+    client: _Client, groups: list[GroupInfo], checks: Checks, *, as_json: bool
+) -> int:
     names = [each.name for each in groups]
     kept = {each.name for each in groups if has_consumers(each)}
     lines = [f"{name}: has consumers, will be kept" if name in kept else name for name in names]
     lines.append(f"{count_text(len(names) - len(kept), 'group')} would be deleted")
     print_result({"matched": names, "kept": sorted(kept)}, "\n".join(lines), as_json=as_json)
     _warn_of_backlogs(groups)
-    checks = Checks(Effort.FULL)
     await checks.inspect_token(client)
     note_unchecked(checks.unchecked)
     return 0

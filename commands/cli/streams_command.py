@@ -45,7 +45,6 @@ if TYPE_CHECKING:
     from ...client import AsyncClient, StreamInfo
     from ..admin.losses import Loss
 
-_LATEST_STATE: Final = "whether the node is up to date"
 _RATIONED_PARTITIONS: Final = 10
 
 
@@ -131,7 +130,7 @@ async def rm(name: str, is_sure: bool, is_dry: bool, server: str | None, as_json
 
 async def _confirm_removal(client: AsyncClient, name: str) -> None:
     checks = Checks(Effort.FULL)
-    await checks.run(_LATEST_STATE, require_latest_state(client))
+    await checks.catch_up(client)
     partitions = await _partitions(client, await client.stream(name))
     await _check_and_warn(client, {base_stream_name(name): partitions}, checks)
     parts = f"{len(partitions)} partitions and " if len(partitions) > 1 else ""
@@ -164,7 +163,7 @@ async def _remove_all(
     if "@" in pattern:
         raise click.UsageError(f"{pattern} names partitions: a stream is deleted with all of them")
     checks = Checks(Effort.BRIEF if is_sure and not is_dry else Effort.FULL)
-    await checks.run(_LATEST_STATE, require_latest_state(client))
+    await checks.catch_up(client)
     found = await matching_topics(client, pattern)
     sizes = {
         name: _offset_count(partitions)

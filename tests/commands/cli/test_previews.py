@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import re
 from collections import Counter
 from pathlib import Path
@@ -22,7 +21,6 @@ from support.mixed_workload import (  # noqa: F401
     workload,
 )
 from support.seeds import seeds
-from support.waiting import until_replicated
 
 pytestmark = [pytest.mark.slow, pytest.mark.parametrize("seed", seeds(extent(1, 10)))]
 
@@ -179,7 +177,6 @@ async def test_history_dismissals_and_group_removals(workload: Workload, tmp_pat
     assert {offset for _, offset in dismissed} == {int(row.split()[0]) for row in listed} != set()
 
     _, first = await rehearse(workload, "group rm billing", asks=False)
-    await asyncio.to_thread(until_replicated, workload.server.split(","))
     _, others = await rehearse(workload, "group rm *", asks=True)
     for group in ("billing", "kafka", "cache", "mailer"):
         for name, count in Counter(name for name, _ in before.pending[group]).items():

@@ -14,6 +14,7 @@ from cute_logger.commands.admin.trims import plan_trim_to_time
 from cute_logger.commands.cli.stream_views import print_stream
 from cute_logger.common.moments import END_MS
 from support.command import cute_here
+from support.processes import http
 from support.waiting import until
 
 pytestmark = pytest.mark.slow
@@ -87,3 +88,17 @@ def test_plan_includes_what_a_follower_has_not_applied(cute_cluster) -> None:
     cute_cluster.hold_back()
     writer.produce("s", "b")
     assert asyncio.run(planned_records()) == 2
+
+
+@pytest.mark.parametrize("arguments", ["* --dry-run", "* --yes", "new --dry-run", "new"])
+def test_group_removal_sees_what_a_follower_has_not_applied(cute_cluster, arguments: str) -> None:
+    writer = cute_cluster.client(read_from="leader")
+    writer.produce("s", "a", create=True)
+    cute_cluster.hold_back()
+    writer.commit_offset("new", "s", 0)
+    follower = cute_cluster.url(cute_cluster.followers[0])
+    assert asyncio.run(http("GET", f"{follower}/v1/groups"))[1]["groups"] == []
+
+    done = asyncio.run(cute_here("group", "rm", *arguments.split(), "--server", follower))
+    assert "group new loses its offset 0 in s, where it has up to 1 unread record" in done.stderr
+    assert len(writer.groups()) == ("--dry-run" in arguments)
