@@ -9,7 +9,7 @@ import click
 from ...client.api.jobs import JobCalls
 from ...client.api.tokens import TokenCalls
 from ...client.errors import LeaseLost, UnknownGroup
-from ...client.internal import most_lagging_groups, require_latest_state
+from ...client.internal import most_lagging_groups
 from ...common.units import count_text
 from ...replication.model.patterns import is_global_order
 from ..admin.calls import Checks, Effort
@@ -59,8 +59,7 @@ async def rm(
     is_selection = idle_ms is not None or any(each in name for each in "*?[")
     async with responding_client(_Client, server) as client:
         if is_dry or is_selection:
-            is_interactive = is_dry or (can_prompt() and not is_sure)
-            checks = Checks(Effort.FULL if is_interactive else Effort.BRIEF)
+            checks = Checks(Effort.FULL)
             await checks.catch_up(client)
             if is_selection:
                 found = await matching_groups(client, name, idle_ms)
@@ -79,7 +78,6 @@ async def _remove_one(client: _Client, name: str) -> None:
     checks = Checks(Effort.BRIEF)
 
     async def describe() -> list[GroupInfo]:
-        await require_latest_state(client)
         if not checks.is_rationed:
             return [await client.group(name)]
         groups = await most_lagging_groups(client, BRIEF_POSITIONS, group=name)

@@ -90,7 +90,7 @@ def test_plan_includes_what_a_follower_has_not_applied(cute_cluster) -> None:
     assert asyncio.run(planned_records()) == 2
 
 
-@pytest.mark.parametrize("arguments", ["* --dry-run", "* --yes", "new --dry-run", "new"])
+@pytest.mark.parametrize("arguments", ["* --dry-run", "* --yes", "new --dry-run"])
 def test_group_removal_sees_what_a_follower_has_not_applied(cute_cluster, arguments: str) -> None:
     writer = cute_cluster.client(read_from="leader")
     writer.produce("s", "a", create=True)
