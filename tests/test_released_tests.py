@@ -16,7 +16,6 @@ from __future__ import annotations
 import ast
 import os
 import re
-import shutil
 import subprocess
 import sys
 import tomllib
@@ -121,9 +120,6 @@ def release(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A checkout with the release's tests, and this build's manual and settings."""
     folder = tmp_path_factory.mktemp("release")
     unpack(BY_VERSION[NEWEST], folder, *PATHS)
-    if NEWEST == "0.12.0":  # its own helper reads earlier releases from archives, not from Git
-        for name in ("builds.py", "releases.py"):
-            shutil.copy(ROOT / "tests/support" / name, folder / "tests/support")
     counter = count()
     for path in sorted(folder.rglob("*.py")):
         source = path.read_text()
