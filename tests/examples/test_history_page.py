@@ -1,4 +1,4 @@
-"""The page on history: its commands and queries run as printed, with equal results."""
+"""The pages on history: their commands and queries run as printed, with equal results."""
 
 from __future__ import annotations
 
@@ -20,7 +20,8 @@ from support.extent import beyond_sample
 from support.parquet import rows_in
 from support.sessions import output_below, session_of
 
-PAGE = (Path(__file__).parents[2] / "docs" / "history.md").read_text()
+DOCS = Path(__file__).parents[2] / "docs"
+PAGE = (DOCS / "history.md").read_text() + (DOCS / "reference/history-queries.md").read_text()
 DUCKDB, _, ERRORS, WITH_TODAY, POLARS, SPARK = re.findall(
     r"^```python\n(.*?)^```$", PAGE, re.M | re.S
 )

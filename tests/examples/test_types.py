@@ -14,8 +14,8 @@ pytestmark = pytest.mark.pages
 
 ROOT = Path(__file__).parents[2]
 PAGES = [ROOT / "README.md", *sorted(ROOT.glob("docs/**/*.md")), *sorted(ROOT.glob("deploy/*.md"))]
-QUERY_ENGINES_PAGE = ROOT / "docs/history.md"
-"""Most of its examples use only other products' APIs; `test_history_page.py` runs them."""
+QUERY_ENGINES_PAGES = (ROOT / "docs/history.md", ROOT / "docs/reference/history-queries.md")
+"""Most of their examples use only other products' APIs; `test_history_page.py` runs them."""
 EXAMPLE = re.compile(r"^```python\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 FILE_NAME = re.compile(r"# ([\w/]+\.py)\b")
 IMPORT = re.compile(r"^( *)(from|import) (\w+)", re.MULTILINE)
@@ -75,7 +75,7 @@ def examples() -> dict[Path, str]:
         text = page.read_text()
         package = Path(re.sub(r"\W", "_", str(page.relative_to(ROOT))))
         for example in EXAMPLE.finditer(text):
-            if page == QUERY_ENGINES_PAGE and "cute_logger" not in example[1]:
+            if page in QUERY_ENGINES_PAGES and "cute_logger" not in example[1]:
                 continue
             line = text.count("\n", 0, example.start(1))
             named = FILE_NAME.match(example[1])

@@ -308,7 +308,7 @@ async def test_lost_records_are_recovered_once(site: Site, tmp_path: Path) -> No
         for code in (0, 1):
             await new.cute("import", "logs", site.path, "--lost", code=code)
             await new.trim()
-    page = (Path(__file__).parents[3] / "docs/history.md").read_text()
+    page = (Path(__file__).parents[3] / "docs/runbooks/history.md").read_text()
     with duckdb.connect() as database:
         database.sql(f"CREATE VIEW history AS FROM '{site.path}/stream=*/*/*.parquet'")
         database.sql(re.findall(r"```sql(.*?)```", page, re.S)[0])
