@@ -20,7 +20,7 @@ import msgspec
 
 from ..common.headers import HeadersView
 from .errors import InvalidRequest, OffsetTrimmed, UnknownStream
-from .partitions import told
+from .partitions import silence_partition_warning
 
 if TYPE_CHECKING:
     from .async_client import AsyncClient
@@ -222,7 +222,7 @@ def encode_records(records: Sequence[Record]) -> memoryview:
 
 async def _describe(log: AsyncClient, name: str) -> StreamInfo:
     """Return a partition's current state; later reads on any node are at least as fresh."""
-    told.add(name)  # all partitions are read
+    silence_partition_warning(name)  # all partitions are read
     await log.read_page(name, limit=1, until=0, consistency="linearizable")
     info = await log.stream(name)
     if "compact" in str(info.config.get("cleanup.policy")):

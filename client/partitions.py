@@ -18,10 +18,10 @@ _log = get_logger(__name__)
 _WARNED_MAX = 100
 EXPECTED_MAX = 10_000
 """Maximum number of streams for which one client remembers that it chose a partition."""
-told: set[str] = set()
+_silenced_streams: set[str] = set()
 """Streams for which the warning about partitions has been logged, or is not needed."""
 _warned_groups: dict[str, set[str]] = {}
-"""The streams that are in `told` because of a warning, with the groups that have had theirs."""
+"""The streams that were silenced by their own warning, with the groups that have had theirs."""
 _is_silenced = ContextVar("is_partition_warning_silenced", default=False)
 _reading_group = ContextVar[str | None]("reading_group", default=None)
 _APPEND_ADVICE = "to spread keys over all, append to log.partition(stream, key)"
@@ -58,6 +58,19 @@ def no_partition_warning() -> Iterator[None]:
     finally:
         # Not `reset`, which fails if the garbage collector closes the coroutine.
         _is_silenced.set(previous)
+
+
+def silence_partition_warning(*streams: str) -> None:
+    """Omit the warning for `streams` from now on, because the caller covers their partitions.
+
+    It lasts until the process ends. For single calls, use `no_partition_warning`.
+    """
+    _silenced_streams.update(streams)
+
+
+def is_partition_warning_silenced(stream: str) -> bool:
+    """Return whether `stream` has had its warning, or was passed to `silence_partition_warning`."""
+    return stream in _silenced_streams
 
 
 def consumer_context(group: str) -> Context:
@@ -115,10 +128,10 @@ def warn_of_transaction(header: str | None, expected: Container[str]) -> None:
 
 def _is_first_warning(stream: str, group: str | None) -> bool:
     """Record a warning; return False if it is a repetition, or not needed."""
-    if stream not in told:
-        if len(told) >= _WARNED_MAX:
+    if stream not in _silenced_streams:
+        if len(_silenced_streams) >= _WARNED_MAX:
             return False
-        told.add(stream)
+        _silenced_streams.add(stream)
         _warned_groups[stream] = set() if group is None else {group}
         return True
     groups = _warned_groups.get(stream)

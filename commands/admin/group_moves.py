@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from ...client.errors import BeyondHighWatermark, LeaseLost, UnknownGroup
 from ...client.internal import most_lagging_groups, require_latest_state
-from ...client.partitions import told
+from ...client.partitions import silence_partition_warning
 from ...common.patterns import Patterns
 from ...common.units import count_text
 from ...replication.model.partitions import base_stream_name
@@ -133,7 +133,7 @@ async def plan_move_to_time(
         names = [stream]
     else:
         names = await partition_names(client, stream)
-    told.update(names)
+    silence_partition_warning(*names)
     offsets = await map_concurrently(lambda name: offset_at(client, name, timestamp), names)
     return await plan_move(client, group, dict(zip(names, offsets, strict=True)))
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, TypeAlias
 
 from ...client.errors import UnknownStream
 from ...client.internal import require_latest_state
-from ...client.partitions import Partitioner, partition_of, told
+from ...client.partitions import Partitioner, partition_of, silence_partition_warning
 from ...client.record import Record
 from .selection import partition_names
 
@@ -53,5 +53,5 @@ async def router_for(
         router = KeyRouter(await partition_names(client, stream), partitioner)
     except UnknownStream:
         return KeyRouter([stream])
-    told.add(stream)
+    silence_partition_warning(stream)
     return router if key is None else KeyRouter([router.partition_for(key)])

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, TypeAlias
 
 from ...client.arguments import checked_patterns, checked_stream
 from ...client.errors import UnknownStream
-from ...client.partitions import told
+from ...client.partitions import silence_partition_warning
 from ...client.protocol.wire import PATTERN
 from ...common.patterns import Patterns
 from ...replication.model.partitions import base_stream_name, split_partition
@@ -59,7 +59,7 @@ async def required_topics(client: StreamCalls, pattern: str) -> Topics:
     )
     if not topics:
         raise UnknownStream(f"no stream matches {pattern}")
-    told.update(topics)  # the selection covers their partitions
+    silence_partition_warning(*topics)  # the selection covers their partitions
     return topics
 
 

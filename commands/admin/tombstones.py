@@ -8,7 +8,7 @@ from contextlib import aclosing
 from typing import TYPE_CHECKING
 
 from ...client.internal import require_latest_state
-from ...client.partitions import partition_of, told
+from ...client.partitions import partition_of, silence_partition_warning
 from ...replication.model.partitions import base_stream_name
 from .calls import advisory, map_concurrently
 from .selection import partition_names
@@ -21,7 +21,7 @@ async def partitions_with_value(client: AsyncClient, topic: str, key: bytes) -> 
     """Return the partitions in which the key's newest record is not a tombstone."""
     await require_latest_state(client)
     names = await partition_names(client, topic)
-    told.add(topic)
+    silence_partition_warning(topic)
     has_values = await map_concurrently(lambda name: _has_value(client, name, key), names)
     return [name for name, has_value in zip(names, has_values, strict=True) if has_value]
 
@@ -59,7 +59,7 @@ async def tombstone_caveats(
 
     async def check_all() -> bool:
         info = await client.stream(topic)
-        told.add(topic)
+        silence_partition_warning(topic)
         if caveat := compaction_caveat(info):
             if partition == topic and (number := partition_of(key, len(info.partitions) or 1)):
                 caveat += f", also any that Java clients have sent to {info.partitions[number]}"

@@ -11,7 +11,7 @@ import click
 
 from ...client.errors import OutcomeUnknown
 from ...client.internal import caller_of
-from ...client.partitions import told
+from ...client.partitions import is_partition_warning_silenced
 from ...client.transport.urls import mask_passwords
 from .output import can_prompt, escape_controls
 
@@ -74,7 +74,7 @@ def failure_fields(outcome: Outcome) -> dict[str, object]:
 @contextmanager
 def advice_on_partitions(stream: str, advice: str) -> Iterator[None]:
     """Print `advice` if the client warns that it has used only the first partition of `stream`."""
-    had_warned = stream in told
+    was_silenced = is_partition_warning_silenced(stream)
     yield
-    if stream in told and not had_warned:
+    if is_partition_warning_silenced(stream) and not was_silenced:
         print_note(advice)

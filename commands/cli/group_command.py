@@ -91,7 +91,8 @@ async def show(name: str, count: int | None, server: str | None, as_json: bool) 
     async with responding_client(JobCalls, server) as client:
         described = await client.group(name, waits=not as_json, unread=True)
         shared = [each.stream for each in described.streams if each.jobs is not None]
-        partitions.told.update(shared)  # the group has a position for each partition that it uses
+        # The group has a position for each partition that it uses.
+        partitions.silence_partition_warning(*shared)
         found: dict[str, list[JobInfo]] = {each.stream: [] for each in described.streams}
         found |= {stream: await client.jobs(stream, name, limit=count) for stream in shared}
     if as_json:

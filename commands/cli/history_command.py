@@ -15,7 +15,7 @@ from cute_logger.common.moments import moment_text
 from cute_logger.common.patterns import Patterns
 from cute_logger.common.units import approx_size, count_text
 
-from ...client.partitions import told
+from ...client.partitions import silence_partition_warning
 from ..backup.location import parse_location
 from ..history.catalog import COMMITS, Catalog, HistoryError, catalogs_in
 from .backup.options import report_errors
@@ -101,7 +101,8 @@ async def copy(
         group = group or group_name(target)
         async with connected_client(server) as client:
             sources = await prepare_sources(client, pattern, target, group)
-            told.update(source.name for source in sources)  # each partition is a source
+            # Each partition is a source.
+            silence_partition_warning(*(source.name for source in sources))
             with progress("copied") as count_more:
                 for source in sources:
                     results.append(await _copy_partition(source, age_ms, may_diverge, count_more))

@@ -12,7 +12,7 @@ import click
 from ...client.api.indexes import IndexCalls
 from ...client.api.streams import StreamCalls
 from ...client.errors import UnknownIndex
-from ...client.partitions import told
+from ...client.partitions import silence_partition_warning
 from .changes import advice_on_partitions
 from .connect import async_command, json_option, responding_client, server_option, stream_argument
 from .output import print_json, print_result, print_table
@@ -121,7 +121,7 @@ class _Calls(IndexCalls, StreamCalls):
 async def _partition_names(client: _Calls, stream: str, *, all_partitions: bool) -> Sequence[str]:
     if not all_partitions:
         return [stream]
-    told.add(stream)  # no warning that only the first partition is used
+    silence_partition_warning(stream)
     return (await client.stream(stream)).partitions or [stream]
 
 

@@ -18,7 +18,7 @@ from click.core import ParameterSource
 from ...client import AsyncClient, Page, Record
 from ...client.api.reads import PAGE_BYTES
 from ...client.errors import BeyondHighWatermark, Gap, Refused, UnknownKey
-from ...client.partitions import told
+from ...client.partitions import silence_partition_warning
 from ...client.protocol.wire import json_shape
 from ...client.tail.tail import OnGap
 from ...common.moments import END_MS
@@ -84,7 +84,7 @@ async def partitions_of(client: AsyncClient, stream: str) -> list[tuple[str, str
     The label is the partition's name, or None if the stream has only one partition.
     """
     names = (await client.stream(stream)).partitions
-    told.add(stream)  # all of them are read
+    silence_partition_warning(stream)  # all of them are read
     return [(name, name) for name in names] or [(stream, None)]
 
 

@@ -13,7 +13,7 @@ import msgspec
 
 from cute_logger.client.api.reads import ReadCalls
 from cute_logger.client.errors import CuteError
-from cute_logger.client.partitions import told
+from cute_logger.client.partitions import silence_partition_warning
 from cute_logger.client.record import Record
 
 
@@ -21,7 +21,7 @@ async def find_log_streams(
     client: ReadCalls, sizes: Mapping[str, int], timeout: float
 ) -> dict[str, int]:
     """Return the items of `sizes` whose streams hold log lines; an unreadable one is left out."""
-    told.update(sizes)  # the first partition is enough for a sample
+    silence_partition_warning(*sizes)  # the first partition is enough for a sample
     found = await asyncio.gather(*(_holds_log_lines(client, name, timeout) for name in sizes))
     return {name: sizes[name] for name, is_log in zip(sizes, found, strict=True) if is_log}
 

@@ -11,7 +11,7 @@ import pytest
 from kafka.partitioner.default import murmur2
 
 from cute_logger.client import AsyncClient, UnknownKey
-from cute_logger.client.partitions import partition_of, told
+from cute_logger.client.partitions import _silenced_streams, partition_of
 from cute_logger.node.stream_settings import complete_stream_config
 from cute_logger.replication.levels import NEWEST_LEVEL
 from support.command import cute, cute_here, start_cute
@@ -23,7 +23,7 @@ NAMES = ["clicks", "clicks@1", "clicks@2"]
 
 @pytest.fixture
 async def clicks(node):
-    told.clear()
+    _silenced_streams.clear()
     await node.until(lambda: node.replica.status.cluster().feature_level == NEWEST_LEVEL)
     config = complete_stream_config({})
     await node.replica.writes.create_stream("clicks", config, partitions=3, timeout_s=60)
@@ -43,7 +43,7 @@ async def test_caller_that_chooses_partitions_by_key_is_not_warned(clicks, caplo
             await log.produce(await log.partition("clicks", key), "x", key=key)
         assert len(await log.read("clicks")) > 2
     assert "uses only the first" not in caplog.text
-    assert not told
+    assert not _silenced_streams
     async with AsyncClient(clicks.config.http_url) as other:
         await other.read("clicks")
     assert "clicks has 3 partitions, but this call uses only the first" in caplog.text

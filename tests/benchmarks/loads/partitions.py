@@ -13,7 +13,7 @@ from benchmarks.tools.systems import CuteSystem, cute_cluster
 from benchmarks.tools.trial import Trial
 from cute_logger.client import AsyncClient, Job
 from cute_logger.client.concurrency import for_each
-from cute_logger.client.partitions import told
+from cute_logger.client.partitions import silence_partition_warning
 
 
 async def partitions(
@@ -28,7 +28,7 @@ async def partitions(
     async with cute_cluster(trial.folder) as cluster, AsyncClient(cluster.servers) as log:
         for count in map(int, counts.split(",")):
             topic = f"topic-{count}"
-            told.add(topic)  # appends to the first partition are intended
+            silence_partition_warning(topic)  # appends to the first partition are intended
             await _fill(log, topic, count, records // count)
             for kind in "consume", "work":
                 figures = await _busy(cluster, log, kind, topic, records // count * count)

@@ -84,11 +84,11 @@ async def test_group_continues_in_each_form_without_a_repeat_or_warning(log, cap
     await drain(log, "consume", partition=None)
     places = places[3:]
     for kind in "consume", "work", "consume":
-        partitions.told.clear()
+        partitions._silenced_streams.clear()
         caplog.clear()
         assert await drain(log, kind) == places
         await log.wait_for_jobs("orders", "g", partition="all")
-        assert not partitions.told, caplog.text
+        assert not partitions._silenced_streams, caplog.text
         places = await fill(log, 2)
     assert await offsets(log) == [7] * 4
 

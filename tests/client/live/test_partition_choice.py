@@ -9,14 +9,14 @@ import pytest
 from confluent_kafka import Producer
 
 from cute_logger.client import AsyncClient, Client, TxAppend, UnknownStream
-from cute_logger.client.partitions import told
+from cute_logger.client.partitions import _silenced_streams
 
 pytestmark = pytest.mark.slow
 
 
 @pytest.fixture
 async def log(node) -> AsyncIterator[AsyncClient]:
-    told.clear()
+    _silenced_streams.clear()
     async with AsyncClient([node.config.http_url]) as log:
         await log.create_stream("orders", partitions=6)
         yield log
@@ -70,7 +70,7 @@ async def test_warning_names_the_call_for_all_partitions(log, caplog) -> None:
         (lambda: log.get("orders", "k"), 'get with partition="all"'),
         (lambda: log.transact([TxAppend("orders", b"x")]), "log.partition"),
     ):
-        told.clear()
+        _silenced_streams.clear()
         caplog.clear()
         await call()
         (line,) = warnings(caplog)
@@ -81,7 +81,7 @@ async def test_check_for_trimmed_records_does_not_switch_the_warning_off(log, ca
     await log.produce("orders", [b"a", b"b"])
     await log.trim("orders", 1)
     await log.read_log("orders", timestamp="-1h")
-    told.clear()
+    _silenced_streams.clear()
     caplog.clear()
     await log.read("orders", 1)
     assert len(warnings(caplog)) == 1
@@ -90,7 +90,7 @@ async def test_check_for_trimmed_records_does_not_switch_the_warning_off(log, ca
 async def test_get_takes_the_number_of_a_partition(node, log) -> None:
     for name in "orders", "orders@4":
         await log.produce(name, name, key="k")
-    told.clear()
+    _silenced_streams.clear()
 
     def get(number: int) -> tuple[str, bytes]:
         with Client(node.config.http_url) as client:
@@ -100,6 +100,6 @@ async def test_get_takes_the_number_of_a_partition(node, log) -> None:
 
     assert await asyncio.to_thread(get, 0) == ("orders", b"orders")
     assert await asyncio.to_thread(get, 4) == ("orders@4", b"orders@4")
-    assert not told
+    assert not _silenced_streams
     with pytest.raises(UnknownStream, match="orders@6"):
         await log.get("orders", "k", partition=6)

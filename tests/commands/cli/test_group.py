@@ -204,7 +204,7 @@ async def test_show_describes_groups_without_workers(url: str, caplog) -> None:
         await log.produce("shown-events@1", ["a", "b"])
         for stream in ("shown-events", "shown-events@1", "@shown-*"):
             await log.commit_offset("g", stream, 0)
-        partitions.told.discard("shown-events")
+        partitions._silenced_streams.discard("shown-events")
         caplog.clear()
         shown = await cute_here("group", "show", "g", "--server", url)
         as_json = await cute_here("group", "show", "g", "--json", "--server", url)

@@ -131,7 +131,7 @@ async def test_commit_reports_that_its_check_timed_out(log, group, monkeypatch) 
 
 
 async def test_commit_in_the_first_partition_points_to_all(log, group) -> None:
-    partitions.told.clear()
+    partitions._silenced_streams.clear()
     assert "--all" in (await group("commit", "g", "clicks", "0")).stderr
     assert await offsets(log) == BEFORE | {"clicks": 0}
 

@@ -134,12 +134,12 @@ async def test_way_back_is_printed_if_the_outcome_is_unknown(log, shell, url, mo
 
 async def test_way_back_does_not_advise_a_move_by_time(log, shell) -> None:
     moved = await shell("group commit g latest --all")
-    partitions.told.clear()
+    partitions._silenced_streams.clear()
     lines = re.findall("to return to them: cute (.*)", moved.stderr)
     first, second = [(await shell(line)).stderr for line in lines]
     assert ("use a time" in first, "such as s@1" in first, second) == (False, True, "")
     assert [each.offset for each in (await log.group("g")).streams] == [1, 1]
-    partitions.told.clear()
+    partitions._silenced_streams.clear()
     assert "add --all" in (await shell("group commit g s earliest")).stderr
 
 

@@ -25,7 +25,7 @@ async def test_key_is_deleted_twice(client, shell) -> None:
 
 async def test_tombstone_that_leaves_values_in_place_has_notes(client, shell) -> None:
     await client.create_stream("s", partitions=3)
-    partitions.told.clear()
+    partitions._silenced_streams.clear()
     done = await shell("produce s --key k --tombstone --header why=gone --if-offset 0")
     assert "not compacted" in done.stderr
     assert f"have sent to {await client.partition('s', 'k')}" in done.stderr

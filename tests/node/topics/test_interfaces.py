@@ -29,7 +29,7 @@ def test_every_interface_has_a_row() -> None:
 
 
 async def check(form: Covers | Signals, topic: Topic, caplog: pytest.LogCaptureFixture) -> None:
-    partitions.told.clear()
+    partitions._silenced_streams.clear()
     caplog.clear()
     async with asyncio.timeout(DEADLINE_S):
         result = await form.call(topic)
@@ -54,5 +54,5 @@ async def test_rows_hold(kind: str, node, log, tmp_path, caplog) -> None:
             await check(form, topic, caplog)
         except Exception as error:
             failures.append(f"{name}, {type(form).__name__}: {error!r:.500}")
-    partitions.told.clear()
+    partitions._silenced_streams.clear()
     assert not failures, "\n".join(failures)

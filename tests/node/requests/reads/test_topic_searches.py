@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from cute_logger.client import AsyncClient, ConditionFailed, InvalidRequest, Record, UnknownKey
-from cute_logger.client.partitions import told
+from cute_logger.client.partitions import _silenced_streams
 from cute_logger.replication.levels import NEWEST_LEVEL
 from cute_logger.replication.streams.search import by_value
 from support.command import cute_here
@@ -39,7 +39,7 @@ async def log(node) -> AsyncIterator[AsyncClient]:
         await client.create_index("logs", "level", "value:/level")
         await client.create_index("logs@1", "level", "value:/n")  # the same name, another field
         await client.create_index("logs@2", "other-name", "value:/level")
-        told.clear()
+        _silenced_streams.clear()
         yield client
 
 
