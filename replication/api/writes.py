@@ -301,8 +301,8 @@ class Writes:
         storable = dict(config)
         for name, setting in LATER_SETTINGS.items():
             if config.get(name, setting.default) != setting.default:
-                check_level(machine, setting.level(), name)
-            elif machine.feature_level < setting.level():
+                check_level(machine, setting.level, name)
+            elif machine.feature_level < setting.level:
                 storable.pop(name, None)
         return storable
 

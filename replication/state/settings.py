@@ -7,7 +7,7 @@ compacted or deleted, and neither that flag nor the related settings can be chan
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Final, NamedTuple
 
 from ...storage.batches.batch import BODY_BYTES_MAX
@@ -34,15 +34,14 @@ _FRAMING_BYTES: Final = 64 << 10
 
 
 class LaterSetting(NamedTuple):
-    """A stream setting that nodes below a feature level do not know."""
+    """A stream setting that nodes below the feature level `level` do not know."""
 
-    level: Callable[[], int]
-    """A function that returns that level, since `levels` is read at each check."""
+    level: int
     default: int | str | bool
 
 
 LATER_SETTINGS: Final[Mapping[str, LaterSetting]] = {
-    DELETE_IDLE: LaterSetting(lambda: levels.IDLE_DELETION, default=-1),
+    DELETE_IDLE: LaterSetting(levels.IDLE_DELETION, default=-1),
 }
 """Every new setting belongs here. A stream is created and described without their defaults, so its
 settings remain valid for an older node.

@@ -26,7 +26,7 @@ def stored(node: Node, stream: str) -> dict[str, object]:
 
 def declare(monkeypatch: pytest.MonkeyPatch, level: int) -> None:
     monkeypatch.setitem(STREAM_SETTINGS, NEW, StreamSetting(7, Number(0, 9), "A limit."))
-    monkeypatch.setitem(LATER_SETTINGS, NEW, LaterSetting(lambda: level, default=7))
+    monkeypatch.setitem(LATER_SETTINGS, NEW, LaterSetting(level, default=7))
 
 
 async def configure(node: Node, method: str, config: dict[str, int]) -> dict[str, object]:
@@ -44,7 +44,7 @@ async def test_default_stream_has_only_the_released_settings(node: Node) -> None
 def test_later_setting_is_declared_consistently(name: str) -> None:
     setting = LATER_SETTINGS[name]
     assert setting.default == STREAM_SETTINGS[name].default
-    assert name == DELETE_IDLE or setting.level() > RELEASE.level, "it needs a new feature level"
+    assert name == DELETE_IDLE or setting.level > RELEASE.level, "it needs a new feature level"
     dialogs = (TESTS.parent / "node/ui/views/stream_dialogs.js").read_text()
     assert f'"{name}"' in dialogs, "descriptions omit it, so the web UI must offer it by name"
 

@@ -215,7 +215,9 @@ class TestStaged:
             staging = Staging(OS_FILES, folder)
             for path in run_steps(staging.unsynced_paths_steps()):
                 staging.make_durable(path, UNSYNCED_BYTES_MAX)
-            staging.commit(plan_pieces(log_states(staging.checkpoint_sections()), {}), {})
+            run_steps(
+                staging.commit_steps(plan_pieces(log_states(staging.checkpoint_sections()), {}), {})
+            )
 
     def pieces(self, path: Path) -> list[Path]:
         return sorted(path.rglob("*.piece"))

@@ -284,11 +284,6 @@ class Staging:
             if syncs:
                 file.sync()
 
-    def discard(self) -> None:
-        """Like `discard_steps`, in one step."""
-        for _ in self.discard_steps():
-            pass
-
     def discard_steps(self) -> DiskSteps[None]:
         """Discard everything fetched. If the caller stops early, another call does the rest."""
         self.is_discarding = True
@@ -308,11 +303,6 @@ class Staging:
             yield
             if self._files.exists(self._fetching) or self._files.exists(self._fetched):
                 return
-
-    def commit(self, pieces: Sequence[Piece], local: Mapping[int, LocalExtent]) -> None:
-        """Like `commit_steps`, in one step."""
-        for _ in self.commit_steps(pieces, local):
-            pass
 
     def commit_steps(
         self, pieces: Sequence[Piece], local: Mapping[int, LocalExtent]

@@ -9,12 +9,14 @@ from typing import Any
 import pytest
 
 from cute_logger.replication import levels
+from cute_logger.replication.state.settings import DELETE_IDLE, LATER_SETTINGS
 from support.command import start_cute
 from support.waiting import DEADLINE_S
 
 
 async def test_command_says_why_it_retries(node: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(levels, "IDLE_DELETION", levels.NEWEST_LEVEL + 1)
+    setting = LATER_SETTINGS[DELETE_IDLE]._replace(level=levels.NEWEST_LEVEL + 1)
+    monkeypatch.setitem(LATER_SETTINGS, DELETE_IDLE, setting)
     words = ("stream", "create", "s", "--config", "delete.idle.ms=1d")
     command = await start_cute(*words, "--server", node.config.http_url)
     try:

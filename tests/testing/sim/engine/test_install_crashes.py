@@ -100,7 +100,7 @@ def test_a_snapshot_that_is_given_up_although_it_was_complete_leaves_the_old_sta
     disk, staging, pieces, held = fetched(0)
     run_steps(staging.commit_steps(pieces, held))
     before = disk.changes
-    staging.discard()
+    run_steps(staging.discard_steps())
     changes = disk.changes - before
     disk.end_process()
     assert is_whole(recover(CONFIG, disk), HERE)
@@ -109,7 +109,7 @@ def test_a_snapshot_that_is_given_up_although_it_was_complete_leaves_the_old_sta
         run_steps(staging.commit_steps(pieces, held))
         disk.stop_after = change
         with pytest.raises(Stopped):
-            staging.discard()
+            run_steps(staging.discard_steps())
         disk.lose_power()
         node = recover(CONFIG, disk)
         assert is_whole(node, node.machine.applied_index), f"stopped at change {change}"

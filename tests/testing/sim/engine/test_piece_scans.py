@@ -15,7 +15,17 @@ from cute_logger.replication.streams.snapshots.staging import BadSnapshot
 from cute_logger.storage.segments.names import index_path, store_path
 from cute_logger.storage.segments.store import parse_all
 from cute_logger.testing.sim.engine.world.disk import SimFile
-from support.installs import CONFIG, HERE, THERE, Fetching, fetched, grown, is_whole, read_all
+from support.installs import (
+    CONFIG,
+    HERE,
+    THERE,
+    Fetching,
+    fetched,
+    grown,
+    is_whole,
+    read_all,
+    run_steps,
+)
 
 
 @pytest.fixture
@@ -105,15 +115,15 @@ def test_shorter_piece_of_an_older_snapshot_is_checked_against_its_own_end() -> 
     disk, staging, (*pieces, last), local = fetched(0)
     *_, previous, newest = parse_all(read_all(disk, staging._path(last)))[0]
     shorter = replace(last, end=last.end - newest.size)
-    staging.commit([*pieces, replace(shorter, digest=previous.digest())], local)
+    run_steps(staging.commit_steps([*pieces, replace(shorter, digest=previous.digest())], local))
     with pytest.raises(BadSnapshot, match="its last batch"):
-        staging.commit([*pieces, replace(shorter, digest=newest.digest())], local)
+        run_steps(staging.commit_steps([*pieces, replace(shorter, digest=newest.digest())], local))
 
 
 def test_discarded_pieces_leave_no_offset_indexes(monkeypatch) -> None:
     monkeypatch.setattr(staging_module, "SMALL_PIECE_BYTES", 1)
     disk, staging, _, _ = fetched(0)
-    staging.discard()
+    run_steps(staging.discard_steps())
     untouched, node = grown(0, HERE)
     folder = node.folder.stream_folder(1)
     assert disk.listdir(folder) == untouched.listdir(folder)
