@@ -71,7 +71,8 @@ def test_threads_run_in_parallel_and_keep_the_order_of_each_key(log: Client, que
         if (job.record.offset, job.attempt) == (9, 1):
             raise TimeoutError("an ordinary failure")
         with job:  # redundant, as in a handler that was written for a pool
-            assert (job.record.offset, job.attempt) != (10, 1)
+            if (job.record.offset, job.attempt) == (10, 1):
+                raise ValueError("the first attempt fails")
             done[int(job.record.key)].append(job.record.offset)
 
     options = {"attempts": 2, "dead_letters": f"{queue}.dead", "backoff": 0}

@@ -354,7 +354,8 @@ async def test_until_empty_does_due_jobs_and_retries_and_leaves_delayed_ones(
             async for job in jobs:
                 async with job:
                     seen.append(job.record.value)
-                    assert job.record.value != b"bad"
+                    if job.record.value == b"bad":
+                        raise ValueError("a bad job")
                     if job.record.value == b"first":
                         await jobs.transact(job, [TxAppend("jobs", "second")])
         assert sorted(seen) == [b"bad", b"bad", b"first", b"second"]
