@@ -7,6 +7,7 @@ import gc
 import sys
 import threading
 from collections.abc import AsyncIterator
+from contextlib import suppress
 from typing import Any
 
 import pytest
@@ -25,9 +26,11 @@ from cute_logger.client import (
     TxAppend,
     UnknownStream,
 )
-from cute_logger.client.consumer import held_lease
+from cute_logger.client.consumer import held_lease, topic_lease
+from support.tcp_proxy import TcpProxy
+from support.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("partition")]
 
 SOON_S = 60.0
 LEASE = Lease("billing", "orders", "m", 1, 15_000, None, 1)
@@ -156,7 +159,8 @@ async def test_new_member_replaces_an_older_one_with_the_same_name(
 SCRIPT = """
 import sys
 from cute_logger import Client
-with Client(sys.argv[1]) as log, log.consume("orders", group="billing") as orders:
+url, partition = sys.argv[1], sys.argv[2] or None
+with Client(url) as log, log.consume("orders", group="billing", partition=partition) as orders:
     for record in orders:
         print(record.offset, flush=True)
         if record.offset == 2:
@@ -164,10 +168,12 @@ with Client(sys.argv[1]) as log, log.consume("orders", group="billing") as order
 """
 
 
-async def test_another_member_takes_over_immediately_after_a_crash(node, log: AsyncClient) -> None:
+async def test_another_member_takes_over_immediately_after_a_crash(
+    node, log: AsyncClient, partition: str | None
+) -> None:
     process = await asyncio.create_subprocess_exec(
         sys.executable,
-        *("-c", SCRIPT, node.config.http_url),
+        *("-c", SCRIPT, node.config.http_url, partition or ""),
         stdin=asyncio.subprocess.PIPE,
         stdout=asyncio.subprocess.PIPE,
     )
@@ -189,16 +195,17 @@ import os, sys
 from cute_logger import Client
 from cute_logger.client.consumer import held_lease
 held_lease.TTL_MS, held_lease.TRY_S, held_lease.HOLD_MS = 3_600_000, 60, 60_000
-with Client(sys.argv[1]) as log, log.consume("orders", group="billing"):
+url, partition = sys.argv[1], sys.argv[2] or None
+with Client(url) as log, log.consume("orders", group="billing", partition=partition):
     os._exit(9)
 """
 
 
 async def test_consumer_that_crashes_on_entry_is_replaced_immediately(
-    node, log: AsyncClient
+    node, log: AsyncClient, partition: str | None
 ) -> None:
-    url = node.config.http_url
-    process = await asyncio.create_subprocess_exec(sys.executable, "-c", DYING_SCRIPT, url)
+    arguments = node.config.http_url, partition or ""
+    process = await asyncio.create_subprocess_exec(sys.executable, "-c", DYING_SCRIPT, *arguments)
     async with asyncio.timeout(SOON_S):
         assert await process.wait() == 9
         async with log.consume("orders", group="billing") as orders:
@@ -281,6 +288,40 @@ async def test_expired_lease_is_renewed_if_uncontested(
         assert await taken(orders, 2) == [b"a", b"b"]
         orders._held._ends_at = 0
         assert await taken(orders, 3) == [b"c", b"d", b"e"]
+
+
+@pytest.mark.parametrize("partition", ["all"], indirect=True)
+async def test_no_record_is_delivered_after_the_lease_of_a_later_partition_expired(
+    log: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(topic_lease, "TTL_MS", 500)  # not that of the first partition
+    await log.create_stream("payments", partitions=2)
+    await log.produce("payments@1", ["a", "b"])
+    lease, may_renew = log.lease, asyncio.Event()
+
+    async def delay_renewal(group: str, stream: str, **options: Any) -> Lease:
+        if stream == "payments@1":
+            await may_renew.wait()
+        return await lease(group, stream, **options)
+
+    async def take_over() -> Lease | None:
+        with suppress(LeaseLost):
+            return await lease("billing", "payments@1", member="another")
+
+    async def outlive() -> None:
+        async with log.consume("payments", group="billing") as payments:
+            assert await taken(payments, 1) == [b"a"]
+            monkeypatch.setattr(log, "lease", delay_renewal)
+            await until(take_over)
+            delivered.extend(await payments.batch(1, timeout=0.05))
+            may_renew.set()
+            delivered.append(await anext(payments))
+
+    delivered: list[Record] = []
+    async with asyncio.timeout(SOON_S):
+        with pytest.raises(LeaseLost):
+            await outlive()
+    assert delivered == []
 
 
 async def test_a_renewal_is_tried_twice_before_the_lease_ends(
@@ -383,18 +424,24 @@ async def test_removed_records_are_reported_or_skipped(log: AsyncClient) -> None
 
 
 @pytest.mark.parametrize("is_made_again", [True, False])
-async def test_stream_deletion_ends_the_consumer(log: AsyncClient, is_made_again: bool) -> None:
+async def test_stream_deletion_ends_the_consumer(start_node, is_made_again: bool) -> None:
     async def outlive() -> None:
         async with log.consume("orders", group="billing") as orders:
             await taken(orders, 5)
             await until_committed(log, 4)
-            await log.delete_stream("orders")
+            await link.stop()  # a consumer that reads ahead would see the deletion by itself
+            await node.replica.writes.delete_stream("orders", timeout_s=SOON_S)
             if is_made_again:
-                await log.create_stream("orders")
+                await node.replica.writes.create_stream("orders", {}, timeout_s=SOON_S)
+            await link.start()
             await taken(orders, 1)
 
-    with pytest.raises(UnknownStream) as gone:
-        await outlive()
+    async with TcpProxy() as link, AsyncClient([link.url]) as log:
+        node = await start_node(http_advertise=link.url)
+        link.node = node.config.http
+        await log.produce("orders", [b"a", b"b", b"c", b"d", b"e"], create=True)
+        with pytest.raises(UnknownStream) as gone:
+            await outlive()
     assert (gone.value.replaced_by is not None) is is_made_again
     assert ("restored" in str(gone.value)) is is_made_again
 
