@@ -68,30 +68,32 @@ class LoadedFunctions:
     def mutate(self, mutant: Mutant) -> None:
         """Apply a mutant for the rest of this process's life."""
         tree = _Replacer(mutant).visit(_parse(mutant.path))
-        first_line = min(node.lineno for node in [mutant.function, *mutant.function.decorator_list])
-        lines = range(first_line, mutant.function.end_lineno + 1)
-        self._install(tree, mutant.path, lines)
+        self._install(tree, mutant.path)
 
     def recompile(self, path: Path) -> None:
         """Replace a file's functions in the same way, but with unchanged code."""
-        tree = _parse(path)
-        self._install(tree, path, range(1, len(path.read_bytes().splitlines()) + 1))
+        self._install(_parse(path), path)
 
-    def _install(self, tree: ast.Module, path: Path, lines: range) -> None:
+    def _install(self, tree: ast.Module, path: Path) -> None:
         module = compile(ast.fix_missing_locations(tree), path, "exec", dont_inherit=True)
         for code in _nested_code(module):
-            if code.co_firstlineno in lines:
-                for function in self._by_place[_place(code)]:
-                    function.__code__ = code
+            for function in self._by_place[_place(code)]:
+                function.__code__ = code
 
 
 class _Replacer(ast.NodeTransformer):
-    """Keeps the original as dead code, so that the function's variables stay the same."""
+    """Applies a mutant, and drops the other functions, which need not be compiled again.
+
+    The original stays as dead code, so that the function's variables remain the same.
+    """
 
     def __init__(self, mutant: Mutant) -> None:
         self._mutant = mutant
+        self._kept = set(ast.walk(mutant.function))
 
     def visit(self, node: ast.AST) -> ast.AST:
+        if isinstance(node, Function) and node not in self._kept:
+            return ast.Pass()
         if node is not self._mutant.original:
             return self.generic_visit(node)
         replacement = self._mutant.replacement

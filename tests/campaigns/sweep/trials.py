@@ -20,6 +20,7 @@ import pytest
 
 from campaigns.sweep.forks import Fork, Result, run_forked
 from campaigns.sweep.mutants import Function, LoadedFunctions, Mutant, real_path
+from support.leftovers import Leftovers
 
 BASELINE_LIMIT_S = 1200
 SLOWDOWN_MAX = 4
@@ -60,6 +61,16 @@ class Trials:
         self._wall_margin_s = wall_margin_s
         self._paths = {mutant.path for mutant in mutants}
         self._detections: dict[Function, Counter[str]] = defaultdict(Counter)
+
+    def pytest_sessionstart(self, session: pytest.Session) -> None:
+        """Skip the search for open sockets, which takes longer than a small test."""
+        for plugin in session.config.pluginmanager.get_plugins():
+            if isinstance(plugin, Leftovers):
+                session.config.pluginmanager.unregister(plugin)
+
+    def pytest_collection_modifyitems(self, items: list[pytest.Item]) -> None:
+        """Drop the runs of `broken_by` with an injected bug: their failure detects no mutant."""
+        items[:] = [item for item in items if not _has_injected_bug(item)]
 
     @pytest.hookimpl(tryfirst=True)
     def pytest_runtestloop(self, session: pytest.Session) -> bool:
@@ -135,3 +146,7 @@ class Trials:
             print(f"{mutant.name} ({test_count} tests reach it)", flush=True)
         row = {"mutant": mutant.name, "test": result.get("test"), "failure": result.get("failure")}
         print(json.dumps(row), file=self._results, flush=True)
+
+
+def _has_injected_bug(test: pytest.Item) -> bool:
+    return hasattr(test, "callspec") and test.callspec.params.get("has_bug", False)
