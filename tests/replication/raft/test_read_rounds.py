@@ -1,0 +1,110 @@
+"""A linearizable read is confirmed only by messages that were sent after it began."""
+
+from __future__ import annotations
+
+from cute_logger.replication.raft.messages import (
+    AppendEntries,
+    AppendReply,
+    ReadIndexReply,
+    ReadIndexRequest,
+)
+from cute_logger.replication.raft.read_barrier import ASK_AGAIN_S, ReadBarrier
+from support.raft_rules import PEERS, RaftNode
+from support.raft_steps import acknowledge, lead_until_idle, propose
+
+
+def barrier_of(node: RaftNode) -> ReadBarrier:
+    return ReadBarrier(node.core, node.gate, "00a1b2c3d4e5")
+
+
+def test_replies_to_earlier_messages_do_not_confirm_a_read(node: RaftNode) -> None:
+    term = lead_until_idle(node)
+    first: list[int | None] = []
+    second: list[int | None] = []
+    node.core.read_index(first.append)
+    node.core.tick()
+    assert sorted(peer for peer, _ in node.take(AppendEntries)) == PEERS
+    node.core.tick()
+    assert node.sent == [], "one round is enough"
+
+    before_second = node.core.sent
+    node.core.read_index(second.append)
+    node.core.tick()
+    heartbeats = dict(node.take(AppendEntries))
+    for peer in PEERS:
+        node.receive(peer, AppendReply(term, before_second, next_index=2, success=True))
+    assert (first, second) == ([1], [])
+    for peer, heartbeat in heartbeats.items():
+        node.receive(peer, AppendReply(term, heartbeat.sequence, next_index=2, success=True))
+    assert (first, second) == ([1], [1])
+
+
+def test_voter_with_another_disk_does_not_confirm_a_read(node: RaftNode) -> None:
+    node.lead()
+    node.core.on_introduced("n1", "another disk")
+    indexes: list[int | None] = []
+    node.core.read_index(indexes.append)
+    node.core.tick()
+    acknowledge(node, "n1", "n2")
+    assert indexes == []
+
+
+def test_leader_confirms_its_own_reads_and_those_of_followers(node: RaftNode) -> None:
+    lead_until_idle(node)
+    (index,) = propose(node)
+    acknowledge(node, "n1", "n2")
+    barrier = barrier_of(node)
+    indexes: list[int | None] = []
+    barrier.ask(indexes.append)
+    barrier.on_request("n4", ReadIndexRequest(7))
+    node.core.tick()
+    assert indexes == []
+    assert node.take(ReadIndexReply) == []
+    acknowledge(node, "n1", "n2")
+    assert indexes == [index]
+    assert node.take(ReadIndexReply) == [("n4", ReadIndexReply(7, index))]
+
+
+def test_node_that_does_not_lead_gives_no_read_index(node: RaftNode) -> None:
+    barrier = barrier_of(node)
+    indexes: list[int | None] = []
+    barrier.ask(indexes.append)
+    assert indexes == [None]
+    node.follow(term=1, log=[1], commit=1)
+    barrier.on_request("n4", ReadIndexRequest(7))
+    assert node.take(ReadIndexReply) == [("n4", ReadIndexReply(7, None))]
+
+
+def test_read_does_not_share_a_request_that_was_sent_before_it(node: RaftNode) -> None:
+    node.follow(term=1, log=[1])
+    barrier = barrier_of(node)
+    first: list[int | None] = []
+    second: list[int | None] = []
+    barrier.ask(first.append)
+    assert barrier.is_requested
+    barrier.ask(second.append)
+    ((_, request),) = node.take(ReadIndexRequest)
+    barrier.on_reply(ReadIndexReply(request.request, 1))
+    assert (first, second) == ([1], [])
+
+    assert barrier.is_requested
+    barrier.poll()
+    ((_, request),) = node.take(ReadIndexRequest)
+    barrier.on_reply(ReadIndexReply(request.request, 2))
+    assert (first, second) == ([1], [2])
+    assert not barrier.is_requested
+
+
+def test_read_outlasts_a_lost_request_and_a_former_leaders_refusal(node: RaftNode) -> None:
+    node.follow(term=1, log=[1])
+    barrier = barrier_of(node)
+    indexes: list[int | None] = []
+    barrier.ask(indexes.append)
+    barrier.poll()
+    ((_, first),) = node.take(ReadIndexRequest)
+    node.now += 2 * ASK_AGAIN_S
+    barrier.poll()
+    ((_, again),) = node.take(ReadIndexRequest)
+    barrier.on_reply(ReadIndexReply(first.request, None))
+    barrier.on_reply(ReadIndexReply(again.request, 1))
+    assert indexes == [1]
