@@ -1,11 +1,13 @@
 """The view of a topic that a consumer or worker of all partitions keeps current.
 
 A request that waits for records takes a slot of the node's `polls_max`, and often a connection. So
-only the first partitions are *watched* that way. One listing of the group's positions shows which
-of the others have records.
+only a consumer's first partitions are *watched* that way, and a worker waits in just the first.
+One listing of the group's positions shows which of the others have records.
 """
 
 from __future__ import annotations
+
+from dataclasses import replace
 
 from ..arguments import checked_choice
 from ..errors import UnknownGroup
@@ -17,7 +19,7 @@ from ..transport.freshness import Freshness
 from .groups import GroupCalls
 
 WATCHED_MAX = 32
-"""Number of partitions in which a request waits for records."""
+"""Number of partitions in which a consumer waits for records."""
 REFRESH_S = 2.0
 """Interval at which added partitions are looked for."""
 LISTED_PER_S = 1_000
@@ -57,9 +59,12 @@ class Topic:
 
     @property
     def refresh_s(self) -> float:
-        """Pause between two looks at the topic."""
-        if not self.unwatched:
-            return REFRESH_S
+        """Pause between two of a consumer's looks at the topic."""
+        return self.listing_s if self.unwatched else REFRESH_S
+
+    @property
+    def listing_s(self) -> float:
+        """Shortest pause between two listings of positions."""
         return max(LISTING_S_MIN, len(self.partitions) / LISTED_PER_S)
 
     async def refresh(self, timeout: float | None = None) -> None:
@@ -71,11 +76,16 @@ class Topic:
             self.partitions = [*info.partitions]
 
     async def positions(
-        self, consistency: str = "local", timeout: float | None = None
+        self, consistency: str = "local", timeout: float | None = None, *, retries: bool = True
     ) -> dict[str, GroupPosition]:
-        """Return the group's positions by stream, also those outside the topic."""
+        """Return the group's positions by stream, also those outside the topic.
+
+        Without `retries`, raise the first refusal of a node.
+        """
         path = wire.build_path("v1", "groups", self.group)
         call = Call.read(path, self._log._consistency_params(consistency), self._freshness)
+        if not retries:
+            call = replace(call, is_sent_once=True)
         try:
             group = await self._log._caller.call(call, self._log._new_attempts(timeout), group_from)
         except UnknownGroup:

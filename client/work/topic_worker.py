@@ -2,8 +2,9 @@
 
 It has one queue of fetched jobs, as any worker does; only its requests go to many partitions. A
 partition that may have jobs is *due*. When the loops need jobs, a *round* asks the due partitions
-that were served least recently, without waiting. An empty response ends that state, until a long
-poll or the listing of positions (`client/api/topic.py`) shows jobs again.
+that were served least recently, without waiting. An empty response ends that state, until the
+partition shows jobs again: the first one by a long poll, and the others in the listing of positions
+(`client/api/topic.py`). So a worker has one open poll, however many partitions there are.
 """
 
 from __future__ import annotations
@@ -13,23 +14,30 @@ from collections import defaultdict
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from heapq import nsmallest
-from math import ceil
+from math import ceil, inf
 from time import monotonic
 from typing import Any, NoReturn
 
 from msgspec.structs import replace
 
 from ..api.jobs import JobCalls
-from ..api.topic import WATCHED_MAX, Topic
+from ..api.topic import REFRESH_S, Topic
 from ..concurrency import REQUESTS_MAX, for_each, run_together
-from ..errors import CuteError
+from ..errors import CuteError, Throttled
 from ..loggers import WarningLimit
 from ..models.groups import GroupPosition
 from ..partitions import no_partition_warning
 from ..transport.retry import Backoff
 from .exchange import Exchange, Report
 from .job import Job
-from .worker import Polled, Worker
+from .worker import POLL_S, Polled, Worker
+
+IDLE_LISTING_S = 0.5
+"""Shortest pause after a listing that showed no jobs."""
+THROTTLED_S = 60.0
+"""Time after a throttled listing in which listings are as rare as the long polls of one partition,
+so that the token's quota is left for the renewals of leases.
+"""
 
 
 class TopicWorker(Worker):
@@ -50,12 +58,15 @@ class TopicWorker(Worker):
         self._served_at: dict[str, float] = {}
         """For each joined partition, the time at which a loop last got one of its jobs."""
         self._due: dict[str, None] = {}
-        self._log_starts: dict[str, int] = {}
-        """The partitions' oldest offsets in the last listing."""
-        self._idle: asyncio.Queue[str] = asyncio.Queue(WATCHED_MAX)
-        """The watched partitions whose long polls are to be sent."""
-        self._awaited: set[str] = set()
-        """The partitions that are in `_idle`, or have a long poll in flight."""
+        self._listed: dict[str, GroupPosition | None] = {}
+        """The partitions' positions in the last listing."""
+        self._listed_at = -inf
+        self._throttled_at = -inf
+        self._blocked_checked_at = -inf
+        """Time at which the partitions whose jobs all seem to be blocked were last marked due."""
+        self._needs_listing = asyncio.Event()
+        self._needs_long_poll = asyncio.Event()
+        """Set until the long poll of the first partition has ended."""
 
     async def __aexit__(self, *error: Any) -> None:
         with no_partition_warning():
@@ -83,12 +94,11 @@ class TopicWorker(Worker):
                 await self._topic.refresh()
                 added = [name for name in self._topic.partitions if name not in self._served_at]
                 await for_each(added, self._join)
-                is_listed = len(self._log_starts) == len(self._topic.partitions)
-                if self._topic.unwatched or not is_listed:
+                if len(self._listed) < len(self._topic.partitions):
                     self._find_due(await self._topic.positions())
             except CuteError as failure:
                 await self._wait_or_raise(failure, 0.0)
-            await self._exchange.pause(self._topic.refresh_s)
+            await self._exchange.pause(REFRESH_S)
 
     async def _join(self, partition: str) -> None:
         """Give the group a position in `partition`, so that listings and metrics include it."""
@@ -98,27 +108,81 @@ class TopicWorker(Worker):
         self._served_at[partition] = 0.0
         self._wanted.set()
 
+    async def _list_when_needed(self) -> NoReturn:
+        while True:
+            await self._needs_listing.wait()
+            try:
+                self._find_due(await self._list_positions())
+            except CuteError as failure:
+                await self._wait_or_raise(failure, 0.0)
+            if self._fetching and not (self._due or self._held):
+                # The backlog is over. Prefetching would keep the next jobs from other idle workers.
+                self._ahead = 1
+                self._may_be_more = False
+            await self._exchange.pause(self._listing_pause_s())
+            self._needs_listing.clear()
+            self._wanted.set()
+
+    async def _list_positions(self) -> dict[str, GroupPosition]:
+        """Return the positions, and note a throttled request, which the retries would hide."""
+        try:
+            return await self._topic.positions(retries=False)
+        except Throttled:
+            self._throttled_at = monotonic()
+        except CuteError as failure:
+            if not failure.retryable:
+                raise
+        return await self._topic.positions()
+
+    def _listing_pause_s(self) -> float:
+        if monotonic() < self._throttled_at + THROTTLED_S:
+            return POLL_S
+        if self._due:
+            return self._topic.listing_s
+        return max(self._topic.listing_s, IDLE_LISTING_S)
+
     def _find_due(self, positions: dict[str, GroupPosition]) -> None:
+        self._listed_at = now = monotonic()
+        checks_blocked = now >= self._blocked_checked_at + POLL_S
+        if checks_blocked:
+            self._blocked_checked_at = now
         for name in self._topic.partitions:
             position = positions.get(name)
-            start = 0 if position is None else position.log_start_offset
-            # Only a request to the partition gets the report of jobs that a trim has removed.
-            is_trimmed = start > self._log_starts.get(name, start)
-            self._log_starts[name] = start
-            if position is None or position.lag or is_trimmed:
+            before = self._listed.get(name)
+            self._listed[name] = position
+            if position is None or _has_news(position, before) or (checks_blocked and position.lag):
                 self._mark_due(name)
         self._wanted.set()
 
     def _mark_due(self, partition: str) -> None:
-        if partition in self._served_at and partition not in self._awaited:
+        is_polled = partition == self._stream and self._needs_long_poll.is_set()
+        if partition in self._served_at and not is_polled:
             self._due[partition] = None
             self._wanted.set()
+
+    def _watch_idle_partitions(self) -> None:
+        """Ask for a long poll and a listing, as far as their partitions are not due anyway."""
+        if self._stream not in self._listed:
+            return
+        if self._stream not in self._due:
+            self._needs_long_poll.set()
+        others_due = len(self._due) - (self._stream in self._due)
+        has_idle_others = others_due < len(self._served_at) - 1
+        # A busy worker lists too, or a backlog in one partition would hold up the others.
+        if has_idle_others and (self._fetching or monotonic() >= self._listed_at + REFRESH_S):
+            self._needs_listing.set()
 
     # ---- taking jobs
 
     async def _fetch_jobs(self) -> None:
-        long_polls = [self._send_long_polls() for _ in range(WATCHED_MAX)]
-        await run_together([self._refresh_periodically(), self._send_rounds(), *long_polls])
+        await run_together(
+            [
+                self._refresh_periodically(),
+                self._list_when_needed(),
+                self._send_rounds(),
+                self._send_long_polls(),
+            ]
+        )
 
     async def _send_rounds(self) -> NoReturn:
         backoff, failures = Backoff(), 0
@@ -171,34 +235,37 @@ class TopicWorker(Worker):
                 self._starting.difference_update(polled.jobs)
                 await self._accept(polled)
 
-    def _watch_idle_partitions(self) -> None:
-        for name in self._topic.watched:
-            is_listed = name in self._served_at and name in self._log_starts
-            if is_listed and name not in self._due and name not in self._awaited:
-                self._awaited.add(name)
-                self._idle.put_nowait(name)
-
     async def _send_long_polls(self) -> NoReturn:
         backoff, failures = Backoff(), 0
         while True:
-            name, has_jobs = await self._idle.get(), False
+            await self._needs_long_poll.wait()
+            has_jobs = False
             try:
-                polled = await self._poll(name, 1)
-                await self._accept(polled)
-                has_jobs, failures = bool(polled.jobs), 0
+                has_jobs = await self._send_long_poll()
+                failures = 0
             except CuteError as failure:
                 await self._pause_after_failed_poll(failure, backoff.pause_s(failures))
                 failures += 1
-            self._awaited.remove(name)
+            self._needs_long_poll.clear()
             if has_jobs:
-                self._mark_due(name)
+                self._mark_due(self._stream)
             self._wanted.set()
+
+    async def _send_long_poll(self) -> bool:
+        """Wait for a job of the first partition; return whether there was one."""
+        polled = await self._poll(self._stream, 1)
+        if self._free_slots():
+            await self._accept(polled)
+        elif polled.jobs:  # the loops have got jobs of other partitions meanwhile
+            self._return_jobs(polled.jobs)
+            self._has_reports.set()
+        return bool(polled.jobs)
 
     async def _accept(self, polled: Polled) -> None:
         for job in polled.jobs:
             job.record = replace(job.record, stream=job._stream)
         # No job may overtake another partition's suspects, or run beside a last attempt.
-        polled.must_queue |= self._suspects.are_there
+        polled.must_queue |= self._suspects.is_active
         await super()._accept(polled)
 
     def _is_prefetch(self, take: int) -> bool:
@@ -239,6 +306,18 @@ class TopicWorker(Worker):
         self._find_due(positions)
         joined = {name: positions.get(name) for name in self._served_at}
         return [joined.get(name) for name in self._topic.partitions]
+
+
+def _has_news(position: GroupPosition, before: GroupPosition | None) -> bool:
+    """Return whether a request to the partition is likely to get jobs or a report."""
+    if before is None:
+        return position.lag > 0
+    if position.log_start_offset > before.log_start_offset:
+        return True  # only a request to the partition gets the report of trimmed jobs
+    if position.jobs is None or position.high_watermark > before.high_watermark:
+        return position.lag > 0
+    # The lag includes the jobs that wait for a running job of their key.
+    return position.jobs.free > 0 or position.lag > position.jobs.blocked
 
 
 def _by_partition(jobs: Sequence[Job]) -> dict[str, list[Job]]:
