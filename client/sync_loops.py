@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import AsyncGenerator, Callable, Iterator
 from contextlib import suppress
 from datetime import timedelta
+from functools import partial
 from operator import attrgetter, length_hint
 from types import TracebackType
 from typing import Any, Generic, NamedTuple, Self, TypeVar
@@ -150,6 +151,11 @@ class _SyncLoop(Generic[T]):
         """True once `stop` was called, or a loop with `until_empty` has reached its end."""
         return self._source.is_stopped
 
+    @property
+    def is_exhausted(self) -> bool:
+        """True only if `until_empty` has ended the loop, and not `stop`, a signal or an error."""
+        return self._source.is_exhausted
+
     def stop(self) -> None:
         """End every loop over this object when it asks for its next item, or while it waits.
 
@@ -208,16 +214,29 @@ class SyncWorker(_SyncLoop[Job]):
 
         `stop` and `until_empty` stop it. So do SIGTERM and Ctrl-C if this is the main thread; their
         previous handlers are restored afterwards. Running jobs then get `grace` seconds, or until
-        the next Ctrl-C. Those that take longer are released, and keep their attempts.
+        the next Ctrl-C. Those that take longer are released, and the attempt does not count. If a
+        worker with `until_empty` is stopped early, the call logs a warning and returns, and
+        `is_exhausted` is false.
 
         A job that exceeds `time_limit` seconds fails, and stops the worker in the same way. The
-        call then raises TimeoutError, with the stack of the job's thread. It also raises the errors
-        of the loop, and a handler's SystemExit.
+        call then raises TimeoutError, with the stack of the job's thread. If other handlers were
+        stuck too, a job on its last attempt does not fail, but runs again alone after `ttl`. The
+        call also raises the errors of the loop, and a handler's SystemExit.
 
         Afterwards leave the worker's block and end the process: Python cannot end a thread, so a
-        handler may still be running when its job is redelivered.
+        handler may still be running when its job is redelivered. After a TimeoutError use
+        `os._exit`, because a normal exit waits for the thread pools and child processes in which
+        the handler may hang.
         """
         Runner(self, handler, threads, time_limit, grace).run()
+        self._worker._warn_if_stopped_early()
+
+    def _always_prefetch(self) -> None:
+        self._worker._always_prefetches = True
+
+    def _let_expire(self, job: Job) -> None:
+        with suppress(ClientUnusable):  # a closed client renews nothing
+            self._thread.call_later(0, partial(self._worker._let_expire, job))
 
     @same_parameters_as(Worker.transact)
     def transact(self, *args: Any, **options: Any) -> TxReceipt:

@@ -109,6 +109,8 @@ class Consumer:
         self._yield_at = 0.0
         self.is_stopped = False
         """True once `stop` was called, or a consumer with `until_empty` has reached the end."""
+        self.is_exhausted = False
+        """True only if `until_empty` has ended the loop, and not `stop` or an error."""
 
     async def __aenter__(self) -> Self:
         self._lease = lease = await self._held.acquire(lambda: self.is_stopped)
@@ -286,6 +288,8 @@ class Consumer:
         if self._unread and self._is_at_end_or_failed():
             return
         if (page := fetch.result()) is None:
+            if not self.is_stopped:
+                self.is_exhausted = True
             self.is_stopped = True
         else:
             self._next_page = None
@@ -372,18 +376,17 @@ class Consumer:
         done = self._done
         if done is None or done == self._committed:
             return
-
-        async def send(commit: TxCommit) -> None:
-            with suppress(ConditionFailed):  # a later `transact` has committed a larger offset
-                await self._log.commit_offset(
-                    commit.group,
-                    commit.stream,
-                    commit.offset,
-                    metadata=commit.metadata,
-                    lease=commit.lease,
-                    stream_id=commit.stream_id,
-                    timeout=timeout,
-                )
-
-        await for_each(self._commits_up_to(done), send)
+        await for_each(self._commits_up_to(done), lambda commit: self._send_commit(commit, timeout))
         self._mark_committed(done)
+
+    async def _send_commit(self, commit: TxCommit, timeout: float | None) -> None:
+        with suppress(ConditionFailed):  # a larger offset is committed already, as by `transact`
+            await self._log.commit_offset(
+                commit.group,
+                commit.stream,
+                commit.offset,
+                metadata=commit.metadata,
+                lease=commit.lease,
+                stream_id=commit.stream_id,
+                timeout=timeout,
+            )

@@ -11,6 +11,7 @@ from collections import deque
 from collections.abc import AsyncGenerator
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from itertools import islice
 from operator import attrgetter
 from typing import Any, NamedTuple, Self
@@ -18,11 +19,13 @@ from typing import Any, NamedTuple, Self
 from ..api.groups import GroupCalls
 from ..api.topic import Topic
 from ..arguments import checked_count
+from ..concurrency import for_each
 from ..errors import CuteError
 from ..loggers import get_logger
-from ..models.groups import TxCommit
+from ..models.groups import Lease, TxCommit
 from ..partitions import no_partition_warning
 from ..record import Record
+from ..tail.tail import Tail
 from .consumer import LEAVING_S, Consumer, Progress, RecordPage
 from .held_lease import POLL_S
 from .topic_lease import TopicLease
@@ -40,6 +43,12 @@ _place_of = attrgetter("stream", "offset")
 
 class _Round(NamedTuple):
     records: list[Record]
+
+
+class _SkippedGap(NamedTuple):
+    end: int
+    records_before: int
+    """Number of records, of all partitions, that must be committed before the gap's end is."""
 
 
 class TopicConsumer(Consumer):
@@ -63,10 +72,14 @@ class TopicConsumer(Consumer):
         self._open_tail = open_tail
         self._starts_at_end = starts_at_end
         self._until_empty = until_empty
-        self._merged = TopicPages(open_tail)
+        self._merged = TopicPages(self._open_partition)
         self._refreshing = asyncio.Lock()
         self._received = 0
         """Number of records that have been added to `_unread`."""
+        self._taken = 0
+        """Number of records that have left the partitions' buffers; some may be on their way."""
+        self._skipped: dict[str, _SkippedGap] = {}
+        """For each partition, the last skipped gap, until its end is committed."""
         self._uncommitted: deque[tuple[str, int]] = deque()
         """Partition and offset of the last of those, which are not known to be committed."""
         self._transaction: tuple[Progress, list[TxCommit]] | None = None
@@ -86,6 +99,8 @@ class TopicConsumer(Consumer):
         That member may itself be waiting for one of the other partitions.
         """
         self._uncommitted.clear()
+        self._skipped.clear()
+        self._taken = self._received
         await super().__aenter__()
         try:
             await self._topic.refresh()
@@ -135,15 +150,28 @@ class TopicConsumer(Consumer):
     # ---- reading
 
     async def _rounds(self) -> AsyncGenerator[RecordPage, None]:
-        self._merged = TopicPages(self._open_tail)
+        self._merged = TopicPages(self._open_partition)
         refreshing = asyncio.create_task(self._refresh_periodically())
         try:
             while await self._wait_for_records():
-                yield _Round(self._merged.take_round())
+                yield self._take_round()
         finally:
             refreshing.cancel()
             await self._merged.close()
             await asyncio.gather(refreshing, return_exceptions=True)
+
+    def _open_partition(self, lease: Lease, waits: bool) -> Tail:
+        tail = self._open_tail(lease, waits)
+        tail.on_skip = partial(self._note_skipped_gap, lease.stream)
+        return tail
+
+    def _note_skipped_gap(self, partition: str, end: int) -> None:
+        self._skipped[partition] = _SkippedGap(end, self._taken)
+
+    def _take_round(self) -> _Round:
+        records = self._merged.take_round()
+        self._taken += len(records)
+        return _Round(records)
 
     async def _wait_for_records(self) -> bool:
         """Return False if a consumer with `until_empty` is at the end of every partition."""
@@ -203,7 +231,7 @@ class TopicConsumer(Consumer):
             self._finish_record()
             await self._fetch_page()  # its records come first
         while len(self._unread) < size and self._merged.has_records:
-            self._receive(_Round(self._merged.take_round()))
+            self._receive(self._take_round())
         await super()._wait_for_batch(size, timeout)
 
     def _receive(self, page: RecordPage) -> None:
@@ -220,6 +248,23 @@ class TopicConsumer(Consumer):
         return super()._take_batch(size)
 
     # ---- commits
+
+    async def _commit(self, timeout: float | None = None) -> None:
+        await super()._commit(timeout)
+        if self._skipped:
+            await self._commit_skipped_gaps(timeout)
+
+    async def _commit_skipped_gaps(self, timeout: float | None) -> None:
+        """Move past the gaps, since a partition may get no record whose commit would do so."""
+        committed = self._received - len(self._uncommitted)
+        gaps = {name: gap for name, gap in self._skipped.items() if gap.records_before <= committed}
+
+        async def send(partition: str) -> None:
+            await self._send_commit(self._commit_of(partition, gaps[partition].end), timeout)
+            if self._skipped.get(partition) == gaps[partition]:
+                del self._skipped[partition]
+
+        await for_each(gaps, send)
 
     def _progress_after(self, record: Record) -> Progress:
         return Progress(self._received - len(self._unread))

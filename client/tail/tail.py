@@ -54,6 +54,8 @@ class Tail:
         self._consistency = "local"
         self.retry_warnings: WarningLimit | None = None
         """A limit shared with other tails; without one, every retry is logged."""
+        self.on_skip: Callable[[int], None] | None = None
+        """A function that is called with the end of each skipped gap."""
 
     @property
     def offset(self) -> int | None:
@@ -136,3 +138,5 @@ class Tail:
             self._source.stream,
         )
         self._offset = end
+        if self.on_skip is not None:
+            self.on_skip(end)

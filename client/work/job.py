@@ -234,6 +234,9 @@ class Job:
         is_passed_on = stack is not None and stack.pass_on(self, error)
         return not is_passed_on and self._pid == getpid()
 
+    def _has_same_worker(self, other: Job) -> bool:
+        return self._end == other._end  # a bound method of the worker
+
     def _leave_block(self) -> None:
         self._has_ended = True
         if (stack := self._stack) is not None:
@@ -245,6 +248,11 @@ class Job:
         self._leave_block()
         with suppress(ClientUnusable):
             self._end(self, self.said("returned"))
+
+    @property
+    def _has_outcome(self) -> bool:
+        """True after `retry`, `reject` or `transact`, and once a `with job` block has ended."""
+        return self._chosen is not None or self.is_noted or self._has_ended
 
     @property
     def _is_entered(self) -> bool:

@@ -9,15 +9,13 @@ from __future__ import annotations
 import asyncio
 import threading
 from contextvars import ContextVar
-from typing import Final, Protocol
+from typing import Any, Final, Protocol
 
 
 class _Job(Protocol):
     _has_ended: bool
 
-    @property
-    def _end(self) -> object:
-        """Equal for the jobs of one worker."""
+    def _has_same_worker(self, other: Any) -> bool: ...
 
 
 class JobStack:
@@ -38,9 +36,9 @@ class JobStack:
         It also leaves the block of another worker's job that lies between the two.
         """
         jobs = self.jobs.copy()
-        outermost = next((each for each in jobs if each._end == job._end), job)
+        outermost = next(filter(job._has_same_worker, jobs), job)
         if outermost is job:
-            return any(each is not job and passed is error for each, passed in jobs.items())
+            return any(other is not job and passed is error for other, passed in jobs.items())
         self.jobs[outermost] = error
         if outermost._has_ended:  # another thread has just ended it
             self.jobs.pop(outermost, None)

@@ -1,7 +1,12 @@
 """The main loop of a blocking worker: its threads, stop signals and time limit.
 
-Handlers run on daemon threads, so that a hung one cannot keep the process alive. The calling thread
-only watches them.
+Handlers run on daemon threads, so that Python does not wait for a hung one at exit. It does wait
+for the thread pools and child processes that a handler has started. The calling thread only watches
+the handlers.
+
+A job that exceeds the time limit may merely be waiting for another job's lock. So while several
+handlers are stuck, none of their jobs becomes a dead letter. A last attempt is left to the rules
+for crashes (`suspects.py`): its lease expires, and it runs again alone.
 """
 
 from __future__ import annotations
@@ -42,6 +47,12 @@ class Jobs(Protocol):
     def is_stopped(self) -> bool: ...
 
     def stop(self) -> None: ...
+
+    def _always_prefetch(self) -> None:
+        """Take every job as prefetched, so that its first lost lease costs no attempt."""
+
+    def _let_expire(self, job: Job) -> None:
+        """Stop renewing the lease of `job`, and report no outcome."""
 
 
 class _Running(NamedTuple):
@@ -87,6 +98,8 @@ class Runner:
 
     def run(self) -> None:
         """Run jobs until the worker stops; then raise the first error, if there was one."""
+        if self._thread_count > 1 and self._limit_s < inf:
+            self._jobs._always_prefetch()
         with handling_stop_signals(self._on_signal):
             try:
                 self._start_threads()
@@ -145,11 +158,15 @@ class Runner:
         _log.warning("%s; the worker is stopping", error, extra={"offset": job.record.offset})
 
     def _finish(self) -> None:
-        """Fail the overdue jobs, and release the others that still run."""
+        """End the overdue jobs, and release the others that still run."""
         self._is_over = True
         self._jobs.stop()
+        stuck_count = len(self._overdue) + len(self._running)
         for job, error in self._overdue.items():
-            job.__exit__(TimeoutError, error, None)
+            if stuck_count > 1 and job._is_last_attempt and not job._has_outcome:
+                self._leave_for_rerun(job)
+            else:
+                job.__exit__(TimeoutError, error, None)
         for job in filter(self._take_over, self._running.copy()):
             job._release()
             _log.warning(
@@ -161,6 +178,18 @@ class Runner:
         deadline = monotonic() + JOIN_S
         for thread in self._threads:
             thread.join(max(0, deadline - monotonic()))
+
+    def _leave_for_rerun(self, job: Job) -> None:
+        """Let the lease expire. A released job would hang beside the others again, for ever."""
+        job._leave_block()
+        self._jobs._let_expire(job)
+        _log.warning(
+            "job at offset %s of stream %s may have been blocked by another job:"
+            " its last attempt runs again alone when its lease has expired",
+            job.record.offset,
+            job._stream,
+            extra={"offset": job.record.offset},
+        )
 
     def _stop_with(self, error: BaseException) -> None:
         self._errors.append(error)

@@ -24,6 +24,8 @@ TOGETHER = 100
 """Maximum number of suspect jobs reported as begun in one request, if no dead-letter stream is
 configured.
 """
+ENTERING_S = 0.5
+"""Time for which a job that was handed to a loop counts as running before the loop enters it."""
 
 
 class SuspectQueue:
@@ -51,7 +53,7 @@ class SuspectQueue:
         `claim_first_rerun` records a rerun, and returns whether it is the job's first.
         """
         self.waiting: deque[Job] = deque()
-        self.are_there = False
+        self.is_active = False
         """True until every queued job is released and any job on its final attempt has ended.
 
         Meanwhile the worker fetches no new jobs.
@@ -70,7 +72,7 @@ class SuspectQueue:
 
     def add(self, jobs: list[Job]) -> None:
         self.waiting.extend(jobs)
-        self.are_there = True
+        self.is_active = True
         self.wake()
 
     def give_up(self) -> list[Job]:
@@ -85,7 +87,7 @@ class SuspectQueue:
     async def run(self, then: Callable[[], None]) -> None:
         """Release queued jobs until cancelled; call `then` each time the queue has been drained."""
         while True:
-            await self._wait_until(lambda: self.are_there)
+            await self._wait_until(lambda: self.is_active)
             while self.waiting:
                 await self._wait_until(lambda: not self.waiting or self._may_begin(self.waiting[0]))
                 if not self.waiting:
@@ -94,7 +96,7 @@ class SuspectQueue:
                     await self._claim(self.waiting[0])
                 elif jobs := await self._take_turn():
                     await self._start_jobs(jobs)
-            self.are_there = False
+            self.is_active = False
             then()
 
     def shares_process(self) -> bool:
@@ -133,7 +135,7 @@ class SuspectQueue:
             return False
         if self._needs_claim(job) or not self._is_last_try(job):
             return True
-        return not any(each.is_begun for each in self._held() - self._unreported_jobs())
+        return not any(map(_is_running, self._held() - self._unreported_jobs()))
 
     def _unreported_jobs(self) -> set[Job]:
         """Return the jobs that have ended, and will be reported with the next request."""
@@ -168,6 +170,8 @@ class SuspectQueue:
         return jobs
 
     def _is_released_singly(self, job: Job) -> bool:
+        if job._is_last_attempt:
+            return True  # beside a suspect, it would count as begun without running alone
         return job.is_suspect and (self._is_near_limit(job) or self.shares_process())
 
     async def _start_jobs(self, jobs: list[Job]) -> None:
@@ -195,3 +199,9 @@ class SuspectQueue:
         while not holds():
             self._moved.clear()
             await self._moved.wait()
+
+
+def _is_running(job: Job) -> bool:
+    if job.is_begun:
+        return True
+    return job.admitted_at is not None and monotonic() < job.admitted_at + ENTERING_S

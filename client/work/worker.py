@@ -154,6 +154,10 @@ class Worker:
         """The background task, which ends only by failing."""
         self.is_stopped = False
         """True once `stop` was called, or a worker with `until_empty` has run out of jobs."""
+        self.is_exhausted = False
+        """True only if `until_empty` has ended the loops, and not `stop` or an error."""
+        self._always_prefetches = False
+        """True if no job may count as begun merely because a loop was waiting for it."""
 
     async def __aenter__(self) -> Self:
         self._loop = asyncio.get_running_loop()
@@ -379,7 +383,7 @@ class Worker:
 
     def _free_slots(self) -> int:
         """Return the number of jobs to ask for."""
-        if self.is_stopped or self._suspects.are_there:
+        if self.is_stopped or self._suspects.is_active:
             return 0
         if self._exchange.knows_ahead is None:
             return min(self._fetching, 1)
@@ -479,6 +483,10 @@ class Worker:
                     self._held.pop(job, None)
             return [job for job in jobs if job.record.offset not in lost]
 
+    def _let_expire(self, job: Job) -> None:
+        """Stop renewing the lease of `job`, and report no outcome, as if the worker had crashed."""
+        self._held.pop(job, None)
+
     async def _report_outcomes(self) -> None:
         """Report outcomes that were not sent with a request for more jobs."""
         while True:
@@ -519,6 +527,15 @@ class Worker:
         if not any(each.is_begun for each in self._held):
             self._warn_of_unstarted_job(job)
 
+    def _warn_if_stopped_early(self) -> None:
+        if self._until_empty and not self.is_exhausted:
+            _log.warning(
+                "worker of group %s on stream %s was stopped before it found the queue empty:"
+                " jobs may remain, and `is_exhausted` is false",
+                self._group,
+                self._stream,
+            )
+
     def _warn_of_unstarted_job(self, job: Job) -> None:
         if not self._has_warned:
             self._has_warned = True
@@ -543,6 +560,7 @@ class Worker:
             rounds += 1
             try:
                 if await self._is_queue_empty() and not (self._held or self._gaps):
+                    self.is_exhausted = not self.is_stopped
                     self.stop()
             except CuteError as failure:
                 await self._wait_or_raise(failure, GATHER_S)
@@ -593,7 +611,7 @@ class Worker:
         # A job for a waiting loop counts as begun at once, unless it has only one attempt or other
         # jobs may run: one of those might crash this process, and this job would be blamed.
         is_ahead = self._attempts == 1 or take > 1 or not self._fetching or bool(self._held)
-        return is_ahead or self._suspects.shares_process()
+        return is_ahead or self._always_prefetches or self._suspects.shares_process()
 
     async def _send(
         self,

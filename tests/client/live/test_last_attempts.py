@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from cute_logger.client import AsyncClient, Client
-from cute_logger.client.work import turns
+from cute_logger.client.work import suspects, turns
 from support.waiting import DEADLINE_S, until
 
 pytestmark = pytest.mark.slow
@@ -222,3 +222,19 @@ async def test_worker_with_another_process_id_does_not_wait(
         async with healthy:
             job = await anext(healthy)
     assert job.record.value == b"a"
+
+
+async def test_last_attempt_waits_for_a_job_that_is_about_to_be_entered(log, monkeypatch) -> None:
+    monkeypatch.setattr(suspects, "ENTERING_S", 3600.0)
+    monkeypatch.setattr("cute_logger.client.work.worker.IDLE_S", 3600.0)
+    async with log.work("healthy", **LAST) as jobs:
+        first = await anext(jobs)
+        await take_and_fall_silent(log, "healthy", 1)
+        last_attempt = asyncio.ensure_future(anext(jobs))
+        await until(lambda: jobs._suspects.waiting or last_attempt.done())
+        await asyncio.sleep(A_WHILE_S)
+        has_waited = not last_attempt.done()
+        with first:
+            pass
+        assert (await last_attempt).is_suspect
+    assert has_waited

@@ -7,9 +7,10 @@ import signal
 import subprocess
 import sys
 import threading
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from datetime import timedelta
 from typing import Any
 from uuid import uuid4
@@ -17,8 +18,9 @@ from uuid import uuid4
 import pytest
 import pytest_asyncio
 
-from cute_logger.client import Client, Job, Record, UnknownStream
+from cute_logger.client import AsyncClient, Client, Job, Record, UnknownStream
 from cute_logger.client.work import runner
+from cute_logger.client.work.exchange import Report
 from cute_logger.testing.cluster import ProcessCluster
 from support.waiting import DEADLINE_S, until_blocking
 
@@ -137,12 +139,141 @@ def test_only_the_hung_job_loses_an_attempt(
 
     with (
         pytest.raises(TimeoutError, match=r"(?s)offset 0 .* limit of 60 s.*in call_mail_server"),
-        log.work(queue, group="g", attempts=1, dead_letters=f"{queue}.dead") as jobs,
+        log.work(queue, group="g", attempts=2, dead_letters=f"{queue}.dead", backoff=600) as jobs,
     ):
         jobs.run(call_mail_server, threads=3, time_limit=60, grace=0)
-    assert [each.record.value for each in log.dead_letters(f"{queue}.dead")] == [b"hung"]
-    assert open_jobs(log, queue) == {1: ("free", 0)}
+    assert open_jobs(log, queue) == {0: ("delayed", 1), 1: ("free", 0)}
     assert stop_handlers() == before
+
+
+class Clock:
+    """The clock of `run`, which only the test advances."""
+
+    now = 0.0
+
+
+@pytest.fixture
+def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
+    clock = Clock()
+    monkeypatch.setattr(runner, "monotonic", lambda: clock.now)
+    return clock
+
+
+def dead_letters(log: Client, queue: str) -> dict[bytes, str]:
+    """Return the error of each dead letter, by the job's value."""
+    letters = log.read(f"{queue}.dead")
+    return {letter.value: letter.headers["cute-error"] for letter in letters}
+
+
+@pytest.mark.parametrize(
+    ("attempts", "culprit_begins_at", "partition"),
+    [(2, 0, None), (1, 0, None), (1, 30, None), (1, 0, "all")],
+    ids=["restarted", "one attempt", "culprit within its limit", "all partitions"],
+)
+def test_only_the_job_that_holds_the_lock_becomes_a_dead_letter(
+    log, queue, hang, clock, attempts, culprit_begins_at, partition
+) -> None:
+    """The first job of each start is healthy, and the culprit begins later."""
+    log.produce(queue, "healthy")
+    runs, done = Counter[bytes](), []
+    is_blocked = threading.Event()
+
+    def handle(job: Job) -> None:
+        value = job.record.value
+        runs[value] += 1
+        if value == b"culprit":
+            if runs[value] <= attempts:
+                is_blocked.wait()
+                is_blocked.clear()
+            clock.now += 61 - (culprit_begins_at if runs[value] == 1 else 0)
+            hang.wait()
+        elif runs[value] <= attempts:
+            if runs[value] == 1:
+                clock.now += culprit_begins_at
+                log.produce(queue, "culprit")
+            is_blocked.set()
+            hang.wait()
+        else:
+            done.append(value)
+
+    options = {"attempts": attempts, "dead_letters": f"{queue}.dead", "partition": partition}
+    for _ in range(attempts + 2):
+        jobs = log.work(queue, group="g", ttl=3, backoff=0, until_empty=True, **options)
+        with suppress(TimeoutError), jobs:
+            jobs.run(handle, threads=3, time_limit=60, grace=0)
+    assert jobs.is_exhausted
+    assert done == [b"healthy"]
+    assert [*dead_letters(log, queue)] == [b"culprit"]
+    assert "exceeded its time limit" in dead_letters(log, queue)[b"culprit"]
+    assert runs == {b"healthy": attempts + 1, b"culprit": attempts + 1}
+
+
+def test_overdue_jobs_expire_in_a_program_that_continues(log, queue, hang, clock) -> None:
+    log.produce(queue, ["reject", "retry", "undecided"])
+    together = threading.Barrier(3, lambda: setattr(clock, "now", 61), DEADLINE_S)
+
+    def handle(job: Job) -> None:
+        if job.record.value == b"reject":
+            job.reject("rejected")
+        elif job.record.value == b"retry":
+            job.retry(reason="retried")
+        together.wait()
+        hang.wait()
+
+    with log.work(queue, group="g", attempts=1, dead_letters=f"{queue}.dead", ttl=3) as jobs:
+        with pytest.raises(TimeoutError):
+            jobs.run(handle, threads=3, time_limit=60, grace=0)
+        # A released job would have no attempt.
+        until_blocking(lambda: open_jobs(log, queue) == {2: ("free", 1)})
+    assert dead_letters(log, queue) == {b"reject": "rejected", b"retry": "retried"}
+
+
+def test_last_attempt_does_not_count_as_begun_with_a_suspect(url, log, queue, hang, clock) -> None:
+    log.produce(queue, ["last", "suspect"])
+    options = {"group": "g", "attempts": 4, "dead_letters": f"{queue}.dead"}
+
+    async def fail_one_and_lose_the_other() -> None:
+        async with AsyncClient(url) as client:
+            exchange = client.work(queue, ttl=3600, **options)._exchange
+            for _ in range(3):
+                taken = await exchange.send_reports([], take=1)
+                await exchange.send_reports([Report(0, taken.lease, "failed")])
+            crashed = client.work(queue, ttl=0.001, **options)._exchange
+            taken = await exchange.send_reports([], take=1)
+            await crashed.send_reports([], take=1)
+            await exchange.send_reports([Report(0, taken.lease, "returned")])
+
+    asyncio.run(fail_one_and_lose_the_other())
+    until_blocking(lambda: open_jobs(log, queue) == {0: ("free", 3), 1: ("free", 1)})
+    together = threading.Barrier(2, lambda: setattr(clock, "now", 61), DEADLINE_S)
+    with pytest.raises(TimeoutError), log.work(queue, ttl=3, backoff=0, **options) as jobs:
+        jobs.run(lambda job: (together.wait(), hang.wait()), threads=8, time_limit=60, grace=0)
+    with log.work(queue, until_empty=True, **options) as jobs:
+        jobs.run(lambda job: None)
+    assert dead_letters(log, queue) == {}
+
+
+@pytest.mark.parametrize("is_stopped", [False, True])
+def test_stopped_batch_is_not_exhausted_and_warns(log, queue, caplog, is_stopped) -> None:
+    log.produce(queue, ["first", "second"])
+
+    def handle(job: Job) -> None:
+        if is_stopped:
+            signal.raise_signal(signal.SIGTERM)
+            until_blocking(lambda: jobs.is_stopped)
+
+    with log.work(queue, group="g", until_empty=True) as jobs:
+        jobs.run(handle)
+    assert jobs.is_exhausted != is_stopped
+    assert ("stopped before it found the queue empty" in caplog.text) == is_stopped
+
+
+def test_stopped_service_does_not_warn(log, queue, caplog) -> None:
+    log.produce(queue, "job")
+    with log.work(queue, group="g") as jobs:
+        jobs.run(lambda job: jobs.stop())
+    assert not jobs.is_exhausted
+    assert "stopped before" not in caplog.text
 
 
 def test_other_threads_install_no_signal_handlers(log: Client, queue: str) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from cute_logger.client import LeaseLost, Record, TxAppend
 
-from ..model import Content, Difference, Partition, rows_of
+from ..model import Content, Difference, Partition, expect, rows_of
 from ..run import Run, eventually, operation
 
 
@@ -38,6 +38,7 @@ async def consume_and_work_on_all_partitions(run: Run) -> None:
             appends = [TxAppend(target.name, [each.record() for each in results])]
             run.model.acknowledge(target, results, (await consumer.transact(appends)).appends[0])
     check("consumer", {})
+    expect("the consumer's is_exhausted", consumer.is_exhausted, True)
     ends = {partition.name: partition.end for partition in run.model.topic(topic)}
     await append_to_each(b"worked")
     async with run.log.work(topic, **options) as worker:
@@ -45,6 +46,7 @@ async def consume_and_work_on_all_partitions(run: Run) -> None:
             async with job:
                 found.append(job.record)
     check("worker", ends)
+    expect("the worker's is_exhausted", worker.is_exhausted, True)
     await run.log.wait_for_jobs(topic, group, partition="all")
 
     async def delete_group() -> None:

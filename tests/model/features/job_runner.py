@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import threading
+import time
 from contextlib import ExitStack, suppress
 from functools import partial
 from itertools import islice
 
 from cute_logger.client import Client, Job
 
-from ..model import Content, expect
+from ..model import Content, Difference, expect
 from ..run import DEADLINE_S, Run, operation
 from .dead_letters import adopt_new_records
 
 JOBS = 12
+RESTARTS_MAX = 5
 
 
 @operation(weight=0.5)
@@ -53,4 +55,44 @@ def _work(run: Run, queue: str, dead: str, batch: int, threads: int) -> tuple[li
         is_over.set()
         with work(until_empty=True) as jobs:
             jobs.run(lambda job: done.append(job.record.value), threads=threads)
+        expect("is_exhausted", jobs.is_exhausted, True)
     return failed, done
+
+
+@operation(weight=0.2)
+async def hang_with_a_lock(run: Run) -> None:
+    """Let one job hang with a lock that the others need; only that job becomes a dead letter."""
+    name = f"locking-{len(run.model.history)}"
+    for stream in (name, f"{name}-letters"):
+        await run.create(stream, {"segment.bytes": 16_384})
+    queue, dead = run.model.partitions[-2:]
+    dead.marks = {}
+    values = [b"job %d" % number for number in range(3)]
+    await run.append(queue, [Content(value, value) for value in values])
+    culprit = run.random.choice(values)
+    await asyncio.to_thread(_restart_until_exhausted, run, name, dead.name, culprit)
+    expect("dead letters", await adopt_new_records(run, dead), [culprit])
+    queue.done.update(range(len(values)))
+
+
+def _restart_until_exhausted(run: Run, queue: str, dead: str, culprit: bytes) -> None:
+    is_over = threading.Event()
+
+    def handle(lock: threading.Lock, job: Job) -> None:
+        if job.record.value != culprit:
+            time.sleep(0.1)
+        with lock:
+            if job.record.value == culprit:
+                is_over.wait()
+
+    options = {"group": "workers", "attempts": 1, "dead_letters": dead, "until_empty": True}
+    with Client(run.cluster.urls, timeout=DEADLINE_S / 2) as log:
+        try:
+            for _ in range(RESTARTS_MAX):
+                with log.work(queue, ttl=4, **options) as jobs, suppress(TimeoutError):
+                    jobs.run(partial(handle, threading.Lock()), threads=3, time_limit=1, grace=0)
+                if jobs.is_exhausted:
+                    return
+        finally:
+            is_over.set()
+    raise Difference(f"{queue} has open jobs after {RESTARTS_MAX} restarts")

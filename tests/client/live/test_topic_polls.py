@@ -1,0 +1,207 @@
+"""The requests with which a worker on all partitions finds its jobs, and skipped gaps."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import AsyncIterator
+from typing import Any
+
+import pytest
+
+from cute_logger.client import AsyncClient, Record
+from cute_logger.client.api.topic import Topic
+from cute_logger.client.work import topic_worker, worker
+from cute_logger.node.requests.admission.access import Quota
+from support.waiting import DEADLINE_S, until
+
+pytestmark = pytest.mark.slow
+
+ALL: dict[str, Any] = {"group": "g", "partition": "all"}
+ROOT = "a-root-token-of-this-test"
+
+
+@pytest.fixture
+async def url(start_node, tmp_path) -> str:
+    (file := tmp_path / "root").touch(mode=0o600)
+    file.write_text(ROOT)
+    node = await start_node(root_token_file=str(file))
+    return node.config.http_url
+
+
+@pytest.fixture
+async def log(url, monkeypatch) -> AsyncIterator[AsyncClient]:
+    monkeypatch.setattr(Topic, "listing_s", 0.01)
+    monkeypatch.setattr(topic_worker, "IDLE_LISTING_S", 0.01)
+    async with AsyncClient(url, token=ROOT, timeout=120) as log:
+        await log.create_stream("orders", partitions=4)
+        yield log
+
+
+@pytest.fixture
+def requests(monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
+    """The numbers of listings, refreshes, and each partition's polls and long polls."""
+    counts = Counter[str]()
+
+    def count(owner: type, method: str, label: Any) -> None:
+        original = getattr(owner, method)
+
+        async def counted(self: object, *args: Any, **options: Any) -> Any:
+            counts[label(*args, **options)] += 1
+            return await original(self, *args, **options)
+
+        monkeypatch.setattr(owner, method, counted)
+
+    def poll_label(name: str, _: int, *, waits: bool = True) -> str:
+        return f"long poll {name}" if waits else f"poll {name}"
+
+    count(Topic, "positions", lambda *_, **__: "listing")
+    count(Topic, "refresh", lambda *_: "refresh")
+    count(worker.Worker, "_poll", poll_label)
+    return counts
+
+
+async def until_more(requests: Counter[str], kind: str, count: int) -> None:
+    goal = requests[kind] + count
+    await until(lambda: requests[kind] >= goal)
+
+
+async def test_idle_worker_has_one_poll_and_lists_without_refreshing(log, requests, monkeypatch):
+    monkeypatch.setattr(topic_worker, "REFRESH_S", 3600)
+    async with log.work("orders", **ALL) as jobs:
+        waiting = asyncio.ensure_future(anext(jobs))
+        await until_more(requests, "listing", 10)
+        await until(lambda: requests["long poll orders"])
+        assert [kind for kind in requests if "long poll" in kind] == ["long poll orders"]
+        assert requests["refresh"] == 1
+        await log.produce("orders@3", "job")
+        with await waiting as job:
+            pass
+    assert job.record.stream == "orders@3"
+
+
+async def test_busy_worker_only_looks_for_partitions(log, requests, monkeypatch) -> None:
+    monkeypatch.setattr(topic_worker, "REFRESH_S", 0.02)
+    await log.produce("orders@1", "job")
+    async with log.work("orders", **ALL) as jobs:
+        with await anext(jobs):
+            await until_more(requests, "refresh", 2)
+            before = requests["listing"]
+            await until_more(requests, "refresh", 10)
+            listings = requests["listing"] - before
+    assert listings == 0
+
+
+async def test_single_partition_is_listed_once(log, requests, monkeypatch) -> None:
+    monkeypatch.setattr(topic_worker, "REFRESH_S", 0.02)
+    await log.create_stream("single")
+    async with log.work("single", **ALL) as jobs:
+        waiting = asyncio.ensure_future(anext(jobs, None))
+        await until_more(requests, "refresh", 10)
+        jobs.stop()
+        await waiting
+    assert requests["listing"] == 1
+
+
+async def test_delayed_and_retried_jobs_are_found(log, monkeypatch) -> None:
+    monkeypatch.setattr(topic_worker, "POLL_S", 3600)
+    await log.produce("orders@2", "job", delay=0.3)
+    async with log.work("orders", backoff=0.3, **ALL) as jobs:
+        (await anext(jobs)).retry()
+        with await anext(jobs) as job:
+            pass
+    assert job.attempt == 2
+
+
+async def test_blocked_jobs_cause_no_poll_for_each_listing(log, requests, monkeypatch) -> None:
+    monkeypatch.setattr(topic_worker, "POLL_S", 3600)
+    await log.produce("orders@1", [Record("job", key="ann")] * 2)
+    async with log.work("orders", **ALL) as jobs:
+        with await anext(jobs):
+            waiting = asyncio.ensure_future(anext(jobs))
+            await until_more(requests, "listing", 5)
+            before = requests["poll orders@1"]
+            await until_more(requests, "listing", 20)
+            polls = requests["poll orders@1"] - before
+            await log.produce("orders@1", "beside", key="bob")
+            beside = await waiting
+    assert polls <= 2
+    assert beside.record.value == b"beside"
+
+
+async def test_open_poll_of_a_busy_worker_keeps_no_job(log, requests, monkeypatch) -> None:
+    monkeypatch.setattr(worker, "IDLE_S", 3600)
+    async with log.work("orders", ttl=3600, **ALL) as busy, log.work("orders", **ALL) as idle:
+        waiting = asyncio.ensure_future(anext(busy))
+        await until(lambda: requests["long poll orders"])
+        await log.produce("orders@1", "long")
+        with await waiting:
+            await log.produce("orders", "next")
+            job = await asyncio.wait_for(anext(idle), DEADLINE_S)
+    assert (job.record.value, job.attempt) == (b"next", 1)
+
+
+async def test_worker_stops_prefetching_once_it_is_idle(log, requests) -> None:
+    await log.produce("orders@1", ["quick"] * 20)
+    async with log.work("orders", **ALL) as jobs:
+        for _ in range(20):
+            with await anext(jobs):
+                pass
+        await log.wait_for_jobs("orders", "g", partition="all")
+        waiting = asyncio.ensure_future(anext(jobs))
+        await until_more(requests, "listing", 5)
+        await log.produce("orders@2", ["long"] * 8)
+        await waiting
+        states = Counter(job.state for job in await log.jobs("orders@2", "g"))
+    assert states["taken"] == 1
+
+
+async def test_throttled_worker_leaves_the_quota_to_its_renewals(url, log, requests, monkeypatch):
+    monkeypatch.setattr(topic_worker, "REFRESH_S", 0.02)
+    monkeypatch.setattr(topic_worker, "POLL_S", 3600)
+    monkeypatch.setattr(topic_worker, "THROTTLED_S", 3600)
+    token = await log.create_token("app", "admin", requests_per_s=10_000)
+    async with AsyncClient(url, token=token) as limited, limited.work("orders", **ALL) as jobs:
+        waiting = asyncio.ensure_future(anext(jobs, None))
+        await until_more(requests, "listing", 3)
+        with monkeypatch.context() as patch:
+            patch.setattr(Quota, "wait_s", lambda _: 0.5)
+            await until(lambda: jobs._throttled_at > 0)
+        before = requests["listing"]
+        await until_more(requests, "refresh", 20)
+        assert requests["listing"] == before
+        jobs.stop()
+        await waiting
+
+
+@pytest.mark.parametrize("until_empty", [True, False])
+async def test_skipped_gap_is_committed_without_a_later_record(log, until_empty) -> None:
+    async def offsets() -> list[int | None]:
+        return [await log.committed_offset("g", name) for name in ("orders@1", "orders@2")]
+
+    async def has_committed() -> bool:
+        return await offsets() == [3, 3]
+
+    async with log.consume("orders", until_empty=True, **ALL) as orders:
+        assert await orders.batch() == []
+    for name, start in ("orders@1", 3), ("orders@2", 2):
+        await log.produce(name, ["order"] * 3)
+        await log.trim(name, start)
+    async with log.consume("orders", on_gap="skip", until_empty=until_empty, **ALL) as orders:
+        assert (await anext(orders)).stream == "orders@2"
+        waiting = asyncio.ensure_future(anext(orders, None))
+        if not until_empty:
+            await until(has_committed)
+            orders.stop()
+        assert await waiting is None
+    assert await offsets() == [3, 3]
+    async with log.consume("orders", until_empty=True, **ALL) as orders:
+        assert await orders.batch() == []
+
+
+async def test_skipped_gap_is_not_committed_past_an_unfinished_record(log) -> None:
+    await log.produce("orders@1", "unfinished")
+    async with log.consume("orders", on_gap="skip", **ALL) as orders:
+        await anext(orders)
+        orders._note_skipped_gap("orders@1", 1)
+    assert await log.committed_offset("g", "orders@1") == 0
