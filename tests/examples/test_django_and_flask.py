@@ -268,6 +268,20 @@ async def test_shop_runs_with_its_least_token_and_again_after_a_trim(shop: Shop)
                 log.trim("mails", start)
 
 
+def test_mailer_ends_although_a_thread_pool_hangs(shop: Shop, cute_cluster: CuteCluster) -> None:
+    mailer = shop.folder / "shop/management/commands/mailer.py"
+    hang = "concurrent.futures.ThreadPoolExecutor().submit(time.sleep, 3600).result()"
+    text = mailer.read_text().replace("time_limit=60", "time_limit=0.2")
+    text = text.replace('confirm(log, Order.objects.get(id=job.json()["order"]))', hang)
+    mailer.write_text(f"import concurrent.futures, time\n{text}")
+    log = cute_cluster.client()
+    log.create_stream("mails.dead")
+    log.produce("mails", "stuck", create=True)
+    shop.variables["CUTE_SERVER"] = cute_cluster.urls[0]
+    assert shop.manage("mailer").wait(DEADLINE_S) == 1
+    assert "exceeded its time limit" in shop.output
+
+
 @pytest.mark.parametrize("server", sampled(SERVERS, ["gevent --preload"]))
 def test_every_audit_record_is_stored_once_and_every_job_is_done(
     cute_cluster: CuteCluster, shop: Shop, server: str
