@@ -63,6 +63,10 @@ LOADS = {
     "conditions": Load("benchmarks.loads.events", "--records 5000 --rounds 1 --seconds 0.5"),
     "aggregates": Load("benchmarks.loads.events", "--records 20000 --loads 50 --rounds 1"),
     "jobs": Load("benchmarks.loads.jobs", "--jobs 20000 --rounds 1"),
+    "idle-workers": Load(
+        "benchmarks.loads.idle_workers",
+        "--partitions 4 --samples 0 --workers 2 --idle-s 1 --records 400 --quota-s 0",
+    ),
     "partitions": Load("benchmarks.loads.partitions", "--counts 6,50 --records 3000 --idle-s 1"),
     "logs": Load("benchmarks.loads.logs", "--lines 10000 --rounds 1 --mib 12"),
     "ship": Load(

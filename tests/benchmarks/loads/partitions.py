@@ -29,14 +29,14 @@ async def partitions(
         for count in map(int, counts.split(",")):
             topic = f"topic-{count}"
             silence_partition_warning(topic)  # appends to the first partition are intended
-            await _fill(log, topic, count, records // count)
+            await fill(log, topic, count, records // count)
             for kind in "consume", "work":
                 figures = await _busy(cluster, log, kind, topic, records // count * count)
                 figures |= await _idle(cluster, log, kind, topic, idle_s)
                 trial.note(f"{kind}, {count} partitions", figures)
 
 
-async def _fill(log: AsyncClient, topic: str, count: int, per_partition: int) -> None:
+async def fill(log: AsyncClient, topic: str, count: int, per_partition: int) -> None:
     async def append(name: str) -> None:
         for start in range(0, per_partition, 500):
             await log.produce(name, [os.urandom(100) for _ in range(start, per_partition)[:500]])
@@ -46,7 +46,7 @@ async def _fill(log: AsyncClient, topic: str, count: int, per_partition: int) ->
 
 
 @contextmanager
-def _cpu_time(cluster: CuteSystem, unit: str, scale: float) -> Iterator[dict[str, float]]:
+def cpu_time(cluster: CuteSystem, unit: str, scale: float) -> Iterator[dict[str, float]]:
     figures: dict[str, float] = {}
     client_s, nodes_s = time.process_time(), cpu_s_of(cluster.pids)
     yield figures
@@ -63,7 +63,7 @@ def _finish(item: object) -> None:
 async def _busy(
     cluster: CuteSystem, log: AsyncClient, kind: str, topic: str, records: int
 ) -> dict[str, float]:
-    with _cpu_time(cluster, "µs a record", 1e6 / records) as figures:
+    with cpu_time(cluster, "µs a record", 1e6 / records) as figures:
         async with getattr(log, kind)(topic, group=f"{kind}-{topic}", partition="all") as items:
             for _ in range(records):
                 _finish(await anext(items))
@@ -79,7 +79,7 @@ async def _idle(
             _finish(item := await anext(items))
             if getattr(item, "record", item).value == b"last":
                 break
-        with _cpu_time(cluster, "idle % of a core", 100 / seconds) as figures:
+        with cpu_time(cluster, "idle % of a core", 100 / seconds) as figures:
             asyncio.get_running_loop().call_later(seconds, items.stop)
             async for item in items:
                 _finish(item)
