@@ -6,17 +6,18 @@ import re
 import time
 from collections.abc import Iterable
 from fnmatch import fnmatchcase
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
 from ...client.arguments import checked_patterns, checked_stream
 from ...client.errors import UnknownStream
+from ...client.internal import require_latest_state
 from ...client.partitions import silence_partition_warning
 from ...client.protocol.wire import PATTERN
 from ...common.patterns import Patterns
 from ...replication.model.partitions import base_stream_name, split_partition
 
 if TYPE_CHECKING:
-    from ...client import GroupInfo, StreamInfo
+    from ...client import GroupInfo, GroupPosition, StreamInfo
     from ...client.api.groups import GroupCalls
     from ...client.api.streams import StreamCalls
 
@@ -66,22 +67,53 @@ async def required_topics(client: StreamCalls, pattern: str) -> Topics:
 async def recreated_topics(client: StreamCalls, pattern: str, topics: Topics) -> set[str]:
     """Return the names in `topics` that belong to other streams by now."""
     ids = {each.id for partitions in topics.values() for each in partitions}
+    await require_latest_state(client)
     current = await client.streams(pattern)
     return {each.name for each in current if each.id not in ids} & topics.keys()
 
 
-async def matching_groups(client: GroupCalls, pattern: str, idle_ms: int | None) -> list[GroupInfo]:
-    """Return the groups that match a shell pattern, and were unused for `idle_ms` if it is set."""
+async def matching_groups(client: GroupCalls, pattern: str) -> list[GroupInfo]:
+    """Return the groups that match a shell pattern."""
     # A node knows only the wildcard `*`, which here replaces all from the first `?` or `[` on.
     wider = re.sub(r"[^A-Za-z0-9._*-].*", "*", pattern, flags=re.DOTALL)
     listed = await client.groups(wider if PATTERN.fullmatch(wider) else None)
-    found = [group for group in listed if fnmatchcase(group.name, pattern)]
-    return [group for group in found if idle_ms is None or _is_idle(group, idle_ms)]
+    return [group for group in listed if fnmatchcase(group.name, pattern)]
 
 
-def _is_idle(group: GroupInfo, idle_ms: int) -> bool:
-    before = time.time() * 1000 - idle_ms
-    return all(
-        (each.committed_at or 0) < before and not (each.lease and each.lease.expires_in_ms)
-        for each in group.streams
-    )
+class IdleGroups(NamedTuple):
+    """The groups that have had no consumer and no commit for some time."""
+
+    idle: list[GroupInfo]
+    open_jobs: dict[str, int]
+    """Number of open jobs, by the name of each group that is not idle only because of them."""
+
+
+def find_idle_groups(groups: Iterable[GroupInfo], idle_ms: int) -> IdleGroups:
+    """Return the groups that were unused for `idle_ms`.
+
+    The offset of workers is that of their first open job. While that job stays open, they commit
+    nothing, however many later jobs they finish. So a group with open jobs is never idle.
+    """
+    since = time.time() * 1000 - idle_ms
+    found = IdleGroups([], {})
+    for group in groups:
+        if any(_was_used(position, since) for position in group.streams):
+            continue
+        if open_jobs := sum(map(_count_open_jobs, group.streams)):
+            found.open_jobs[group.name] = open_jobs
+        else:
+            found.idle.append(group)
+    return found
+
+
+def _was_used(position: GroupPosition, since: float) -> bool:
+    is_leased = position.lease is not None and position.lease.expires_in_ms > 0
+    return is_leased or (position.committed_at or 0) >= since
+
+
+def _count_open_jobs(position: GroupPosition) -> int:
+    if (jobs := position.jobs) is None:
+        return 0
+    # Jobs whose records were removed are counted until a worker asks for jobs again.
+    retained = position.high_watermark - position.log_start_offset
+    return min(retained, jobs.free + jobs.taken + jobs.delayed + jobs.blocked)

@@ -9,13 +9,13 @@ import click
 from ...client.api.jobs import JobCalls
 from ...client.api.tokens import TokenCalls
 from ...client.errors import LeaseLost, UnknownGroup
-from ...client.internal import most_lagging_groups
+from ...client.internal import most_lagging_groups, require_latest_state
 from ...common.units import count_text
 from ...replication.model.patterns import is_global_order
 from ..admin.calls import Checks, Effort
 from ..admin.group_moves import has_consumers
 from ..admin.losses import BEYOND_BRIEF, BRIEF_POSITIONS, open_jobs_among
-from ..admin.selection import matching_groups
+from ..admin.selection import find_idle_groups, matching_groups
 from .changes import confirm, dry_run_option, print_note, yes_option
 from .connect import async_command, group_argument, json_option, responding_client, server_option
 from .deletions import delete_all
@@ -40,7 +40,8 @@ class _Client(JobCalls, TokenCalls):
     "--idle",
     metavar="TIME",
     callback=span_ms,
-    help="Only groups with no consumer and no commit for this long, such as 30d.",
+    help="Only groups with no consumer and no commit for this long, such as 30d. A group with open"
+    " jobs is kept, and named on stderr.",
 )
 @yes_option
 @dry_run_option
@@ -58,20 +59,35 @@ async def rm(
     """
     is_selection = idle_ms is not None or any(each in name for each in "*?[")
     async with responding_client(_Client, server) as client:
-        if is_dry or is_selection:
+        if is_dry:
             checks = Checks(Effort.FULL)
             await checks.catch_up(client)
             if is_selection:
-                found = await matching_groups(client, name, idle_ms)
+                found = await _select(client, name, idle_ms)
             else:
                 found = [await client.group(name)]
-            if is_dry:
-                return await _preview_removal(client, found, checks, as_json=as_json)
-            note_unchecked(checks.unchecked)
+            return await _preview_removal(client, found, checks, as_json=as_json)
+        if is_selection:
+            await require_latest_state(client)
+            found = await _select(client, name, idle_ms)
             return await _remove_all(client, found, is_sure=is_sure, as_json=as_json)
         await _remove_one(client, name)
     print_result({"name": name, "deleted": True}, f"{name} deleted", as_json=as_json)
     return 0
+
+
+async def _select(client: _Client, pattern: str, idle_ms: int | None) -> list[GroupInfo]:
+    """Return the groups to remove, and name those that only their open jobs protect."""
+    matching = await matching_groups(client, pattern)
+    if idle_ms is None:
+        return matching
+    found = find_idle_groups(matching, idle_ms)
+    for name, count in sorted(found.open_jobs.items()):
+        print_note(
+            f"group {name} is kept, because it has {count_text(count, 'open job')};"
+            f" if it is abandoned: cute group rm {name}"
+        )
+    return found.idle
 
 
 async def _remove_one(client: _Client, name: str) -> None:

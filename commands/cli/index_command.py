@@ -12,6 +12,7 @@ import click
 from ...client.api.indexes import IndexCalls
 from ...client.api.streams import StreamCalls
 from ...client.errors import UnknownIndex
+from ...client.internal import require_latest_state
 from ...client.partitions import silence_partition_warning
 from .changes import advice_on_partitions
 from .connect import async_command, json_option, responding_client, server_option, stream_argument
@@ -101,6 +102,8 @@ async def rm(
 ) -> None:
     """Remove the index NAME of STREAM."""
     async with responding_client(_Calls, server) as client:
+        if all_partitions:  # a follower may not know the newest ones yet
+            await require_latest_state(client)
         first, *others = await _partition_names(client, stream, all_partitions=all_partitions)
         for each in others:
             with suppress(UnknownIndex):

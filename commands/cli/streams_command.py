@@ -162,8 +162,12 @@ async def _remove_all(
     """List the matching streams, ask, and delete those listed; return the exit status."""
     if "@" in pattern:
         raise click.UsageError(f"{pattern} names partitions: a stream is deleted with all of them")
-    checks = Checks(Effort.BRIEF if is_sure and not is_dry else Effort.FULL)
-    await checks.catch_up(client)
+    if is_dry:
+        checks = Checks(Effort.FULL)
+        await checks.catch_up(client)
+    else:
+        await require_latest_state(client)
+        checks = Checks(Effort.BRIEF if is_sure else Effort.FULL)
     found = await matching_topics(client, pattern)
     sizes = {
         name: _offset_count(partitions)

@@ -66,6 +66,37 @@ async def test_unused_groups_are_removed_together(url: str) -> None:
         assert (await cute_here("group", "rm", "g", "--idle", "soon", *server)).code == 2
 
 
+async def test_group_with_an_open_job_in_any_partition_is_not_idle(client, shell) -> None:
+    await client.create_stream("mails", partitions=2)
+    await client.produce("mails", "now")
+    await client.produce("mails@1", "reminder", delay=3600)
+    await client.produce("expired", "reminder", delay=3600, create=True)
+    await client.produce("plain", "now", create=True)
+    for group, stream in (("mailers", "mails"), ("trimmed", "expired"), ("finished", "plain")):
+        async with client.work(stream, group=group, partition="all", until_empty=True) as jobs:
+            async for job in jobs:
+                async with job:
+                    pass
+    await client.trim("expired", 1)
+    await client.produce("plain", "not reached by any worker")
+    await client.commit_offset("consumer", "mails", 0)
+    await client.commit_offset("pattern", "@mail*", 0)
+    idle = ["consumer", "finished", "pattern", "trimmed"]
+
+    assert "is kept" not in (await shell("group rm * --idle 1h")).stderr
+    for options, expected in (
+        ("--dry-run", {"matched": idle, "kept": []}),
+        ("--yes", {"deleted": idle}),
+    ):
+        done = await shell(f"group rm * --idle 1ms --json {options}")
+        assert (done.code, json.loads(done.stdout)) == (0, expected)
+        assert re.findall("group (.*) is kept, because it has 1 open job", done.stderr) == [
+            "mailers"
+        ]
+    assert [group.name for group in await client.groups()] == ["mailers"]
+    assert (await shell("group rm mail*")).stdout == b"1 groups deleted\n"
+
+
 @pytest.mark.quick
 async def test_concurrently_removed_groups_are_not_an_error(url: str, monkeypatch) -> None:
     listed = GroupCalls.groups
