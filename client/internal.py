@@ -23,6 +23,7 @@ if TYPE_CHECKING:  # a command imports only the parts of the client that it uses
     from .models.indexes import IndexInfo
     from .models.log import LogGap, LogPage
     from .models.streams import Receipt
+    from .models.tokens import TokenInfo
     from .sync_client import Client
     from .transport.caller import ClusterCaller
 
@@ -104,6 +105,18 @@ async def indexes_by_stream(client: Calls, streams: list[str]) -> dict[str, list
     decode = field_decoder("streams", type_decoder(dict[str, list[IndexInfo]]))
     attempts = client._new_attempts(None)
     return await call_with_filters(client._caller, call, filters, attempts, decode)
+
+
+async def admin_tokens(client: Calls) -> list[TokenInfo]:
+    """Return the tokens with the role `admin`.
+
+    Raises Forbidden for any other role, and otherwise InvalidRequest at a node before 0.14.0.
+    """
+    from .models.tokens import tokens_from
+    from .transport.call import Call
+
+    call = Call.read("/v1/tokens", {"role": "admin"})
+    return await client._caller.call(call, client._new_attempts(None), tokens_from)
 
 
 async def count_open_letters(client: Calls) -> OpenLetters:

@@ -1,4 +1,6 @@
-"""Defaults that the client and the command line share."""
+"""Defaults that the client, the command line and the node share."""
 
 DEFAULT_SERVERS = "http://127.0.0.1:8101,http://127.0.0.1:8102,http://127.0.0.1:8103"
 """The URLs of the local nodes that `cute up` starts."""
+TOKEN_PREFIX = "cute_"  # noqa: S105  # no secret
+"""The prefix of every token that a node creates, by which people and secret scanners know one."""

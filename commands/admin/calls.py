@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import time
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Final, TypeVar
 
-from ...client.errors import CuteError, Forbidden, OutcomeUnknown, Refused
-from ...client.internal import require_latest_state
+from ...client.errors import CuteError, Forbidden, InvalidRequest, OutcomeUnknown, Refused
+from ...client.internal import admin_tokens, require_latest_state
+from ...common.defaults import TOKEN_PREFIX
 from ...common.units import MiB
 
 if TYPE_CHECKING:
@@ -66,34 +68,48 @@ class Checks:
         self._started_at = time.monotonic()
         self.unchecked: list[str] = []
         """The subject of each failed lookup, with the reason."""
-        self.is_rationed = False
-        """Whether a long response could use up the byte quota that the change itself needs."""
+        self._quota_risk: str | None = None
+        """The reason why the token may have a small byte quota."""
         self._has_inspected_token = False
 
+    @property
+    def is_rationed(self) -> bool:
+        """Whether a long response could use up the byte quota that the change itself needs."""
+        return self._quota_risk is not None and self._effort is Effort.BRIEF
+
     async def inspect_token(self, client: TokenCalls) -> None:
-        """Set `is_rationed`, and report a token from which nodes may hide groups."""
+        """Determine `is_rationed`, and report a token from which nodes may hide groups."""
         if not self._has_inspected_token:
             self._has_inspected_token = True
             await self.run("the token's rights", self._inspect_token(client))
 
     async def _inspect_token(self, client: TokenCalls) -> None:
         try:
-            tokens = await client.tokens()
+            tokens = await admin_tokens(client)
         except Forbidden:
             self.unchecked.append("for positions that are hidden from this token: use an admin's")
             return
+        except InvalidRequest:
+            # An older node can only list all tokens, which could itself use up the quota.
+            # The root token has no quota, and every other one has the prefix.
+            if os.environ.get("CUTE_TOKEN", "").strip().startswith(TOKEN_PREFIX):
+                self._quota_risk = "the token may have a small quota, and the node is before 0.14.0"
+            return
         # A client does not know the name of its token, so any admin's quota may be its own.
-        quotas = [each.bytes_per_s for each in tokens if each.role == "admin" and each.bytes_per_s]
-        is_small = any(quota < AMPLE_BYTES_PER_S for quota in quotas)
-        self.is_rationed = is_small and self._effort is Effort.BRIEF
+        quotas = [token.bytes_per_s for token in tokens if token.bytes_per_s]
+        if any(quota < AMPLE_BYTES_PER_S for quota in quotas):
+            self._quota_risk = "an admin token has a small quota"
 
     async def catch_up(self, client: Calls) -> None:
-        """Make later reads include what is committed now, or report that they may be stale."""
+        """Make later reads include what is committed now, or report that they may be stale.
+
+        This suffices for a preview. The selection for a change needs `require_latest_state`.
+        """
         await self.run("whether the node is up to date", require_latest_state(client))
 
     def omit(self, subject: str) -> None:
         """Report a lookup that is left out because of `is_rationed`."""
-        self.unchecked.append(f"{subject}: an admin token has a small quota; a dry run checks all")
+        self.unchecked.append(f"{subject}: {self._quota_risk}; a dry run checks all")
 
     async def run(self, subject: str, lookup: Awaitable[T], *, is_output: bool = False) -> T | None:
         """Return the result of a lookup; None if it fails or is slow.

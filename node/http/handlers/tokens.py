@@ -10,6 +10,7 @@ import msgspec
 from aiohttp import web
 from msgspec import UNSET, Meta, UnsetType
 
+from cute_logger.common.defaults import TOKEN_PREFIX
 from cute_logger.replication.runtime.steps import in_steps
 from cute_logger.replication.state.tokens import Role, Token
 
@@ -24,8 +25,6 @@ from ..responses import respond
 
 _TOKENS_PER_STEP: Final = 500
 
-PREFIX: Final = "cute_"
-"""The prefix of every token, by which people and secret scanners recognise one."""
 _SECRET_BYTES: Final = 32
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}", re.ASCII)
 Pattern: TypeAlias = Annotated[str, Meta(pattern=r"^[A-Za-z0-9._*-]{1,249}\Z")]
@@ -58,6 +57,11 @@ class TokenBody(msgspec.Struct, forbid_unknown_fields=True):
     """The token's lifetime in ms; by default unlimited."""
     quota: QuotaBody | UnsetType | None = UNSET
     """The token's rate limits, on each node."""
+
+
+class TokensQuery(LevelQuery, frozen=True, kw_only=True):
+    role: Role | UnsetType = UNSET
+    """List only the tokens with this role: `read`, `write` or `admin`."""
 
 
 class Created(msgspec.Struct):
@@ -107,7 +111,7 @@ async def create_token(request: Request, query: WriteQuery, body: TokenBody) -> 
                     f" only a read token may name the stream {AUDIT}",
                 )
     tokens = request.context.live_replica().tokens
-    secret = PREFIX + secrets.token_urlsafe(_SECRET_BYTES)
+    secret = TOKEN_PREFIX + secrets.token_urlsafe(_SECRET_BYTES)
     quota = body.quota or QuotaBody()
     token = Token(
         body.name,
@@ -124,14 +128,15 @@ async def create_token(request: Request, query: WriteQuery, body: TokenBody) -> 
     return respond(request, Created(body.name, secret))
 
 
-async def list_tokens(request: Request, query: LevelQuery) -> web.StreamResponse:
-    """List all tokens, without their secrets."""
+async def list_tokens(request: Request, query: TokensQuery) -> web.StreamResponse:
+    """List the tokens, without their secrets."""
 
     async def build(encoder: ListingEncoder) -> ListingBody:
-        tokens = map(_describe, request.context.live_replica().tokens.all())
-        return encoder.fields(tokens=await encoder.array(in_steps(tokens, _TOKENS_PER_STEP)))
+        tokens = request.context.live_replica().tokens.all()
+        listed = (_describe(token) for token in tokens if query.role in (UNSET, token.role))
+        return encoder.fields(tokens=await encoder.array(in_steps(listed, _TOKENS_PER_STEP)))
 
-    return await respond_with_listing(request, build)
+    return await respond_with_listing(request, build, query.role)
 
 
 def _describe(token: Token) -> TokenInfo:

@@ -9,8 +9,10 @@ import pytest
 
 from cute_logger.client import AsyncClient
 from cute_logger.commands.admin import calls, losses
-from cute_logger.testing.cluster import ProcessCluster
+from cute_logger.testing.cluster import HOST, ProcessCluster, Site
+from support.builds import command_of
 from support.command import cute_here
+from support.releases import BY_VERSION
 
 pytestmark = pytest.mark.slow
 
@@ -43,6 +45,47 @@ async def test_plain_forms_fit_a_byte_quota_beside_many_positions(tmp_path: Path
             done = await cute_here(*line.split(), "--server", *node.urls, CUTE_TOKEN=token)
             assert done.code == 0, done.stderr
             assert warning in done.stderr if warning else not done.stderr, done.stderr
+
+
+@pytest.mark.parametrize(
+    "version", [None, "0.13.0", pytest.param("0.12.0", marks=pytest.mark.beyond_sample)]
+)
+async def test_check_of_the_quota_fits_it_beside_many_tokens(
+    tmp_path: Path, version: str | None
+) -> None:
+    """The listing of all tokens here is the quota of more than a minute."""
+    (tmp_path / "root").touch(0o600)
+    (tmp_path / "root").write_text("the-root-token")
+    sites = {"n1": Site(HOST, tmp_path, command_of(BY_VERSION[version]))} if version else None
+    node = ProcessCluster(tmp_path, 1, ("--root-token-file", str(tmp_path / "root")), sites)
+    node.variables["CUTE_TOKEN"] = "the-root-token"
+    node.start()
+    try:
+        await node.leader()
+        async with AsyncClient(node.urls, token="the-root-token") as log:
+            patterns = [f"{number:0200}" for number in range(100)]
+            for number in range(15):
+                await log.create_token(f"reader-{number}", "read", streams=patterns)
+            await log.produce("s", "a", create=True)
+            await log.commit_offset("g", "s", 0)
+            admin = await log.create_token("operator", "admin", bytes_per_s=3500)
+            reader = await log.create_token("reports", "read")
+
+            async def run(line: str, token: str) -> str:
+                done = await cute_here(*line.split(), "--server", *node.urls, CUTE_TOKEN=token)
+                assert done.code == 0, done.stderr
+                return done.stderr
+
+            assert "hidden from this token" in await run("group rm g --dry-run", reader)
+            assert "could not check" not in await run("group rm g --dry-run", admin)
+            assert "group g loses its offset 0" in await run("group rm g", admin)
+            assert await log.groups() == []
+            assert "for open dead letters" in await run("stream rm s", admin)
+            if version is not None:
+                await log.produce("s", "a", create=True)
+                assert "could not check" not in await run("stream rm s", "the-root-token")
+    finally:
+        node.stop()
 
 
 async def test_command_says_that_its_token_may_hide_positions(tmp_path: Path) -> None:
