@@ -101,7 +101,10 @@ def force_(
         newest = f"the newest record in {path}: {_newest_text(found) or 'none'}"
         raise click.UsageError(f"{newest}\nconfirm the lost cluster: --confirm {found.cluster_id}")
 
+    omitted: list[str] = []
+
     def check(found: Survey) -> None:
+        omitted.extend(sorted(found.members.keys() - addresses.keys()))
         if not rehearsal and not even_if_running:
             from .running_voters import refuse_if_running
 
@@ -111,6 +114,12 @@ def force_(
         done = force(path, node, addresses, confirm, is_rehearsal=rehearsal, check=check)
     except (StorageError, OSError) as error:
         raise click.ClickException(_error_text(path, error)) from error
+    if omitted:
+        print(
+            f"--cluster omits these members of the old cluster: {', '.join(omitted)}."
+            " They are not members of the new one",
+            file=sys.stderr,
+        )
     if as_json:
         print_json(asdict(done))
     else:

@@ -166,3 +166,20 @@ def test_force_removes_its_partial_copy_if_the_disk_fills_meanwhile(
         assert cute(*words) == 1
     assert not any(folder.glob("replaced-*"))
     assert cute(*words) == 0
+
+
+def test_force_names_the_old_members_that_it_omits(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    folder = copied("v1-clean", tmp_path)
+
+    def force(cluster: str) -> str:
+        (before,) = looked_at(capsys, folder)["folders"]
+        words = ("--id", "n1", "--cluster", cluster, "--confirm", before["cluster_id"], "--json")
+        assert cute("force", str(folder), *words) == 0
+        printed = capsys.readouterr()
+        assert json.loads(printed.out)["node"] == "n1"
+        return printed.err
+
+    assert "omits" not in force(CLUSTER)
+    assert "omits these members of the old cluster: n2, n3." in force("n1=127.0.0.1:9101")
