@@ -2,26 +2,23 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections import defaultdict
 from collections.abc import AsyncIterator, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
 from ...client.api.dead_letters import PAGE_LETTERS, Selection
-from ...client.errors import CuteError, UnknownStream
+from ...client.errors import UnknownStream
 from ...client.internal import dead_letter_pages
 from ...client.protocol.wire import STREAM_NAME
 from ...replication.model.partitions import base_stream_name
-from .calls import map_concurrently
+from .calls import Checks, Effort, map_concurrently
 
 if TYPE_CHECKING:
     from ...client import AsyncClient, DeadLetter
 
-CHECK_S: Final = 5.0
-"""Timeout of the lookup of all groups, and of each letter that is named by its offset."""
 ORIGINS_MAX: Final = 10_000
+_SUBJECT: Final = "which other groups get the records"
 
 
 @dataclass(slots=True)
@@ -32,8 +29,8 @@ class OtherGroups:
     possible: dict[str, set[str]] = field(default_factory=lambda: defaultdict(set))
     """Groups that read the topic, but have no position in the record's partition."""
     has_letters: bool = False
-    failure: str | None = None
-    """The reason why groups may be missing."""
+    unchecked: list[str] = field(default_factory=list)
+    """The failed lookups, as in `Checks.unchecked`. If there are any, groups may be missing."""
 
 
 async def find_other_groups(
@@ -43,49 +40,54 @@ async def find_other_groups(
 
     Raises only the errors of listing a selection, without which it cannot be resent either.
     """
-    found = OtherGroups()
+    checks = Checks(Effort.FULL)
+    found = OtherGroups(unchecked=checks.unchecked)
     owners: dict[str, str | None] = {}  # by partition; None if its letters are of several groups
-    try:
-        async for letter in _letters(client, selection, offsets):
-            found.has_letters = True
-            if owners.setdefault(letter.origin, letter.group) != letter.group:
-                owners[letter.origin] = None
-            if len(owners) > ORIGINS_MAX:
-                found.failure = f"the letters come from more than {ORIGINS_MAX:,} streams"
-                break
-    except CuteError as error:
-        if not offsets:
-            raise
-        found.failure = error.detail
+    if offsets:
+        letters = _letters_at(client, selection.stream, offsets, checks)
+    else:
+        letters = _selected_letters(client, selection)
+    async for letter in letters:
+        found.has_letters = True
+        if owners.setdefault(letter.origin, letter.group) != letter.group:
+            owners[letter.origin] = None
+        if len(owners) > ORIGINS_MAX:
+            reason = f"the letters come from more than {ORIGINS_MAX:,} streams"
+            checks.unchecked.append(f"{_SUBJECT}: {reason}")
+            break
 
     async def add_readers(origin: str) -> None:
-        try:
-            await _add_readers(client, origin, owners[origin], found)
-        except CuteError as error:
-            found.failure = error.detail
+        await checks.run(_SUBJECT, _add_readers(client, origin, owners[origin], found))
 
-    try:
-        async with asyncio.timeout(CHECK_S):
-            await map_concurrently(add_readers, filter(STREAM_NAME.fullmatch, owners))
-    except TimeoutError:
-        found.failure = f"the check took more than {CHECK_S:g} s"
+    # The failure of one lookup does not end the others, but all of them share one time limit.
+    await checks.run(_SUBJECT, map_concurrently(add_readers, filter(STREAM_NAME.fullmatch, owners)))
     return found
 
 
-async def _letters(
-    client: AsyncClient, selection: Selection, offsets: Sequence[int]
+async def _selected_letters(client: AsyncClient, selection: Selection) -> AsyncIterator[DeadLetter]:
+    async for page in dead_letter_pages(client, selection, PAGE_LETTERS):
+        for letter in page.letters:
+            yield letter
+
+
+async def _letters_at(
+    client: AsyncClient, stream: str, offsets: Sequence[int], checks: Checks
 ) -> AsyncIterator[DeadLetter]:
-    if not offsets:
-        async for page in dead_letter_pages(client, selection, PAGE_LETTERS):
-            for letter in page.letters:
+    """Yield the letters at `offsets` that a resend would append, until a lookup fails."""
+
+    async def look_up(offset: int) -> list[DeadLetter]:
+        try:
+            return await client.dead_letters(stream, state="all", offset=offset, until=offset + 1)
+        except UnknownStream:  # the resend reports it
+            return []
+
+    for offset in offsets:
+        letters = await checks.run(_SUBJECT, look_up(offset))
+        if letters is None:
+            return
+        for letter in letters:
+            if letter.receipt is None:
                 yield letter
-    with suppress(UnknownStream):  # the resend reports it
-        for offset in offsets:
-            for letter in await client.dead_letters(
-                selection.stream, state="all", offset=offset, until=offset + 1, timeout=CHECK_S
-            ):
-                if letter.receipt is None:  # else the resend appends nothing
-                    yield letter
 
 
 async def _add_readers(

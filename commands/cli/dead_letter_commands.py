@@ -186,8 +186,8 @@ def _repeat_warnings(others: OtherGroups) -> Iterator[str]:
         for verb, groups in (("will", certain), ("may", others.possible[topic] - certain)):
             if names := ", ".join(sorted(groups)):
                 yield f"warning: other groups of {topic} {verb} get the resent records too: {names}"
-    if others.failure is not None:
-        yield f"warning: could not check which other groups get the records: {others.failure}"
+    if others.unchecked:
+        yield f"warning: could not check {others.unchecked[-1]}"
     elif others.has_letters and os.environ.get("CUTE_TOKEN"):
         yield "note: any other groups that this token may not list get the resent records too"
 
