@@ -300,13 +300,14 @@ class NodeConfig:
     election_timeout_max: int = _setting(
         1_000,
         duration(21, 60_000),
-        "Maximum election timeout.",
+        "Maximum election timeout; must exceed `election_timeout_min`.",
         replica="election_timeout_s_max",
     )
     check_quorum: int = _setting(
         1_000,
         duration(10, 60_000),
-        "A leader that hears from no majority for this long steps down.",
+        "A leader that hears from no majority for this long steps down; must exceed"
+        " `append_period`.",
         replica="check_quorum_s",
     )
     keep_slow_leader: bool = _setting(

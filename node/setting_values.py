@@ -92,6 +92,10 @@ def parse_url(value: object) -> str:
 
 def parse_cluster(value: object) -> dict[str, Address]:
     if isinstance(value, str):
+        if value.rstrip().endswith(","):
+            raise ValueError(
+                f"expected n1=HOST:PORT,n2=HOST:PORT, got a trailing comma in {value!r}"
+            )
         pairs = [part.strip().partition("=") for part in value.split(",")]
         if not all(separator for _, separator, _ in pairs):
             raise ValueError(f"expected n1=HOST:PORT,n2=HOST:PORT, got {value!r}")

@@ -161,7 +161,8 @@ _NODE_OPTIONS = dict.fromkeys(
     "Set the address for clients with --http HOST:PORT, and those between nodes with --cluster.",
 )
 OTHER_OPTIONS = {
-    "node": _NODE_OPTIONS,
+    "node": _NODE_OPTIONS
+    | {"--peers": "Name all nodes, this one included, with --cluster n1=HOST:PORT,n2=HOST:PORT."},
     "produce": _CLIENT_OPTIONS,
     "read": _CONSUMER_OPTIONS,
     "stream rm": {

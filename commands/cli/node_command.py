@@ -11,6 +11,7 @@ import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
+from itertools import pairwise
 from typing import Any, Final
 
 import click
@@ -38,6 +39,110 @@ Example: the first of three nodes on one machine:
 The same from a file, with one setting overridden by an environment variable:
   CUTE_LOG_LEVEL=debug cute node --config n1.toml
 """
+_SECTIONS: Final = {
+    "Required settings": ("--id", "--data", "--cluster"),
+    "Addresses and joining": (
+        "--http",
+        "--http-advertise",
+        "--http-hosts",
+        "--raft",
+        "--join",
+        "--bootstrap-wait",
+    ),
+    "Security": (
+        "--tls-cert",
+        "--tls-key",
+        "--tls-ca",
+        "--root-token-file",
+        "--watch-root-token",
+        "--insecure",
+    ),
+    "Configuration and checks": ("--config", "--check", "--reload", "--help"),
+    "Logs and metrics": ("--log-level", "--log-format", "--metrics-names-max"),
+    "Requests and memory": (
+        "--memory-limit",
+        "--cache-bytes",
+        "--body-bytes-max",
+        "--bodies-bytes-max",
+        "--answers-bytes-max",
+        "--polls-max",
+        "--connections-max",
+        "--drain-timeout",
+    ),
+    "Kafka": (
+        "--kafka-advertise",
+        "--kafka-partitions",
+        "--kafka-session-timeout",
+        "--kafka-heartbeat-interval",
+        "--kafka-transaction-timeout-max",
+        "--rack",
+    ),
+    "Elections and replication": (
+        "--append-period",
+        "--election-timeout-min",
+        "--election-timeout-max",
+        "--check-quorum",
+        "--keep-slow-leader",
+        "--keep-readers",
+        "--catchup-bytes-per-s",
+        "--log-catchup-bytes-per-s",
+        "--clock-offset-max",
+    ),
+    "Storage": (
+        "--disk-reserve",
+        "--wal-segment-bytes",
+        "--wal-retain-bytes",
+        "--checkpoint-bytes",
+        "--checkpoint-period",
+        "--retention-period",
+        "--compaction-period",
+        "--compaction-bytes-per-s",
+        "--scrub-bytes-per-s",
+        "--scrub-pause",
+    ),
+}
+"""The sections of `cute node --help`, with their options."""
+_JOIN_ADVICE: Final = (
+    "--join takes no address. Name all nodes, this one included, with --cluster"
+    " n1=HOST:PORT,n2=HOST:PORT, and add this one with `cute cluster add`."
+)
+
+
+class _NodeCommand(click.Command):
+    """A command whose help has the example before the options, and the options in sections."""
+
+    def format_help(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        self.format_usage(ctx, formatter)
+        self.format_help_text(ctx, formatter)
+        self.format_epilog(ctx, formatter)
+        self.format_options(ctx, formatter)
+
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        rows = {
+            max(option.opts, key=len): row
+            for option in self.get_params(ctx)
+            if (row := option.get_help_record(ctx)) is not None
+        }
+        for title, flags in _SECTIONS.items():
+            with formatter.section(title):
+                formatter.write_dl([rows[flag] for flag in flags])
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        has_address = _has_address_after_join(args)  # parsing consumes `args`
+        try:
+            return super().parse_args(ctx, args)
+        except click.UsageError as error:
+            if not has_address:
+                raise
+            message = error.format_message().removesuffix(".")
+            raise click.UsageError(f"{message}. {_JOIN_ADVICE}", ctx) from error
+
+
+def _has_address_after_join(args: Sequence[str]) -> bool:
+    words = [str(word) for word in args]
+    if any(word.startswith("--join=") for word in words):
+        return True
+    return any(word == "--join" and not after.startswith("-") for word, after in pairwise(words))
 
 
 def _with_settings(command: Callable[..., None]) -> Callable[..., None]:
@@ -60,7 +165,7 @@ def _default_help(setting: Setting) -> str:
     return f"; default {default}" if default and setting.metavar else ""
 
 
-@click.command("node", epilog=_EXAMPLE)
+@click.command("node", cls=_NodeCommand, epilog=_EXAMPLE)
 @click.option("--config", metavar="FILE", help="TOML configuration file. [CUTE_CONFIG]")
 @click.option(
     "--check", is_flag=True, help="Check whether the node can start, without starting it."

@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import dataclasses
+import re
 from pathlib import Path
 
 import pytest
@@ -281,6 +282,14 @@ def test_the_command_has_a_flag_for_every_setting_and_an_example() -> None:
         assert setting.flag in shown
         assert setting.variable in shown
     assert "cute node --id n1" in shown
+
+
+def test_help_begins_with_the_example_and_the_required_settings() -> None:
+    shown = CliRunner().invoke(node, ["--help"]).output
+    listed = re.findall(r"^  (?:-h, )?(--[a-z-]+)", shown, re.MULTILINE)
+    assert listed[:3] == ["--id", "--data", "--cluster"]
+    assert sorted(listed) == sorted(["--help", *(option.opts[0] for option in node.params)])
+    assert shown.index("cute node --id n1") < shown.index("Required settings:")
 
 
 def test_wrong_settings_end_the_command_with_status_2() -> None:

@@ -71,6 +71,10 @@ async def test_undated_lines_get_a_note_unless_the_user_has_chosen(
         ("consume s --group=billing", "consumer group"),
         ("read s --group billing", "consumer group"),
         ("produce s --bootstrap-server a", "with --server"),
+        ("node --peers a:1,b:1", "with --cluster"),
+        ("node --join 127.0.0.1:9101", "--join takes no address"),
+        ("node --join=127.0.0.1:9101", "--join takes no address"),
+        ("node --id n1 --data x --cluster n1=127.0.0.1:9101,", "trailing comma"),
         ("tail s --levl error", "--level"),
     ],
 )
