@@ -62,6 +62,12 @@ def _checked_name(what: str, name: object) -> str:
     if not isinstance(name, str):
         raise TypeError(f"{what}: expected a name, got {type(name).__name__}")
     if not (GROUP_NAME if what == "group" else STREAM_NAME).fullmatch(name):
+        topic = name.removesuffix("@0")
+        if what == "stream" and GROUP_NAME.fullmatch(topic):
+            raise ValueError(
+                f"{what}: {name!r} is not a valid name: the first partition is named {topic!r},"
+                " like the whole topic"
+            )
         raise ValueError(
             f"{what}: {name!r} is not a valid name: use up to 249 letters, digits and . _ -"
         )

@@ -11,6 +11,7 @@ import click
 
 from ...client.errors import CuteError, LeaseLost, OutcomeUnknown
 from ...client.internal import partial_results, require_latest_state
+from ...client.partitions import silence_partition_warning
 from ...common.moments import END_MS
 from ..admin.calls import Checks, Effort, advisory, map_concurrently
 from ..admin.group_moves import (
@@ -123,6 +124,7 @@ async def commit(
                 plan = await plan_move_to_time(client, name, scope, position.timestamp or 0)
             else:
                 await require_latest_state(client)
+                silence_partition_warning(stream)  # the preview has a note of its own
                 offset = await _resolve_offset(client, stream, position)
                 plan = await plan_move(client, name, {stream: offset})
             await map_concurrently(

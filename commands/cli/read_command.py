@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import AsyncGenerator, Iterable, Mapping
-from contextlib import aclosing
+from collections.abc import AsyncGenerator, Iterable, Iterator, Mapping
+from contextlib import aclosing, contextmanager
 from dataclasses import replace
 from functools import partial
 from math import inf
@@ -17,7 +17,7 @@ from click.core import ParameterSource
 
 from ...client import AsyncClient, Page, Record
 from ...client.api.reads import PAGE_BYTES
-from ...client.errors import BeyondHighWatermark, Gap, Refused, UnknownKey
+from ...client.errors import BeyondHighWatermark, Gap, OffsetTrimmed, Refused, UnknownKey
 from ...client.partitions import silence_partition_warning
 from ...client.protocol.wire import json_shape
 from ...client.tail.tail import OnGap
@@ -219,8 +219,8 @@ async def read(
             return
         end = stop or Position()
         ranges = {
-            told_as: await _resolve_range(client, name, start, end, filters, consistency)
-            for name, told_as in await partitions_of(client, stream)
+            label: await _resolve_range(client, name, start, end, filters, consistency)
+            for name, label in await partitions_of(client, stream)
         }
         warn_per_partition(len(ranges), start, stop)
         read: ReadPages = partial(
@@ -306,8 +306,8 @@ def _find_records(
     size = max(1, min(10_000, count_max or 10_000) // max(1, len(ranges)))
     order = "desc" if is_reverse else "asc"
     partitions = {
-        told_as: read(*each, timestamp=timestamp, page_records=size, order=order)
-        for told_as, each in ranges.items()
+        label: read(*each, timestamp=timestamp, page_records=size, order=order)
+        for label, each in ranges.items()
     }
     return merge_by_time(partitions, is_reverse=is_reverse)
 
@@ -319,12 +319,12 @@ async def _newest_ranges(
     newest: dict[str | None, Range] = {}
     async with aclosing(_find_records(read, ranges, timestamp, count, is_reverse=True)) as found:
         while count > 0 and (part := await anext(found, None)):
-            told_as, records = part[0], part[1][:count]
+            label, records = part[0], part[1][:count]
             if not records:
                 continue  # a page may have none that match
             first, last = records[-1].offset or 0, records[0].offset or 0
-            _, _, stop = newest.get(told_as, (None, None, last + 1))
-            newest[told_as] = Range(ranges[told_as].stream, first, stop)
+            _, _, stop = newest.get(label, (None, None, last + 1))
+            newest[label] = Range(ranges[label].stream, first, stop)
             count -= len(records)
     return newest
 
@@ -387,11 +387,11 @@ async def print_all(render: RecordFormatter, found: Found, left: int | None = No
     with progress("read", is_wanted=not is_read) as count_more:
         async with aclosing(found):
             while left != 0 and (part := await anext(found, None)):
-                told_as, records = part
+                label, records = part
                 records = records if left is None else records[:left]
                 left = None if left is None else left - len(records)
                 count += len(records)
-                text = render(records, told_as)
+                text = render(records, label)
                 sys.stdout.buffer.write(text)
                 if is_read or not records:  # a long search may follow what was found so far
                     sys.stdout.buffer.flush()
@@ -466,14 +466,14 @@ async def tail(
     pages_max = TAIL_PAGES_MAX if source is ParameterSource.DEFAULT else inf
 
     async def follow(
-        client: AsyncClient, told_as: str | None, part: Range, since: int | None
+        client: AsyncClient, label: str | None, part: Range, since: int | None
     ) -> None:
-        async with aclosing(
-            _tail_pages(client, part, since, filters, on_gap, append_time=append_time)
-        ) as pages:
-            async for page in pages:
-                sys.stdout.buffer.write(render(page.records, told_as))
-                sys.stdout.buffer.flush()
+        pages = _tail_pages(client, part, since, filters, on_gap, append_time=append_time)
+        with _naming_partition(label):
+            async with aclosing(pages):
+                async for page in pages:
+                    sys.stdout.buffer.write(render(page.records, label))
+                    sys.stdout.buffer.flush()
 
     task = asyncio.current_task()
     assert task is not None
@@ -495,11 +495,11 @@ async def tail(
             first = start if last is None else Position(timestamp=END_MS)
             warn_per_partition(len(names), first)
             ranges = {
-                told_as: await _range_from(client, name, first, filters, pages_max)
-                for name, told_as in names
+                label: await _range_from(client, name, first, filters, pages_max)
+                for name, label in names
             }
             if last is not None:
-                whole = {told_as: Range(name, None, None) for name, told_as in names}
+                whole = {label: Range(name, None, None) for name, label in names}
                 read = partial(client.read_pages, append_time=append_time, **filters)
                 newest = await _newest_ranges(read, whole, None, last)
                 if not follows:
@@ -523,6 +523,17 @@ async def tail(
                 ) from refusal
     except asyncio.CancelledError:
         return
+
+
+@contextmanager
+def _naming_partition(partition: str | None) -> Iterator[None]:
+    """Add a topic's partition to the error for a gap, whose offsets mean nothing without it."""
+    try:
+        yield
+    except OffsetTrimmed as error:
+        if partition is None:
+            raise
+        raise OffsetTrimmed(f"partition {partition}: {error.detail}", facts=error.facts) from error
 
 
 async def _tail_pages(
@@ -621,11 +632,11 @@ async def _resolve_offset(
             if not left:
                 break
             if (pages_max := pages_max - 1) <= 0 and page.next_offset > page.log_start_offset:
-                wanted = (
+                sought = (
                     "key" if "key" in filters else "text" if "contains" in filters else "filter"
                 )
                 click.echo(
-                    f"{stream} was searched for the {wanted} back to offset {page.next_offset};"
+                    f"{stream} was searched for the {sought} back to offset {page.next_offset};"
                     f" `--from {offset}` searches all of it",
                     err=True,
                 )

@@ -51,8 +51,8 @@ def check_names(path: Mapping[str, str], *, writes: bool) -> None:
 def checked_index(field: str, name: str) -> str:
     """Validate a secondary index name and return it. Raises Problem `invalid_request`."""
     if not INDEX_NAME.fullmatch(name):
-        came = name if len(name) <= 64 else name[:63] + "…"
-        raise invalid(field, f"must match [a-z0-9][a-z0-9._-]{{0,63}}, got {came!r}")
+        received = name if len(name) <= 64 else name[:63] + "…"
+        raise invalid(field, f"must match [a-z0-9][a-z0-9._-]{{0,63}}, got {received!r}")
     return name
 
 
@@ -65,8 +65,8 @@ def checked_patterns(field: str, text: str) -> str:
         )
     for each in patterns:
         if not _PATTERN.fullmatch(each):
-            wanted = "stream names with * as a wildcard, such as orders-*,stock"
-            raise invalid(field, f"expected {wanted}, got {each[:128]!r}")
+            expected = "stream names with * as a wildcard, such as orders-*,stock"
+            raise invalid(field, f"expected {expected}, got {each[:128]!r}")
     return text
 
 
@@ -88,8 +88,13 @@ def checked_position(field: str, name: str, *, writes: bool) -> str:
 def checked_name(field: str, name: str, *, writes: bool) -> str:
     """Validate and return a stream or group name. Raises Problem `invalid_request`, `forbidden`."""
     if not (GROUP_NAME if field == "group" else STREAM_NAME).fullmatch(name):
-        came = name if len(name) <= 128 else name[:127] + "…"
-        raise invalid(field, f"expected up to 249 letters, digits and . _ -, got {came!r}")
+        topic = name.removesuffix("@0")
+        if field != "group" and GROUP_NAME.fullmatch(topic):
+            raise invalid(
+                field, f"the first partition is named {topic!r}, like the whole topic; got {name!r}"
+            )
+        received = name if len(name) <= 128 else name[:127] + "…"
+        raise invalid(field, f"expected up to 249 letters, digits and . _ -, got {received!r}")
     if writes and name.startswith("_"):
         raise Problem("forbidden", f"{field} {name}: names that begin with _ are reserved")
     return name

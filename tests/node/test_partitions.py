@@ -15,6 +15,7 @@ from cute_logger.client.partitions import _silenced_streams, partition_of
 from cute_logger.node.stream_settings import complete_stream_config
 from cute_logger.replication.levels import NEWEST_LEVEL
 from support.command import cute, cute_here, start_cute
+from support.processes import http
 
 pytestmark = pytest.mark.slow
 
@@ -61,22 +62,22 @@ async def test_commands_with_a_pattern_do_not_warn_of_partitions(clicks, tmp_pat
 async def test_commands_read_all_partitions(clicks) -> None:
     server = ["--server", clicks.config.http_url]
     read = await cute("read", "clicks", *server)
-    wanted = [f"{name} {letter}" for name in NAMES for letter in "ab"]
-    by_time = sorted(wanted, key=lambda value: value[-1])
+    expected = [f"{name} {letter}" for name in NAMES for letter in "ab"]
+    by_time = sorted(expected, key=lambda value: value[-1])
     assert read.stdout.decode().splitlines() == by_time
     assert read.stderr == ""
     some = await cute("read", "clicks", "--max", "3", "--reverse", "--json", *server)
     records = [json.loads(line) for line in some.stdout.splitlines()]
     assert [f"{each['stream']} b" for each in records] == by_time[:2:-1]
     exported = (await cute("export", "clicks", *server)).stdout
-    assert [json.loads(line)["value"] for line in exported.splitlines()] == wanted
+    assert [json.loads(line)["value"] for line in exported.splitlines()] == expected
     await clicks.create("copy")
     await cute("import", "copy", *server, stdin=exported)
     assert (await clicks.read("copy"))["high_watermark"] == 6
     tail = await start_cute("tail", "clicks", *server)
     assert tail.stdout is not None
     async with asyncio.timeout(60):
-        assert sorted([(await tail.stdout.readline()).decode()[:-1] for _ in wanted]) == wanted
+        assert sorted([(await tail.stdout.readline()).decode()[:-1] for _ in expected]) == expected
     tail.kill()
     await tail.communicate()
 
@@ -210,8 +211,10 @@ async def test_import_keeps_partitions_or_warns(
         assert note in done.stderr
         assert done.stderr.count("\n") == bool(note)
         for name, numbers in zip(names, sources, strict=True):
-            wanted = [f"{NAMES[number]} {letter}".encode() for number in numbers for letter in "ab"]
-            assert [record.value for record in await log.read(name)] == wanted
+            expected = [
+                f"{NAMES[number]} {letter}".encode() for number in numbers for letter in "ab"
+            ]
+            assert [record.value for record in await log.read(name)] == expected
 
 
 async def test_negative_offset_is_reported_as_per_partition(clicks) -> None:
@@ -239,3 +242,39 @@ async def test_partition_refuses_a_key_with_a_lone_surrogate(clicks) -> None:
     async with AsyncClient(clicks.config.http_url) as log:
         with pytest.raises(ValueError, match=r"key: .* cannot be encoded as UTF-8"):
             await log.partition("clicks", "\udcff")
+
+
+async def test_gap_that_ends_a_tail_names_its_partition(clicks) -> None:
+    url = clicks.config.http_url
+    async with AsyncClient(url) as log:
+        await log.trim("clicks@2", 1)
+    done = await cute("tail", "clicks", "--from", "0", "--server", url)
+    assert done.code == 1
+    assert "partition clicks@2: " in done.stderr
+    assert "--skip-gaps" in done.stderr
+
+
+async def test_refusal_of_partition_zero_gives_the_right_name(clicks) -> None:
+    url, advice = clicks.config.http_url, "the first partition is named 'clicks'"
+    async with AsyncClient(url) as log:
+        with pytest.raises(ValueError, match=advice):
+            await log.read("clicks@0")
+        with pytest.raises(ValueError, match="letters, digits"):
+            await log.read("clicks@1@0")
+        with pytest.raises(ValueError, match="letters, digits"):
+            await log.group("clicks@0")
+    for path, is_advised in (
+        ("streams/clicks@0/records", True),
+        ("streams/clicks@1@0/records", False),
+        ("groups/clicks@0", False),
+    ):
+        status, problem, _ = await http("GET", f"{url}/v1/{path}")
+        assert (status, advice in problem["detail"]) == (400, is_advised), path
+    done = await cute_here("read", "clicks@0", "--server", url)
+    assert (done.code, advice in done.stderr) == (2, True)
+
+
+async def test_read_with_a_partition_names_the_call_for_all(clicks) -> None:
+    async with AsyncClient(clicks.config.http_url) as log:
+        with pytest.raises(TypeError, match="read_log"):
+            await log.read("clicks", partition="all")

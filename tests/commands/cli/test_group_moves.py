@@ -136,6 +136,14 @@ async def test_commit_in_the_first_partition_points_to_all(log, group) -> None:
     assert await offsets(log) == BEFORE | {"clicks": 0}
 
 
+@pytest.mark.parametrize("position", ["earliest", "-1"])
+async def test_preview_in_the_first_partition_has_one_note(log, group, caplog, position) -> None:
+    partitions._silenced_streams.clear()
+    preview = await group("commit", "g", "clicks", position, "--dry-run")
+    assert "only some partitions of clicks" in preview.stderr
+    assert "uses only the first" not in caplog.text
+
+
 async def test_invalid_moves_change_nothing(log, group) -> None:
     for words in ("clicks 1", "-1", "clicks", "clicks@1 latest", "latest --lease 1"):
         assert (await group("commit", "g", *words.split(), "--all")).code == 2, words
