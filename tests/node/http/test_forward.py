@@ -54,12 +54,14 @@ async def test_large_body_is_forwarded_in_full(cluster) -> None:
     assert (await leader.read("orders", max_bytes=8 << 20))["high_watermark"] == 4
 
 
-async def test_idempotency_key_is_forwarded(cluster) -> None:
+@pytest.mark.parametrize("size", [1, 500_000], ids=["relay", "http"])
+async def test_idempotency_key_is_forwarded(cluster, size: int) -> None:
     _, first, second = cluster
     await first.create("orders")
     key = {"Idempotency-Key": "order-7"}
-    receipt = await first.append("orders", "a", headers=key)
-    assert await second.append("orders", "a", headers=key) == receipt | {"duplicate": True}
+    value = "a" * size
+    receipt = await first.append("orders", value, headers=key)
+    assert await second.append("orders", value, headers=key) == receipt | {"duplicate": True}
 
 
 async def test_leader_refusal_is_relayed_unchanged(cluster) -> None:

@@ -1,0 +1,63 @@
+"""A follower that is behind serves no read that was promised a later state."""
+
+from __future__ import annotations
+
+import pytest
+
+from cute_logger.node.requests.reads import freshness
+
+pytestmark = pytest.mark.slow
+
+RECORDS = "/v1/streams/orders/records"
+
+
+def stay_behind(follower, patch: pytest.MonkeyPatch) -> None:
+    """Keep `follower` from applying entries until a read waits for them."""
+    machine, reads = follower.replica._engine.machine, follower.replica.reads
+    wait_applied = reads.wait_applied
+    hold = pytest.MonkeyPatch()
+    hold.setattr(machine, "ready", lambda: False)
+
+    async def catch_up(index: int, *, timeout_s: float) -> None:
+        hold.undo()
+        await wait_applied(index, timeout_s=timeout_s)
+
+    patch.setattr(reads, "wait_applied", catch_up)
+
+
+async def test_reads_wait_for_a_follower_that_is_behind(cluster, monkeypatch) -> None:
+    leader, follower, _ = cluster
+    for limit in ("_SECOND_CHECK_S", "_DOUBT_S"):
+        monkeypatch.setattr(freshness, limit, 60)
+    monkeypatch.setattr("cute_logger.node.http.request.LEVEL_TIMEOUT_S", 60)
+
+    stay_behind(follower, monkeypatch)
+    await leader.create("orders")
+    assert (await follower.read("orders"))["high_watermark"] == 0
+
+    stay_behind(follower, monkeypatch)
+    await leader.append("orders", "a")
+    assert (await follower.read("orders"))["high_watermark"] == 0, "the follower is not behind"
+    assert (await follower.read("orders", consistency="linearizable"))["high_watermark"] == 1
+
+    stay_behind(follower, monkeypatch)
+    receipt = await leader.append("orders", "b")
+    assert (await follower.read("orders", after=receipt["index"]))["high_watermark"] == 2
+
+    stay_behind(follower, monkeypatch)
+    await leader.append("orders", "c", headers={"Idempotency-Key": "c"})
+    found = await follower.call("GET", "/v1/streams/orders/idempotency/c", status=200)
+    assert found["first_offset"] == 2
+
+
+async def test_index_that_takes_long_is_refused_only_if_the_leader_lacks_it_too(
+    cluster, monkeypatch
+) -> None:
+    leader, follower, _ = cluster
+    monkeypatch.setattr(freshness, "_DOUBT_S", 0)
+    monkeypatch.setattr(freshness, "LEVEL_TIMEOUT_S", 60)
+    await leader.create("orders")
+    stay_behind(follower, monkeypatch)
+    index = (await leader.append("orders", "a"))["index"]
+    assert (await follower.read("orders", after=index))["high_watermark"] == 1
+    await follower.refused("GET", RECORDS, "not_caught_up", params={"after": index + 1000})

@@ -1,0 +1,165 @@
+"""A producer's retry is never appended twice, however its table is packed, evicted or restored."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from cute_logger.replication import levels
+from cute_logger.replication.errors import OutOfOrderSequence, ProducerExpired, ProducerFenced
+from cute_logger.replication.state import producers
+from cute_logger.replication.state.commands import (
+    CreateStream,
+    DeleteStream,
+    MarkTransaction,
+    RegisterProducer,
+)
+from cute_logger.replication.state.producers import PRODUCER_IDLE_MS, WINDOW_BATCHES
+from support.applied import lower
+from support.group_feed import GroupFeed
+
+from .test_kafka_state import register, send
+
+pytestmark = pytest.mark.quick_core
+
+Holder = tuple[int, int]
+
+
+@pytest.fixture
+def feed() -> GroupFeed:
+    return GroupFeed()
+
+
+def append(feed: GroupFeed, holder: Holder, sequence: int, stream: str = "s") -> Any:
+    return feed.append(b"%d" % sequence, stream=stream, producer=(*holder, sequence))
+
+
+def evict_after(feed: GroupFeed, idle_ms: int) -> None:
+    feed.now += idle_ms
+    feed(RegisterProducer(None, feed.now))
+
+
+@pytest.mark.parametrize("unpacked_max", [0, 100], ids=["packed", "unpacked"])
+def test_every_batch_of_the_window_is_a_duplicate_also_after_a_restart(
+    feed: GroupFeed, monkeypatch: pytest.MonkeyPatch, unpacked_max: int
+) -> None:
+    monkeypatch.setattr(producers, "UNPACKED_PAIRS_MAX", unpacked_max)
+    holder = register(feed)
+    for sequence in range(WINDOW_BATCHES + 1):
+        assert append(feed, holder, sequence).first_offset == sequence
+    for replica in (feed, feed.copy()):
+        assert isinstance(append(replica, holder, 0), OutOfOrderSequence)
+        for sequence in range(1, WINDOW_BATCHES + 1):
+            retry = append(replica, holder, sequence)
+            assert (retry.duplicate, retry.first_offset) == (True, sequence)
+
+
+def test_checkpoint_in_several_sections_has_each_producer_once(feed: GroupFeed) -> None:
+    ids = [register(feed)[0] for _ in range(3)]
+    sections = producers.producer_rows(feed.machine.producers.dump(), size=2)
+    assert [[row.id for row in rows] for rows in sections] == [ids[:2], ids[2:]]
+
+
+def test_restored_producer_starts_anew_in_a_later_epoch_or_stream(feed: GroupFeed) -> None:
+    holder = register(feed, "billing")
+    for stream in ("s", "t"):
+        append(feed, holder, 0, stream)
+    feed = feed.copy()
+    feed(DeleteStream("t", 0), CreateStream("t", {}, 0))
+    assert not append(feed, holder, 0, "t").duplicate
+    successor = register(feed, "billing")
+    assert append(feed, successor, 0).first_offset == 1
+    assert isinstance(append(feed, holder, 1), ProducerFenced)
+
+
+def test_each_append_keeps_a_producer_from_expiring(feed: GroupFeed) -> None:
+    active, idle = register(feed), register(feed)
+    append(feed, idle, 0)
+    for sequence in range(2):
+        assert append(feed, active, sequence).count == 1
+        evict_after(feed, PRODUCER_IDLE_MS)
+    assert append(feed, active, 1).duplicate
+    assert isinstance(append(feed, idle, 0), ProducerExpired)
+    assert feed(DeleteStream("s", 0)) is None, "the stream still lists the evicted producer"
+
+
+def test_new_epoch_and_new_transaction_keep_a_producer_from_expiring(feed: GroupFeed) -> None:
+    register(feed, "billing")
+    evict_after(feed, PRODUCER_IDLE_MS)
+    holder = register(feed, "billing")
+    evict_after(feed, PRODUCER_IDLE_MS)
+    feed(MarkTransaction(holder, True, 0))
+    evict_after(feed, PRODUCER_IDLE_MS)
+    assert append(feed, holder, 0).count == 1
+
+
+def test_full_table_evicts_the_producer_that_was_used_least_recently(
+    feed: GroupFeed, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(producers, "PRODUCERS_MAX", 2)
+    first, second = register(feed), register(feed)
+    append(feed, second, 0)
+    append(feed, first, 0)
+    register(feed)
+    assert append(feed, first, 0).duplicate
+    assert isinstance(append(feed, second, 0), ProducerExpired)
+
+
+def test_only_existing_receipts_count_toward_the_limit_of_all_producers(
+    feed: GroupFeed, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lower(monkeypatch, "producer_streams_in_all", 2)
+    oldest = register(feed)
+    append(feed, oldest, 0)
+    for _ in range(3):
+        holder = register(feed, "billing")
+        append(feed, holder, 0, "t")
+    feed(DeleteStream("t", 0), CreateStream("t", {}, 0))
+    for sequence in range(2):
+        append(feed, holder, sequence, "t")
+    assert append(feed, oldest, 0).duplicate
+    append(feed, holder, 0, "s")
+    assert isinstance(append(feed, oldest, 0), ProducerExpired)
+
+
+def test_producer_at_its_limit_of_streams_continues_in_those_that_it_has(
+    feed: GroupFeed, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lower(monkeypatch, "producer_streams", 1)
+    holder = register(feed)
+    append(feed, holder, 0)
+    assert isinstance(append(feed, holder, 0, "t"), ProducerExpired)
+    assert append(feed, holder, 0).duplicate
+    assert append(feed, holder, 1).first_offset == 1
+
+
+@pytest.mark.parametrize("name", [None, "billing"])
+@pytest.mark.parametrize("level", [levels.KAFKA, levels.NEWEST_LEVEL])
+def test_first_batch_of_an_evicted_producer_is_not_taken_for_a_new_one(
+    name: str | None, level: int
+) -> None:
+    feed = GroupFeed(level)
+    holder = register(feed, name)
+    append(feed, holder, 0)
+    evict_after(feed, PRODUCER_IDLE_MS + 1)
+    assert isinstance(append(feed, holder, 0), ProducerExpired)
+
+
+def test_producer_that_chooses_its_id_starts_at_zero_and_keeps_that_id(feed: GroupFeed) -> None:
+    chosen = (register(feed)[0] + 1, 0)
+    assert isinstance(append(feed, chosen, 1), ProducerExpired), "it overtook its first batch"
+    assert append(feed, chosen, 0).first_offset == 0
+    evict_after(feed, PRODUCER_IDLE_MS + 1)
+    assert isinstance(append(feed, chosen, 0), ProducerExpired)
+    assert register(feed) != chosen
+
+
+def test_kafka_producer_may_skip_only_batches_from_before_a_restore(feed: GroupFeed) -> None:
+    holder = register(feed, is_kafka=True)
+    send(feed, (*holder, 0))
+    feed.machine.fork(feed.machine.applied_index + 1, 2, 0)
+    assert send(feed, (*holder, 5)).first_offset == 1
+    assert isinstance(send(feed, (*holder, 7)), OutOfOrderSequence)
+    late_start = 2**31 - 9  # by the wraparound, this is before 0
+    assert send(feed, (*holder, late_start), stream="t").first_offset == 0
