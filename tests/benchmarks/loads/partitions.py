@@ -13,7 +13,7 @@ from benchmarks.tools.systems import CuteSystem, cute_cluster
 from benchmarks.tools.trial import Trial
 from cute_logger.client import AsyncClient, Job
 from cute_logger.client.concurrency import for_each
-from cute_logger.client.partitions import silence_partition_warning
+from cute_logger.client.partitions import no_partition_warning
 
 
 async def partitions(
@@ -28,7 +28,6 @@ async def partitions(
     async with cute_cluster(trial.folder) as cluster, AsyncClient(cluster.servers) as log:
         for count in map(int, counts.split(",")):
             topic = f"topic-{count}"
-            silence_partition_warning(topic)  # appends to the first partition are intended
             await fill(log, topic, count, records // count)
             for kind in "consume", "work":
                 figures = await _busy(cluster, log, kind, topic, records // count * count)
@@ -42,7 +41,8 @@ async def fill(log: AsyncClient, topic: str, count: int, per_partition: int) -> 
             await log.produce(name, [os.urandom(100) for _ in range(start, per_partition)[:500]])
 
     await log.create_stream(topic, partitions=count)
-    await for_each((await log.stream(topic)).partitions or [topic], append)
+    with no_partition_warning():  # appends to the first partition are intended
+        await for_each((await log.stream(topic)).partitions or [topic], append)
 
 
 @contextmanager
@@ -74,7 +74,8 @@ async def _idle(
     cluster: CuteSystem, log: AsyncClient, kind: str, topic: str, seconds: float
 ) -> dict[str, float]:
     async with getattr(log, kind)(topic, group=f"{kind}-{topic}", partition="all") as items:
-        await log.produce(topic, b"last")
+        with no_partition_warning():
+            await log.produce(topic, b"last")
         while True:  # the start is over once a record has arrived
             _finish(item := await anext(items))
             if getattr(item, "record", item).value == b"last":
