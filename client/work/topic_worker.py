@@ -15,6 +15,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from heapq import nsmallest
 from math import ceil, inf
+from random import random
 from time import monotonic
 from typing import Any, NoReturn
 
@@ -105,7 +106,8 @@ class TopicWorker(Worker):
         if partition not in self._exchanges:
             self._exchanges[partition] = self._new_exchange(partition)
         await self._send(partition)
-        self._served_at[partition] = 0.0
+        # A random order keeps idle workers from all asking the same partition first.
+        self._served_at[partition] = -random()
         self._wanted.set()
 
     async def _list_when_needed(self) -> NoReturn:
@@ -210,6 +212,7 @@ class TopicWorker(Worker):
         )
         share = ceil(count / len(names))
         responses: dict[str, Polled] = {}
+        first_served_at = self._served_at[self._stream]
 
         async def poll(name: str) -> None:
             del self._due[name]
@@ -223,6 +226,11 @@ class TopicWorker(Worker):
         except CuteError:
             await self._accept_round(names, responses)
             raise
+        has_other_job = bool(self._ready) or self._served_at[self._stream] != first_served_at
+        if has_other_job and self._ahead == 1 and not self._free_slots():
+            for polled in responses.values():  # the long poll was quicker
+                self._give_back(polled)
+            return
         self._may_be_more = any(len(each.jobs) == share for each in responses.values())
         await self._accept_round(names, responses)
 
@@ -257,9 +265,14 @@ class TopicWorker(Worker):
         if self._free_slots():
             await self._accept(polled)
         elif polled.jobs:  # the loops have got jobs of other partitions meanwhile
-            self._return_jobs(polled.jobs)
-            self._has_reports.set()
+            self._give_back(polled)
         return bool(polled.jobs)
+
+    def _give_back(self, polled: Polled) -> None:
+        """Release jobs for which no loop is free, so that an idle worker can run them."""
+        self._starting.difference_update(polled.jobs)
+        self._return_jobs(polled.jobs)
+        self._has_reports.set()
 
     async def _accept(self, polled: Polled) -> None:
         for job in polled.jobs:

@@ -141,6 +141,28 @@ async def test_open_poll_of_a_busy_worker_keeps_no_job(log, requests, monkeypatc
     assert (job.record.value, job.attempt) == (b"next", 1)
 
 
+async def test_round_that_loses_to_the_long_poll_keeps_no_job(log, monkeypatch) -> None:
+    monkeypatch.setattr(worker, "IDLE_S", 3600)
+    poll, has_job = worker.Worker._poll, asyncio.Event()
+
+    async def slow_round(self, name: str, count: int, *, waits: bool = True) -> worker.Polled:
+        polled = await poll(self, name, count, waits=waits)
+        if name == "orders@1":
+            await log.produce("orders", "quicker")
+            await has_job.wait()
+        return polled
+
+    async def is_released() -> bool:
+        return [job.state for job in await log.jobs("orders@1", "g")] == ["free"]
+
+    monkeypatch.setattr(worker.Worker, "_poll", slow_round)
+    await log.produce("orders@1", "slower")
+    async with log.work("orders", ttl=3600, **ALL) as jobs:
+        with await anext(jobs):
+            has_job.set()
+            await until(is_released)
+
+
 async def test_worker_stops_prefetching_once_it_is_idle(log, requests) -> None:
     await log.produce("orders@1", ["quick"] * 20)
     async with log.work("orders", **ALL) as jobs:
