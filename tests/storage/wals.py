@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from cute_logger.storage.wal.wal import Wal
+from cute_logger.storage.wal.wal import Entry, Wal
 
 
 def flush(wal: Wal) -> None:
@@ -17,3 +17,15 @@ def append(wal: Wal, count: int, *, term: int = 1, size: int = 10) -> None:
     for _ in range(count):
         index = wal.last_index + 1
         wal.append(index, term, f"{term}/{index}".encode().ljust(size, b"."))
+
+
+def entries(wal: Wal) -> list[Entry]:
+    """Return all entries, whether they are in memory or on disk."""
+    found: list[Entry] = []
+    while loaded := wal.load(wal.first_index + len(found), 10**9)():
+        found += loaded
+    return found
+
+
+def indexes(wal: Wal) -> list[int]:
+    return [entry.index for entry in entries(wal)]
