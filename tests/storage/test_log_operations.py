@@ -3,17 +3,30 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from random import Random
 
 import pytest
 
-from cute_logger.storage import DamagedBatch, LogState, OffsetOutOfRange, Poisoned, compact
+from cute_logger.storage import (
+    DamagedBatch,
+    LogState,
+    OffsetOutOfRange,
+    Poisoned,
+    Record,
+    build_batch,
+    compact,
+    encode_records,
+)
+from cute_logger.storage.batches.codec import CODEC_REFERENCE, CODEC_ZSTD, compress
+from cute_logger.storage.batches.segment_reference import reference_body
+from cute_logger.storage.deleted_files import create_zeroed
 from cute_logger.storage.errors import LogMisuse
 from cute_logger.storage.log.log import Log
 from cute_logger.storage.log.verify import VerifyCursor
 from cute_logger.storage.segments.names import SegmentName, segment_names, store_path
 from cute_logger.testing.sim.engine.world.disk import SimDisk
 
-from .disks import flip_bit, new_disk, synced_copy
+from .disks import flip_bit, new_disk, read_file, synced_copy
 from .logs import ALL, FOLDER, append, batch_at, offsets, open_log, verified_batches
 
 pytestmark = pytest.mark.quick_core
@@ -55,11 +68,35 @@ class TestTrim:
         log.keeps_trimmed = True
         log.trim(7)
         assert log.read(0, 0, below_start=True)[0].base_offset == 0
-        assert log.read_bundle(range(0, 8), ALL) is None
+        assert log.read_bundle(range(8), ALL) is None
         assert offsets(log) == [7]
         log.keeps_trimmed = False
         log.trim(7)
         assert log.first_offset == 6
+
+    def test_trim_to_the_end_does_not_seal_the_newest_segment(self, log: Log) -> None:
+        log.trim(8)
+        append(log, 1)
+        assert log.segment_range(8) == range(6, 9)
+
+    def test_broken_chain_is_not_blamed_on_a_trimmed_batch(self, log: Log) -> None:
+        log.roll()
+        log.append([batch_at(8, b"x" * 16)])
+        cursor, _ = log.read_verified(VerifyCursor(), ALL, end=8)
+        log.trim(8)
+        with pytest.raises(DamagedBatch) as caught:
+            log.read_verified(cursor, ALL)
+        assert caught.value.offset == 8
+
+    def test_broken_chain_is_blamed_on_the_first_batch_if_it_precedes_the_break(
+        self, disk: SimDisk
+    ) -> None:
+        log = open_log(disk)
+        append(log, 1)
+        log.append([batch_at(1, b"x" * 16)])
+        with pytest.raises(DamagedBatch) as caught:
+            verified_batches(log)
+        assert caught.value.offset == 0
 
     def test_newest_segment_leaves_only_with_its_last_record(self, disk: SimDisk, log: Log) -> None:
         log.trim(7, keeps_newest=False)
@@ -142,7 +179,51 @@ class TestRead:
         cursor, batches = log.read_verified(VerifyCursor(), ALL, end=4)
         assert (cursor.offset, len(batches)) == (4, 4)
 
-    def test_search_by_time_stays_within_the_log(self, log: Log) -> None:
+    def test_read_ends_with_a_reference(self, log: Log) -> None:
+        reference = build_batch(
+            reference_body(1, 0),
+            count=0,
+            span=5,
+            base_offset=8,
+            timestamp=8,
+            max_timestamp=8,
+            codec=CODEC_REFERENCE,
+        )
+        log.roll()
+        log.append([reference])
+        log.roll()
+        append(log, 1)
+        assert [batch.base_offset for batch in log.read(7, ALL)] == [7, 8]
+
+    def test_no_bundle_begins_at_the_log_end(self, log: Log) -> None:
+        log.roll()
+        assert log.read_bundle(range(8, 20), ALL) is None
+
+    def test_records_of_plain_and_compressed_batches_are_read_once_each(
+        self, disk: SimDisk
+    ) -> None:
+        log = Log.open(FOLDER, files=disk)
+        for count in (60, 5, 60):
+            append(log, count)
+            offset = log.log_end_offset
+            codec, body = compress(CODEC_ZSTD, encode_records([Record(b"%1000d" % offset)]))
+            assert codec == CODEC_ZSTD
+            compressed = build_batch(
+                body,
+                count=1,
+                base_offset=offset,
+                timestamp=offset,
+                max_timestamp=offset,
+                chain=log.last_digest,
+                codec=codec,
+            )
+            log.append([compressed])
+        assert offsets(log) == list(range(128))
+
+    @pytest.mark.parametrize("newest", ["active", "sealed", "empty"])
+    def test_search_by_time_stays_within_the_log(self, log: Log, newest: str) -> None:
+        if newest != "active":
+            log.roll(begins=newest == "empty")
         log.trim(1)
         for _ in range(2):  # the second search uses the cached times of segments
             assert [log.find_timestamp(time) for time in range(10)] == [1, *range(1, 9), 8]
@@ -157,10 +238,24 @@ class TestCompaction:
         compact(log)
         assert offsets(log) == [4, 5, 6, 7]
         assert [log.generation_at(offset) for offset in (5, 6)] == [1, 0]
+        assert log.size_bytes == sum(size for _, size in log.sync().segments)
+
+    def test_compacted_segment_is_durable_and_replaces_the_old_ones_without_a_checkpoint(
+        self, disk: SimDisk
+    ) -> None:
+        log = open_log(disk)
+        newest = append(log, 8)[-1]
+        log.sync()
+        compact(log)
+        assert log.last_digest == newest.digest()
+        after_power_loss = synced_copy(disk)
+        assert offsets(open_log(after_power_loss)) == [4, 5, 6, 7]
+        assert stored(after_power_loss) == [base for base, _ in log.sync().segments]
 
     def test_verification_resumes_after_a_compaction(self, log: Log) -> None:
         cursor, _ = log.read_verified(VerifyCursor(4), 0)
         at_end, _ = log.read_verified(cursor, ALL)
+        log.set_segment_bytes_max(ALL)  # so that the segments are merged
         compact(log)
         assert log.read_verified(cursor, ALL)[0].offset == 8
         assert log.read_verified(at_end, ALL)[1] == []
@@ -172,7 +267,7 @@ class TestCompaction:
         digest = append(log, 1)[0].digest()
         log.roll(begins=True)
         compact(log)
-        assert log.generation_at(8) == 1
+        assert (log.generation_at(8), log.last_digest) == (1, digest)
         checkpoint = log.sync()
         log = open_log(disk, checkpoint)
         assert log.last_digest == digest
@@ -194,6 +289,14 @@ class TestCompaction:
         assert caught.value.offset == 9
 
 
+class ReplicaDisk(SimDisk):
+    """The disk of a node that can get a lost segment from its peers."""
+
+    def replace_lost(self, path: str, size: int) -> bool:
+        create_zeroed(self, path, size)
+        return True
+
+
 class TestRepair:
     def test_repair_of_the_newest_batch_is_durable_and_restores_the_chain(
         self, disk: SimDisk, log: Log
@@ -206,3 +309,16 @@ class TestRepair:
         log.mend(7, bytes(newest.data))
         assert log.last_digest == newest.digest()
         assert offsets(open_log(synced_copy(disk), checkpoint)) == list(range(8))
+
+    def test_deleted_segment_is_reported_as_damage_and_can_be_repaired(self) -> None:
+        disk = ReplicaDisk(Random(0))
+        disk.is_usable = True
+        log = open_log(disk, LogState())
+        append(log, 4)
+        log = open_log(disk, log.sync())
+        copy = read_file(disk, store_path(FOLDER, 0))
+        disk.remove(store_path(FOLDER, 0))
+        with pytest.raises(DamagedBatch):
+            log.read(0, ALL)
+        log.mend(0, copy)
+        assert offsets(log) == [0, 1, 2, 3]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import msgspec
 import pytest
 
 from cute_logger.storage.errors import Damaged
@@ -13,7 +14,7 @@ from cute_logger.storage.wal.frame import (
     frame_size,
     read_seed,
 )
-from cute_logger.storage.wal.segment import segment_path
+from cute_logger.storage.wal.segment import WalWriter, first_header, segment_path
 from cute_logger.storage.wal.wal import Wal
 from cute_logger.testing.sim.engine.world.disk import SimDisk
 
@@ -91,6 +92,22 @@ def test_segment_that_does_not_continue_its_predecessor_is_damage(disk: SimDisk)
     write_frame(disk, end - frame_size(len(PAYLOAD)), FrameKind.HARD_STATE, 0)
     with pytest.raises(Damaged, match="inconsistent with the previous segment"):
         Wal.open(FOLDER, files=disk)
+
+
+@pytest.mark.parametrize(
+    "extent",
+    [(1, 1, 200, 300), (4, 1, 200, 300), (2, 2, 200, 300), (2, 1, 200, 200)],
+    ids=["overlaps", "after the end", "in its own file", "empty"],
+)
+def test_header_that_misplaces_entries_is_damage(extent: tuple[int, int, int, int]) -> None:
+    disk = new_disk()
+    disk.make_folder(FOLDER)
+    header = msgspec.structs.replace(
+        first_header(0, 0), sequence=2, last_index=3, extents=((1, 1, 100, 200), extent)
+    )
+    WalWriter.create(disk, FOLDER, header)
+    with pytest.raises(Damaged, match="header is inconsistent"):
+        Wal.open(FOLDER, files=disk, after=3)
 
 
 def test_damage_in_the_last_entry_is_not_cut_once_a_later_frame_vouches_for_it(

@@ -1,6 +1,9 @@
-"""The write-ahead log notices files that another program has removed, and continues safely."""
+"""The files of the write-ahead log, also when another program adds, removes or replaces some."""
 
 from __future__ import annotations
+
+import os
+from pathlib import Path
 
 import pytest
 
@@ -113,3 +116,46 @@ def test_forgotten_entries_are_never_read_again(wal: Wal, index: int) -> None:
     assert (wal.first_index, wal.term_at(index)) == (index + 1, 1)
     with pytest.raises(ValueError, match="was removed"):
         wal.load(index, 1000)
+
+
+def test_file_with_a_short_number_is_not_taken_for_the_newest_segment(
+    disk: SimDisk, wal: Wal
+) -> None:
+    wal.close()
+    disk.open(f"{FOLDER}/9.wal", create=True)
+    assert indexes(Wal.open(FOLDER, files=disk)) == [1, 2, 3, 4, 5, 6]
+
+
+def test_drop_without_reuse_also_removes_earlier_spares(disk: SimDisk, wal: Wal) -> None:
+    wal.drop_before(3)()
+    wal.drop_before(5, reuses=False)()
+    assert synced_copy(disk).listdir(FOLDER) == [f"{3:020d}.wal"]
+
+
+def test_second_close_does_not_cut_the_entries_of_a_later_writer(disk: SimDisk, wal: Wal) -> None:
+    wal.close()
+    later = Wal.open(FOLDER, files=disk)
+    append(later, 1)
+    flush(later)
+    wal.close()
+    assert Wal.open(FOLDER, files=disk).last_index == 7
+
+
+def test_folder_may_be_a_bare_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    Wal.open("wal").close()
+    assert (tmp_path / segment_path("wal", 1)).exists()
+
+
+def test_rolls_and_restorations_leave_no_file_open(tmp_path: Path) -> None:
+    """A node that leaks a descriptor for each segment stops at the limit of open files."""
+    before = len(os.listdir("/dev/fd"))
+    wal = Wal.open(str(tmp_path))
+    for _ in range(2):
+        wal.roll()
+        append(wal, 1)
+        flush(wal)
+    os.remove(segment_path(str(tmp_path), 2))
+    assert wal.rewrite_segment(2)()
+    wal.close()
+    assert len(os.listdir("/dev/fd")) <= before
