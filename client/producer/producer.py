@@ -295,7 +295,7 @@ class BatchingProducer:
         """
         task = asyncio.current_task()
         is_cancelled = task is not None and task.cancelling() > 0
-        return is_cancelled and self._window.has_room
+        return is_cancelled and not self._window.is_full
 
     def _batch_for(self, size: int) -> PendingBatch:
         """Return the open batch, a new one if it has no room for a record of `size`."""

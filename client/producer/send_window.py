@@ -119,7 +119,12 @@ class SendWindow:
     @property
     def has_room(self) -> bool:
         """True if one more batch would be sent at once."""
-        return len(self._queue) + len(self._flights) < self._in_flight
+        return len(self._queue) + len(self._flights) < int(self._width)
+
+    @property
+    def is_full(self) -> bool:
+        """True if `in_flight` batches are unresolved, even if a narrowed window sends fewer."""
+        return len(self._queue) + len(self._flights) >= self._in_flight
 
     def submit(self, batch: PendingBatch) -> None:
         self._queue.append(batch)

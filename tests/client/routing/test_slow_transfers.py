@@ -279,3 +279,50 @@ async def test_producer_narrows_its_window_if_slow_batches_overtake(monkeypatch)
         await producer.send_many(values)
     assert stored == [*range(50)]
     assert len(sent) <= 60
+
+
+class NarrowedProducer:
+    """A producer that sends one batch at a time, and whose node responds only when told to."""
+
+    def __init__(self) -> None:
+        self.bodies: list[bytes] = []
+        self.responds = asyncio.Event()
+        config = ProducerConfig(linger_ms=0)
+        self.producer = BatchingProducer(
+            "s", config, append=self._append, register=self._register, on_close=id
+        )
+        self.producer._window._width = 1.5
+
+    async def _append(self, stream: str, body: bytes, attempts: Attempts) -> Any:
+        self.bodies.append(body)
+        await self.responds.wait()
+        return SimpleNamespace(first_offset=0)
+
+    async def _register(self, _: float) -> RegisteredProducer:
+        return RegisteredProducer(1, 0, None)
+
+
+async def test_narrowed_window_fills_one_batch_while_it_waits() -> None:
+    narrowed = NarrowedProducer()
+    async with narrowed.producer as producer:
+        for _ in range(10):
+            await producer.send(b"record")
+            producer.end_linger()
+        narrowed.responds.set()
+    assert [body.count(b"record") for body in narrowed.bodies] == [1, 9]
+
+
+async def test_narrowed_window_accepts_the_last_record_of_a_cancelled_task() -> None:
+    narrowed = NarrowedProducer()
+
+    async def clean_up() -> None:
+        await narrowed.producer.send(b"first")
+        narrowed.producer.end_linger()
+        task.cancel()  # it takes effect as soon as the task yields
+        await narrowed.producer.send(b"last")
+
+    async with narrowed.producer:
+        task = asyncio.create_task(clean_up())
+        await asyncio.wait([task])
+        narrowed.responds.set()
+    assert b"last" in narrowed.bodies[-1]
