@@ -11,7 +11,7 @@ from typing import Final
 from ..units import approx_duration
 from .model import Finding
 from .outlook import Outlook, cannot_write
-from .resources import DISK_HUNG_MS, blame_processor, links_of
+from .resources import DISK_HUNG_MS, blame_processor, is_behind, links_of
 from .status import (
     ClusterInfo,
     NodeInfo,
@@ -77,7 +77,15 @@ def bootstrap_notes(status: ClusterInfo) -> Iterator[Finding]:
 def tolerable_failures(status: ClusterInfo) -> int:
     """Return how many more voters can fail before appends stop; negative if the quorum is lost."""
     # A report is a second old, and may date from before a node had all its links.
-    return _count_tolerable_failures(Outlook(status, connecting_ms=CATCH_UP_MS))
+    spare = _count_tolerable_failures(Outlook(status, connecting_ms=CATCH_UP_MS))
+    if spare <= 0:
+        return spare
+    lagging = [node.id for node in voters_of(status) if is_behind(node)]
+    if not lagging:
+        return spare
+    # A voter that is behind cannot replace another, but its lag alone loses no quorum.
+    outlook = Outlook(status, connecting_ms=CATCH_UP_MS, lagging=lagging)
+    return max(0, _count_tolerable_failures(outlook))
 
 
 @lru_cache(maxsize=64)

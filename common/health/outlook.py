@@ -88,14 +88,20 @@ class Outlook:
     __slots__ = ("_leader", "_nodes")
 
     def __init__(
-        self, status: ClusterInfo, views: Sequence[ClusterInfo] = (), *, connecting_ms: int = 0
+        self,
+        status: ClusterInfo,
+        views: Sequence[ClusterInfo] = (),
+        *,
+        connecting_ms: int = 0,
+        lagging: Collection[str] = (),
     ) -> None:
         """Read the cluster from `status`, and its `hidden_voters` from their own `views`.
 
-        A node whose uptime is below `connecting_ms` is assumed to get all its links.
+        A node whose uptime is below `connecting_ms` is assumed to get all its links. Appends
+        cannot rely on the voters in `lagging`.
         """
         self._leader = status.leader
-        self._nodes = _read_facts(status, views, connecting_ms)
+        self._nodes = _read_facts(status, views, connecting_ms, lagging)
 
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, Outlook):
@@ -211,7 +217,7 @@ class Outlook:
 
 
 def _read_facts(
-    status: ClusterInfo, views: Sequence[ClusterInfo], connecting_ms: int
+    status: ClusterInfo, views: Sequence[ClusterInfo], connecting_ms: int, lagging: Collection[str]
 ) -> dict[str, _Facts]:
     voters = voters_of(status)
     hidden = hidden_voters(status)
@@ -225,7 +231,7 @@ def _read_facts(
         node = nodes[voter.id]
         facts[voter.id] = _Facts(
             is_running=voter.connected or voter.id in hidden,
-            is_working=why_cannot_acknowledge(status, node) is None,
+            is_working=why_cannot_acknowledge(status, node) is None and voter.id not in lagging,
             is_hidden=voter.id in hidden,
             is_reporting=node.connected,
             is_drained=node.drained,

@@ -267,11 +267,16 @@ def _check_catch_up_space(node: NodeInfo) -> _Found:
     return "catch_up_no_space", reason, "catch-up-space"
 
 
+def is_behind(node: NodeInfo) -> bool:
+    """Return whether a node has the finding `behind`."""
+    return (node.behind_ms or 0) > BEHIND_MS
+
+
 def _check_lag(node: NodeInfo) -> _Found:
-    if node.behind_ms is None or node.behind_ms <= BEHIND_MS:
+    if not is_behind(node):
         return None
-    lacks = f"{approx_duration(node.behind_ms)} of appends, {approx_size(node.behind_bytes or 0)}"
-    reason = f"{node.id} is behind by {lacks}"
+    duration = approx_duration(node.behind_ms or 0)
+    reason = f"{node.id} is behind by {duration} of appends, {approx_size(node.behind_bytes or 0)}"
     is_permanent_learner = node.role == "learner" and not node.becomes_voter
     if is_permanent_learner and node.connected and not node.keeps_readers:
         reason += ". If its site's readers fill the link, set `keep_readers` on it (from 0.13.0)"
