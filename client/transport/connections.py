@@ -88,7 +88,7 @@ class Connections:
         self._diagnosis = Diagnosis(self._fetch_view)
         may_be_balancer = partial(selection.may_be_balancer, endpoints)
         self._pacing = WritePacing(self._diagnosis, may_be_balancer)
-        self.overtime = OvertimeRules(self._diagnosis, may_be_balancer)
+        self.overtime = OvertimeRules(self._diagnosis, may_be_balancer, has_copy=self._has_copy)
         self._has_appended = False
 
     def send(self, call: Call, node: str, attempts: Attempts) -> Awaitable[Response]:
@@ -217,6 +217,9 @@ class Connections:
         """Return the progress of a call's transfer on the event loop's connections."""
         found = self._http.progress(attempts)
         return self.framed.progress(node) if found is None and call.framed else found
+
+    def _has_copy(self, attempts: Attempts) -> bool:
+        return len(self._http.transfers(attempts)) > 1
 
     async def _responds(self, node: str, timeout_s: float) -> bool:
         return await self._send_copy(_PROBE, node, Attempts(monotonic() + timeout_s)) is not None

@@ -25,6 +25,8 @@ SLOW_LINK_BYTES_PER_S: Final = 32 * 1024
 """Rate that is assumed for an upload without visible progress."""
 RESENT_BYTES_PER_S: Final = 4 * 1024
 """The same for a patient call, once an attempt has had no response."""
+LARGE_BYTES: Final = 256 * 1024
+"""Size above which an upload may still be on its way over a slow link when a copy is due."""
 MISSING_MAX: Final = 1
 """Number of a call's attempts that may end as missing. A slow upload seems missing too if a proxy
 buffers all of it, and passes on the node's header `Server`.
@@ -52,6 +54,8 @@ class OvertimeRules:
     may_be_balancer: Callable[[str], bool]
     is_patient: bool = False
     """True to treat all calls as `Attempts.is_patient` does, except brief ones."""
+    has_copy: Callable[[Attempts], bool] = lambda _: False
+    """A function that returns whether a call has several requests in flight."""
 
 
 class Overtime(msgspec.Struct):
@@ -142,7 +146,11 @@ class Overtime(msgspec.Struct):
             return self.confirmed_at + VALID_S
         is_resent = self.attempts.is_patient and self.attempts.unanswered
         bytes_per_s = RESENT_BYTES_PER_S if is_resent else SLOW_LINK_BYTES_PER_S
-        due_at = max(self.began, self.moved_at) + upload.total_bytes / bytes_per_s
+        upload_s = upload.total_bytes / bytes_per_s
+        due_at = max(self.began, self.moved_at) + upload_s
+        if self._shares_link_with_copy(upload):
+            # The copy serves as the resend. It halves the rate, so the attempt gets twice its time.
+            return due_at + self.timeout_s + upload_s
         if self.attempts.is_patient or self._has_moved_late or upload.is_on_the_wire:
             return due_at
         can_resend = self.attempts.deadline - self.began >= _SLACK_S
@@ -150,3 +158,8 @@ class Overtime(msgspec.Struct):
             return due_at
         resend_at = max(self.attempts.deadline - self.timeout_s, self.confirmed_at + VALID_S)
         return min(due_at, resend_at)
+
+    def _shares_link_with_copy(self, upload: Upload) -> bool:
+        """Return whether this is a large upload that was resent, and then copied."""
+        is_large_resend = upload.first_bytes > LARGE_BYTES and self.attempts.unanswered
+        return is_large_resend and self.rules.has_copy(self.attempts)

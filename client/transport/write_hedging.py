@@ -20,23 +20,19 @@ from ...common.attempts import ATTEMPT_HEADER
 from ..errors import ClientUnusable, Refused
 from ..protocol import wire
 from .call import Call
-from .diagnosis import Cause, Diagnosis
+from .diagnosis import VALID_S, Cause, Diagnosis
 from .failures import NoResponse, NotSent
 from .hedging import CHECK_S, HEDGE_S, HedgeBudget
 from .http import HttpResponse
-from .overtime import SLOW_LINK_BYTES_PER_S
+from .overtime import LARGE_BYTES, SLOW_LINK_BYTES_PER_S
 from .progress import UPLOAD_BYTES_MIN, Progress
 from .retry import Attempts
 from .shared_timer import SharedTimer
 
 UNEXPLAINED_S = 3.0
 """Silence after which an attempt is repeated, once, although the probes show no fault."""
-UNEXPLAINED_BYTES_MAX = 256 * 1024
-"""Largest body of such an attempt. A larger one may still be on its way over a slow link."""
 UPLOAD_BYTES_PER_S = 1024 * 1024
 """Assumed rate at which a body is sent, before its response is due."""
-DIAGNOSED_S = 7.0
-"""Silence after which an upload's cause is probed, so that `overtime.py` has it at the timeout."""
 LATENCY_FACTOR = 1.5
 """Multiple of the recent latency after which a write counts as silent."""
 DEADLINE_SHARE = 0.15
@@ -100,7 +96,7 @@ class WritePacing:
         node: str,
         since: float,
         copies: int,
-        deadline: float,
+        attempts: Attempts,
         is_in_transit: Callable[[], bool],
     ) -> None:
         """Wait until a write may be repeated, and pay for that.
@@ -113,7 +109,8 @@ class WritePacing:
                 cause = self.diagnosis.poll(node)
                 now = monotonic()
                 is_paid = self.budget.take(now)  # first, since it may forget a silent node
-                is_due = now - since >= self._patience_s(call, cause, copies, deadline - since)
+                patience_s = self._patience_s(call, node, cause, copies, attempts, since)
+                is_due = now - since >= patience_s
                 if is_due and (is_paid or self._overdraw(cause, since, now)):
                     return
                 if is_paid:
@@ -129,8 +126,16 @@ class WritePacing:
         self._overdrawn_at = now
         return True
 
-    def _patience_s(self, call: Call, cause: Cause | None, copies: int, left_s: float) -> float:
-        """Return the silence that is tolerated for a request that had `left_s` to its deadline."""
+    def _patience_s(
+        self,
+        call: Call,
+        node: str,
+        cause: Cause | None,
+        copies: int,
+        attempts: Attempts,
+        since: float,
+    ) -> float:
+        """Return the silence that is tolerated for a request whose response is due from `since`."""
         if cause is Cause.SLOW_CLUSTER:
             return float("inf")
         if cause is Cause.SILENT_FOLLOWER or self.budget.has_silent_node:
@@ -138,12 +143,25 @@ class WritePacing:
                 pause_s = HEDGE_S / 2 * ATTEMPT_GROWTH**copies if copies else HEDGE_S
                 return max(pause_s, self.usual_s)
             pause_s = self.budget.pause_s(copies) if copies else HEDGE_S
-            share_s = max(left_s * DEADLINE_SHARE, PROMPT_S)
+            share_s = max((attempts.deadline - since) * DEADLINE_SHARE, PROMPT_S)
             return min(max(pause_s, self.usual_s), share_s)
-        is_small = len(call.body or b"") <= UNEXPLAINED_BYTES_MAX
-        if cause is Cause.UNEXPLAINED and is_small and not copies:
+        if cause is Cause.UNEXPLAINED and not copies and not self._is_spared(call, node, attempts):
             return max(UNEXPLAINED_S, self.usual_s)
         return float("inf")
+
+    def _is_spared(self, call: Call, node: str, attempts: Attempts) -> bool:
+        """Return whether a large write is left alone while no fault is visible.
+
+        A request that a proxy has lost looks like one that crawls through a tunnel. So the first
+        attempt gets the whole link, and a later one only while a node confirms that it is arriving.
+        """
+        size = len(call.body or b"")
+        if size <= LARGE_BYTES:
+            return False
+        if not attempts.unanswered:
+            return True
+        arrival = self.diagnosis.track_upload(node, size)
+        return monotonic() < arrival.confirmed_at + VALID_S
 
     @property
     def usual_s(self) -> float:
@@ -234,9 +252,9 @@ class HedgedWrite:
             progress = self._sender.progress(self._call, self._node, self._attempts)
             if progress is not None and monotonic() - progress.moved_at < HEDGE_S:
                 return True
-            if monotonic() - self._due_at >= DIAGNOSED_S:
-                self._pacing.diagnosis.track_upload(self._node, len(self._call.body or b""))
-                self._pacing.diagnosis.poll(self._node)
+            # The probes' findings are needed for a copy, and by `overtime.py` at the timeout.
+            self._pacing.diagnosis.track_upload(self._node, len(self._call.body or b""))
+            self._pacing.diagnosis.poll(self._node)
         if self._attempts.unanswered:
             return False  # the write has had its chance to succeed alone
         return monotonic() - self._began < self._pacing.uploads.needed_s
@@ -301,7 +319,7 @@ class HedgedWrite:
 
     async def _wait_for_turn(self, since: float, copies: int) -> None:
         await self._pacing.wait_for_turn(
-            self._call, self._node, since, copies, self._attempts.deadline, self._may_be_in_transit
+            self._call, self._node, since, copies, self._attempts, self._may_be_in_transit
         )
 
     async def _abandon_when_due(self) -> None:

@@ -43,12 +43,14 @@ def end_of(
     cause: Cause | None = None,
     url: str = "node",
     arrival: Any = lambda _: Arrival(),
+    has_copy: bool = False,
 ) -> float:
     """Return the time at which an attempt ends whose timeout passes at 10 s."""
     diagnosis: Any = SimpleNamespace(
         poll=lambda _: cause, track_upload=lambda *_: arrival(clock.now)
     )
-    extension = Overtime(OvertimeRules(diagnosis, "balancer".__eq__), url, attempts, 10)
+    rules = OvertimeRules(diagnosis, "balancer".__eq__, has_copy=lambda _: has_copy)
+    extension = Overtime(rules, url, attempts, 10)
     while extra_s := extension.extra_s(progress(clock.now)):
         clock.now += extra_s
     return clock.now
@@ -96,6 +98,24 @@ def test_trickle_does_not_hold_a_patient_call(clock, first_bytes: int, end: int)
 )
 def test_upload_gets_time_by_size_unless_it_may_be_at_a_failed_node(clock, url, cause, end) -> None:
     assert end_of(clock, lambda _: Upload(None, MiB), Attempts(60), cause, url) == end
+
+
+@pytest.mark.parametrize(
+    ("size", "is_resent", "cause", "deadline", "end"),
+    [
+        (MiB, True, Cause.UNEXPLAINED, 200, 84),
+        (MiB, True, Cause.UNEXPLAINED, 60, 60),
+        (MiB, True, Cause.SILENT_FOLLOWER, 200, 10),
+        (MiB, False, Cause.UNEXPLAINED, 200, 42),
+        (256 * KiB, True, Cause.UNEXPLAINED, 200, 18),
+    ],
+)
+def test_large_resent_upload_with_a_copy_gets_twice_its_time(
+    clock, size: int, is_resent: bool, cause: Cause, deadline: int, end: int
+) -> None:
+    attempts = Attempts(deadline, unanswered=is_resent)
+    upload = Upload(None, size, first_bytes=size)
+    assert end_of(clock, lambda _: upload, attempts, cause, "balancer", has_copy=True) == end
 
 
 @pytest.mark.parametrize("cause", [None, Cause.UNEXPLAINED])

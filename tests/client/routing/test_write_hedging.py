@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Mapping
 from dataclasses import replace
 from time import monotonic
 
 import pytest
 
 from cute_logger.client.errors import UnknownStream
+from cute_logger.client.models.cluster import ClusterInfo
 from cute_logger.client.transport import diagnosis, hedging, write_hedging
 from cute_logger.client.transport.call import Call
+from cute_logger.client.transport.diagnosis import Arrival
 from cute_logger.client.transport.endpoints import Endpoints
 from cute_logger.client.transport.failures import NoResponse, NotSent
 from cute_logger.client.transport.http import HttpResponse
+from cute_logger.client.transport.overtime import LARGE_BYTES
 from cute_logger.client.transport.retry import Attempts
 from cute_logger.common.attempts import ATTEMPT_HEADER, Attempt
 from support.routing import BALANCER, WRITE, ScriptedCalls, Step, ok, refused, topology, view
@@ -33,7 +37,17 @@ class Balanced(ScriptedCalls):
     def __init__(self, endpoints: Endpoints) -> None:
         super().__init__(endpoints)
         self.view = view("n1", n3=SILENT)
-        self.caller._connections._diagnosis._fetch_view = lambda *_: asyncio.sleep(0, self.view)
+        self.confirms_uploads = False
+        self.caller._connections._diagnosis._fetch_view = self._probe
+
+    async def _probe(
+        self, _url: str, _timeout_s: float, uploads: Mapping[int, Arrival]
+    ) -> ClusterInfo:
+        await asyncio.sleep(0)
+        if self.confirms_uploads:
+            for arrival in uploads.values():
+                arrival.confirmed_at = monotonic()
+        return self.view
 
     def after(self, requests: int, outcome: HttpResponse | Exception, ticks: int = 10) -> Step:
         """Return a step that ends some checks after the client has sent that many requests."""
@@ -223,6 +237,67 @@ async def test_write_waits_for_the_uploads_of_other_calls(calls: Balanced, uploa
     assert await calls.call(KEYED, calls.after(1, ok("slow")), ok("copy")) == "slow"
     other.cancel()
     assert await calls.call(KEYED, frozen, ok("copy")) == "copy"
+
+
+@pytest.fixture
+def large(calls: Balanced, monkeypatch: pytest.MonkeyPatch) -> Call:
+    """A large write, over a link that has proved fast, to a cluster without a visible fault."""
+    monkeypatch.setattr(write_hedging, "UNEXPLAINED_S", 0.01)
+    monkeypatch.setattr(write_hedging, "UPLOAD_BYTES_PER_S", float("inf"))
+    monkeypatch.setattr(write_hedging, "SLOW_LINK_BYTES_PER_S", float("inf"))
+    calls.view = view("n1")
+    return replace(SEQUENCED, body=bytes(LARGE_BYTES + 1))
+
+
+async def test_first_attempt_of_a_large_write_is_not_copied(calls: Balanced, large: Call) -> None:
+    assert await calls.call(large, calls.after(1, ok("slow")), ok("copy")) == "slow"
+
+
+async def test_silent_node_of_long_ago_causes_no_copy_of_a_large_write(
+    calls: Balanced, large: Call, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(write_hedging, "UNEXPLAINED_S", 0)
+    pacing = calls.caller._connections._pacing
+    pacing.budget.has_silent_node = True
+    await until(lambda: pacing.diagnosis.poll(BALANCER))
+    assert await calls.call(large, calls.after(1, ok("slow")), ok("copy")) == "slow"
+
+
+async def test_large_write_that_is_lost_twice_is_copied(calls: Balanced, large: Call) -> None:
+    assert await calls.call(large, NoResponse(), frozen, ok("copy")) == "copy"
+
+
+async def test_resent_upload_gets_only_one_copy(calls: Balanced, large: Call) -> None:
+    steps = NoResponse(), calls.after(3, ok("slow")), frozen, ok("second copy")
+    assert await calls.call(large, *steps) == "slow"
+    assert len(calls.sent) == 3
+
+
+async def test_resent_upload_that_a_node_confirms_is_not_copied(
+    calls: Balanced, large: Call
+) -> None:
+    calls.confirms_uploads = True
+    assert await calls.call(large, NoResponse(), calls.after(2, ok("slow")), ok("copy")) == "slow"
+
+
+async def test_confirmation_delays_no_copy_while_a_node_is_silent(
+    calls: Balanced, large: Call
+) -> None:
+    calls.confirms_uploads = True  # as after a previous batch of the same size
+    calls.view = view("n1", n3=SILENT)
+    assert await calls.call(large, frozen, ok("copy")) == "copy"
+
+    calls.view = view("n1")  # only the prompt copy shows that a node is silent
+    pacing = calls.caller._connections._pacing
+    await until(lambda: pacing.diagnosis.poll(BALANCER) is diagnosis.Cause.UNEXPLAINED)
+    pacing.budget.has_silent_node = True
+    assert await calls.call(large, frozen, ok("copy")) == "copy"
+
+
+async def test_confirmation_delays_no_copy_of_a_smaller_write(calls: Balanced, large: Call) -> None:
+    calls.confirms_uploads = True
+    smaller = replace(large, body=bytes(LARGE_BYTES))
+    assert await calls.call(smaller, frozen, ok("copy")) == "copy"
 
 
 async def write_at_once(calls: Balanced, count: int) -> None:
