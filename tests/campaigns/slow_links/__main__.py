@@ -2,6 +2,8 @@
 
 Each must end with exact data. Its link may carry 1.5 times the values, in both directions together
 and with all headers, besides one page that an iterator gives up at its timeout.
+
+A second part, `table`, compares this client with those of earlier releases behind proxies.
 """
 
 from __future__ import annotations
@@ -22,10 +24,14 @@ from cute_logger.client.api.base import DEFAULT_TIMEOUT_S
 from cute_logger.testing.cluster import ProcessCluster
 from support.netns import Network
 from support.processes import PATIENT
+from support.releases import versions
 
 from .programs import BATCH, JOBS, VALUES, cute, restore_arguments
 from .sites import far_program, hub_cluster
+from .table import run_table
+from .table_rows import ROWS
 
+PARTS = ("transfers", "table")
 ROUND_TRIP_S = 0.15
 RATIO_MAX = 1.5
 CASE_S = 400
@@ -207,20 +213,45 @@ async def run_together(cases: list[Case], options: argparse.Namespace, folder: P
             return all(results)
 
 
-async def run_all(options: argparse.Namespace, folder: Path) -> bool:
-    cases = [case for case in CASES if any(text in str(case) for text in options.only)]
+async def run_transfers(cases: list[Case], options: argparse.Namespace, folder: Path) -> bool:
     print(f"{'case':30}  link  Mbit/s   MB up MB down   ratio", flush=True)
     groups = groupby(cases, lambda case: "backups" if case.kind == "backup" else "others")
     return all([await run_together([*group], options, folder / name) for name, group in groups])
 
 
+async def run_all(options: argparse.Namespace, folder: Path) -> bool:
+    cases = [case for case in CASES if any(text in str(case) for text in options.only)]
+    rows = [row for row in ROWS if any(text in row.name for text in options.only)]
+    results = []
+    if cases and "transfers" in options.parts:
+        results.append(await run_transfers(cases, options, folder))
+    if rows and "table" in options.parts:
+        results.append(await run_table(rows, options.releases, folder / "table"))
+    if not results:
+        sys.exit(f"no case or row matches {' or '.join(options.only)}")
+    return all(results)
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--mbit", nargs="+", type=float, default=[1, 5], help="the links' rates")
-    parser.add_argument("--only", nargs="+", default=[""], help="parts of the names of cases")
-    parser.add_argument("--tls", action="store_true")
-    parser.add_argument("--follower", action="store_true", help="reach no node but one follower")
-    parser.add_argument("--parallel", type=int, default=9, help="cases that run at once")
+    parser.add_argument("--parts", nargs="+", choices=PARTS, default=PARTS)
+    parser.add_argument(
+        "--only", nargs="+", default=[""], help="parts of the names of cases or rows"
+    )
+    transfers = parser.add_argument_group("transfers")
+    transfers.add_argument("--mbit", nargs="+", type=float, default=[1, 5], help="the links' rates")
+    transfers.add_argument("--tls", action="store_true")
+    transfers.add_argument("--follower", action="store_true", help="reach no node but one follower")
+    transfers.add_argument("--parallel", type=int, default=9, help="cases that run at once")
+    table = parser.add_argument_group("table")
+    releases = versions(since="0.12.0")
+    table.add_argument(
+        "--releases",
+        nargs="*",
+        choices=releases,
+        default=releases,
+        help="the clients to compare with",
+    )
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder:
         sys.exit(0 if asyncio.run(run_all(options, Path(folder))) else 1)
