@@ -2,21 +2,24 @@
 
 msgspec checks the length of a JSON array only after it has decoded all items, and it holds the GIL
 meanwhile. An outline skips everything but the structure, in a fraction of the time and memory.
+In msgpack an array begins with its length, so that outline also refuses a long array unread.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Final
+from typing import Annotated, Final
 
 import msgspec
-from msgspec import Raw
+from msgspec import Meta, Raw
 
 from ...storage.batches.record import packed_length
 from ..requests.problems import invalid
 from ..requests.writes.header_limits import check_header_counts
 from ..stream_settings import RECORDS_MAX
 
+PARTS_MAX: Final = 100
+"""Maximum length of each list in a transaction: `appends`, `commits` and `jobs`."""
 _ABSENT: Final = Raw()
 
 
@@ -34,12 +37,25 @@ class _Body(msgspec.Struct, gc=False):
     appends: Sequence[_Append] | None = None
 
 
+class _MsgpackAppend(_Append):
+    records: Annotated[Sequence[_Record], Meta(max_length=RECORDS_MAX)]
+
+
+class _MsgpackBody(_Body):
+    records: Annotated[Sequence[_Record], Meta(max_length=RECORDS_MAX)] = ()
+    appends: Annotated[Sequence[_MsgpackAppend], Meta(max_length=PARTS_MAX)] | None = None
+
+
 def check_body_counts(raw: bytes, is_json: bool) -> None:
-    """Refuse an append or transaction with too many records or headers. Raises Problem."""
-    try:
-        body = (msgspec.json.decode if is_json else msgspec.msgpack.decode)(raw, type=_Body)
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
-        return  # the full decoder names the fault
+    """Refuse an append or transaction with too many records or headers.
+
+    Raises Problem, and the errors of msgspec's decoders. A body that does not fit the outline is
+    invalid, and must not be decoded in full: nothing has been counted.
+    """
+    if is_json:
+        body = msgspec.json.decode(raw, type=_Body)
+    else:
+        body = msgspec.msgpack.decode(raw, type=_MsgpackBody)
     if len(body.records) > RECORDS_MAX:
         raise invalid("records", f"expected at most {RECORDS_MAX}, got {len(body.records)}")
     parts = [body.records, *(part.records for part in body.appends or ())]

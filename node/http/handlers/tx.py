@@ -5,7 +5,7 @@ from __future__ import annotations
 from codecs import BOM_UTF8
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from typing import Annotated, Final
+from typing import Annotated
 
 import msgspec
 from aiohttp import web
@@ -23,6 +23,7 @@ from ...requests.queries import Count, WriteQuery
 from ...requests.writes.compression import compress_append
 from ...stream_settings import RECORDS_MAX
 from ..bodies import MSGPACK, end_work
+from ..body_counts import PARTS_MAX
 from ..request import Request
 from ..responses import respond
 from .groups import LeaseNumber, Metadata, lease_number
@@ -33,9 +34,6 @@ from .records import (
     idempotency_key,
     packed_append,
 )
-
-PARTS_MAX: Final = 100
-"""Maximum length of each list in a transaction: `appends`, `commits` and `jobs`."""
 
 
 class JsonPart(JsonAppend, kw_only=True):

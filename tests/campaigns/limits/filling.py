@@ -11,9 +11,9 @@ from itertools import count
 from math import ceil
 from typing import NamedTuple
 
+from cute_logger.node.http.body_counts import PARTS_MAX
 from cute_logger.node.http.handlers.groups import TTL_MS_MAX
 from cute_logger.node.http.handlers.jobs import TAKE_MAX
-from cute_logger.node.http.handlers.tx import PARTS_MAX
 from cute_logger.replication.model.limits import LIMITS
 
 from .calls import Append, NodeCalls, packed

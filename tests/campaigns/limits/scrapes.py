@@ -18,7 +18,7 @@ from tempfile import TemporaryDirectory
 
 import aiohttp
 
-from cute_logger.node.http.handlers.tx import PARTS_MAX
+from cute_logger.node.http.body_counts import PARTS_MAX
 from cute_logger.replication.model.limits import LIMITS
 from cute_logger.replication.model.partitions import partition_name
 from cute_logger.testing.cluster import ProcessCluster

@@ -7,8 +7,8 @@ from typing import Any
 import msgspec
 import pytest
 
+from cute_logger.node.http.body_counts import PARTS_MAX
 from cute_logger.node.http.handlers.records import RECORDS_MAX
-from cute_logger.node.http.handlers.tx import PARTS_MAX
 
 pytestmark = pytest.mark.slow
 

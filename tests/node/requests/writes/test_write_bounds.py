@@ -130,6 +130,72 @@ async def test_too_many_records_are_refused_before_they_are_decoded(
     assert not decoded
 
 
+def truncated_array(length: int) -> msgspec.Raw:
+    """Return the beginning of a msgpack array. A decoder that reads its items fails on them."""
+    return msgspec.Raw(b"\xdd" + length.to_bytes(4) + b"\xc1" * bodies.INLINE_BYTES_MAX)
+
+
+@pytest.mark.parametrize(
+    ("path", "body", "field", "limit"),
+    [
+        (RECORDS, {"records": truncated_array(10_001)}, "records", 10_000),
+        ("/v1/tx", {"appends": truncated_array(101)}, "appends", 100),
+        (
+            "/v1/tx",
+            {"appends": [{"records": truncated_array(10_001)}]},
+            "appends[0].records",
+            10_000,
+        ),
+    ],
+)
+async def test_a_long_msgpack_array_is_refused_before_its_items_are_read(
+    node: Node, path: str, body: dict[str, object], field: str, limit: int
+) -> None:
+    problem = await node.refused("POST", path, "invalid_request", **sent(body, MSGPACK))
+    assert problem["detail"] == f"{field}: Expected array of length <= {limit}"
+
+
+@pytest.mark.parametrize("content_type", [JSON, MSGPACK])
+async def test_a_transaction_at_the_limits_is_accepted_and_one_more_record_is_not_decoded(
+    node: Node, monkeypatch: pytest.MonkeyPatch, content_type: str
+) -> None:
+    await node.create("s")
+    record = {"value": "x" * 60}
+    for parts in (1, 100):
+        appends = [{"stream": "s", "records": [record] * (10_000 // parts)}] * parts
+        await node.call("POST", "/v1/tx", status=200, **sent({"appends": appends}, content_type))
+    decoded = calls(monkeypatch, bodies, "_decode")
+    appends[0] = {"stream": "s", "records": [record] * 101}
+    request = sent({"appends": appends}, content_type)
+    problem = await node.refused("POST", "/v1/tx", "invalid_request", **request)
+    assert problem["detail"] == "appends: expected at most 10000 records in total, got 10001"
+    assert not decoded
+
+
+@pytest.mark.parametrize("content_type", [JSON, MSGPACK])
+async def test_a_body_that_cannot_be_counted_is_not_decoded(
+    node: Node, monkeypatch: pytest.MonkeyPatch, content_type: str
+) -> None:
+    decoded = calls(monkeypatch, bodies, "_decode")
+    append = {"stream": "s", "records": [{"value": "", "header_list": [["", None]] * 200_000}]}
+    request = sent({"appends": [append, 5]}, content_type)
+    problem = await node.refused("POST", "/v1/tx", "invalid_request", **request)
+    assert problem["detail"] == "appends[1]: Expected object, got int"
+    assert not decoded
+
+
+@pytest.mark.parametrize(("pairs", "reason"), [(2, "duplicate key"), (2**19 + 1, "exceeds")])
+async def test_the_search_for_duplicate_keys_refuses_any_map_in_a_value(
+    node: Node, pairs: int, reason: str
+) -> None:
+    await node.create("s")
+    value = msgspec.Raw(b"\xdf" + pairs.to_bytes(4) + b"\x01\x01" * pairs)
+    padded_number = msgspec.Raw(b"\xcc\x01")  # a body longer than necessary starts the search
+    request = sent({"records": [{"value": value, "timestamp": padded_number}]}, MSGPACK)
+    problem = await node.refused("POST", RECORDS, "invalid_request", **request)
+    assert reason in problem["detail"]
+
+
 @pytest.mark.parametrize("path", [RECORDS, "/v1/tx"])
 @pytest.mark.parametrize("content_type", [JSON, MSGPACK])
 async def test_many_headers_are_decoded_and_packed_on_a_thread(
