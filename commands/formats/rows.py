@@ -5,9 +5,9 @@ from __future__ import annotations
 import csv
 import json
 import re
+from collections import Counter
 from collections.abc import Callable, Iterator
 from io import StringIO
-from itertools import islice
 from typing import IO, Final, NamedTuple
 
 from . import CHUNK_BYTES, LINE_BYTES_MAX
@@ -15,6 +15,10 @@ from .columns import has_value, record_converter
 from .doubts import Doubts
 from .titles import Title, find_second_header, find_title, lacks_header
 
+_ROW_CHARS_MAX: Final = LINE_BYTES_MAX
+"""Longest CSV row that becomes a value. As JSON it is longer still, and would fit in no record."""
+_RECORD_ROW_CHARS_MAX: Final = 4 * LINE_BYTES_MAX
+"""Longest CSV row with the fields of a record, which doubled quotes and escapes can lengthen."""
 _SEPARATORS: Final = ",;\t|"
 _NAME: Final = r'(?:"[^"]*"|\w[\w .()/%€&$#-]*)?'
 _HEADING: Final = re.compile(rf"(?=[\w\"]){_NAME}([{_SEPARATORS}]){_NAME}(?:\1{_NAME})*")
@@ -200,29 +204,44 @@ def _is_spaced(header: str, separator: str) -> bool:
 
 
 class _Reader:
-    """The rows of a CSV file, with the line in which the current one ends."""
+    """The rows of a CSV file, with the line in which the current one ends.
 
-    def __init__(self, text: IO[str], layout: _Layout, *, strips_spaces: bool) -> None:
+    The module `csv` limits only a field, so the lines of a row are limited here, as they are read.
+    """
+
+    def __init__(self, text: IO[str], layout: _Layout, *, as_records: bool) -> None:
         self.line = ""
         self.line_number = layout.skipped
-        self.rows = csv.reader(
-            self._lines(text, layout.skipped),
-            delimiter=layout.separator,
-            skipinitialspace=strips_spaces,
-            strict=True,
-        )
+        self._row_chars = 0
+        self._row_chars_max = _RECORD_ROW_CHARS_MAX if as_records else _ROW_CHARS_MAX
+        for _ in range(layout.skipped):
+            text.readline(CHUNK_BYTES)
+        self.rows = self._rows(text, layout.separator, as_records and layout.is_spaced)
 
-    def _lines(self, text: IO[str], skipped: int) -> Iterator[str]:
-        for line in islice(text, skipped, None):
+    def _rows(self, text: IO[str], separator: str, strips_spaces: bool) -> Iterator[list[str]]:
+        lines = self._lines(text)
+        rows = csv.reader(lines, delimiter=separator, skipinitialspace=strips_spaces, strict=True)
+        for row in rows:
+            self._row_chars = 0
+            yield row
+
+    def _lines(self, text: IO[str]) -> Iterator[str]:
+        while line := text.readline(self._row_chars_max - self._row_chars + 1):
             self.line = line
             self.line_number += 1
+            self._row_chars += len(line)
+            if self._row_chars > self._row_chars_max:
+                raise InvalidRows(
+                    f"the row in line {self.line_number} exceeds {self._row_chars_max} characters:"
+                    " a line break or a closing quote may be missing"
+                )
             yield line
 
 
 def _csv_rows(text: IO[str], note: Callable[[str], None], as_records: bool) -> Iterator[str]:
     csv.field_size_limit(LINE_BYTES_MAX)
     layout = _read_layout(text, note, as_records)
-    reader = _Reader(text, layout, strips_spaces=as_records and layout.is_spaced)
+    reader = _Reader(text, layout, as_records=as_records)
     try:
         yield from _table_rows(reader, note, as_records)
     except csv.Error as error:
@@ -236,7 +255,7 @@ def _csv_rows(text: IO[str], note: Callable[[str], None], as_records: bool) -> I
 def _table_rows(reader: _Reader, note: Callable[[str], None], as_records: bool) -> Iterator[str]:
     heading = next(filter(any if as_records else None, reader.rows), [])
     names = [name or f"column {number}" for number, name in enumerate(heading, 1)]
-    if twice := [name for name in names if names.count(name) > 1]:
+    if twice := [name for name, count in Counter(names).items() if count > 1]:
         raise InvalidRows(
             f"duplicate column name {twice[0]!r}: rename one, or add a header if the file has none"
         )

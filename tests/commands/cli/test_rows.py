@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import json
 from pathlib import Path
 
@@ -9,6 +10,8 @@ import click
 import pytest
 
 from cute_logger.commands.cli.transfer.rows import open_rows
+from cute_logger.commands.formats import LINE_BYTES_MAX
+from cute_logger.commands.formats.rows import InvalidRows, parse_rows
 
 ROWS = 30_000
 """More rows than are read at a time."""
@@ -256,3 +259,26 @@ def test_header_that_looks_like_data_gets_a_note(
 ) -> None:
     assert len(rows_in(tmp_path, saved.encode())) == 1
     assert ("has no header" in capsys.readouterr().err) == is_noted
+
+
+@pytest.mark.parametrize("piece", ["x" * 1000, f'"{"x" * 1000}\n",'], ids=["line", "lines"])
+def test_an_endless_row_is_refused_unread(piece: str) -> None:
+    row = piece * (LINE_BYTES_MAX // 900)
+    text = io.StringIO(f"a,b\n1,2\n{row}", newline="")
+    with pytest.raises(InvalidRows, match=rf"the row in line \d+ exceeds {LINE_BYTES_MAX} char"):
+        list(parse_rows(text, print))
+    assert text.tell() == len("a,b\n1,2\n") + LINE_BYTES_MAX + 1
+
+
+def test_the_limit_of_a_row_does_not_apply_to_a_file_or_a_json_array() -> None:
+    cell = "x" * (LINE_BYTES_MAX // 2)
+    for saved in (f"a\r{cell}\r{cell}\r{cell}\r", json.dumps([{"a": cell}] * 3)):
+        rows = parse_rows(io.StringIO(saved, newline=""), print)
+        assert [json.loads(row) for row in rows] == [{"a": cell}] * 3
+
+
+def test_doubled_quotes_may_make_a_records_row_longer_than_any_record() -> None:
+    value = '"' * (LINE_BYTES_MAX // 2 + 1)
+    text = io.StringIO(f'key,value\nk,"{value * 2}"\n', newline="")
+    (row,) = parse_rows(text, print, as_records=True)
+    assert json.loads(row) == {"key": "k", "value": value}
