@@ -22,7 +22,7 @@ export const pathOf = (stream) => `v1/streams/${encodeURIComponent(stream.name)}
 /**
  * `asked`: `{by, q, index, type, level, from, to, order, contains, excludes, ignore_case, all}`, as in the address.
  *
- * Returns `{records, mismatches, isBusy, problem, more, pages}`.
+ * Returns `{records, mismatches, isBusy, problem, more, pages, isAscending}`.
  */
 export function usePages(stream, asked) {
   const [state, setState] = useState({ records: [], isBusy: true });
@@ -62,8 +62,12 @@ export function usePages(stream, asked) {
       yield page.records;
     } while (page.next !== null);
   }
-  return { ...state, mismatches, pages, more: next == null ? null : () => load(records, next) };
+  const more = next == null ? null : () => load(records, next);
+  return { ...state, mismatches, pages, more, isAscending: isAscending(asked) };
 }
+
+/** Whether a search lists the oldest record first. */
+const isAscending = ({ by, order }) => by === "offset" || by === "time" || (by === "query" && order === "asc");
 
 /** Return the next page that has records, `next` being where to continue, or null at the end. */
 async function look(stream, asked, next, signal, left = { pages: PAGES }) {
@@ -126,7 +130,7 @@ async function fromAll(stream, asked, known, signal) {
     }
     parts.push({ records: records.map((record) => ({ ...record, stream: each.name })), next });
   }
-  const sign = asked.by === "time" || asked.order === "asc" ? 1 : -1;
+  const sign = isAscending(asked) ? 1 : -1;
   const earlier = (a, b) => (sign * (b.records[0].timestamp - a.records[0].timestamp) < 0 ? b : a);
   const records = [];
   for (;;) {

@@ -7,8 +7,11 @@ import { html, useEffect, useRef, useState } from "../vendor/preact.js";
 const RECORDS_MAX = 100_000;
 const BYTES_MAX = 64 << 20;
 
-/** `pages(signal)` yields lists of records. `name` is that of the file, without its extension. */
-export function Download({ name, pages }) {
+/**
+ * `pages(signal)` yields lists of records, the newest first unless `isAscending`. The file always has the oldest
+ * first, because `cute import` appends in the file's order. `name` is that of the file, without its extension.
+ */
+export function Download({ name, pages, isAscending = false }) {
   const [state, setState] = useState({});
   const running = useRef();
   useEffect(() => () => running.current?.abort(), []);
@@ -16,11 +19,12 @@ export function Download({ name, pages }) {
     const { signal } = (running.current = new AbortController());
     setState({ total: 0 });
     try {
-      const { file, total, isCut } = await collect(pages(signal), (total) => signal.aborted || setState({ total }));
+      const onProgress = (total) => signal.aborted || setState({ total });
+      const { file, total, isCut } = await collect(pages(signal), isAscending, onProgress);
       if (signal.aborted) return;
       save(file, `${name.slice(0, 200)}.jsonl`);
       if (!isCut) say(`Downloaded ${plural(total, "record")}.`);
-      setState({ cutAt: isCut && total });
+      setState({ cutAt: isCut && total, keptEnd: isAscending ? "oldest" : "newest" });
     } catch (problem) {
       if (!signal.aborted) setState({ problem: { title: "Nothing was downloaded", detail: problem.message } });
     }
@@ -36,23 +40,25 @@ export function Download({ name, pages }) {
           <button type="button" class="quiet" onClick=${cancel}>Cancel</button>`}
     ${state.cutAt &&
     html`<p role="alert">
-      The file has only the first ${count(state.cutAt)} records. For more, use <code>cute export</code>.
+      The file has only the ${state.keptEnd} ${count(state.cutAt)} records. For more, use <code>cute export</code>.
     </p>`}
     <${Failure} problem=${state.problem} />
   </div>`;
 }
 
-async function collect(pages, onProgress) {
+async function collect(pages, isAscending, onProgress) {
   const parts = [];
   let [total, bytes, isCut] = [0, 0, false];
   for await (const records of pages) {
     const taken = records.slice(0, bytes < BYTES_MAX ? RECORDS_MAX - total : 0);
+    if (!isAscending) taken.reverse();
     parts.push(new Blob(taken.map(lineOf)));
     bytes += parts.at(-1).size;
     onProgress((total += taken.length));
     isCut = taken.length < records.length;
     if (isCut) break;
   }
+  if (!isAscending) parts.reverse();
   return { file: new Blob(parts, { type: "application/x-ndjson" }), total, isCut };
 }
 

@@ -7,6 +7,7 @@ import { Dot, Empty, Long, Runbook, Time } from "../parts.js";
 import { html, useState } from "../vendor/preact.js";
 
 const OVER = /^over: /;
+const FINDING = /^(down|needs attention|note): (\w+)$/;
 const RETENTION = "retention removed records";
 const OF_CLIENTS = ["refused an append", "slow request", "group rebalanced"];
 const NAMED_STREAMS = 5;
@@ -115,12 +116,21 @@ export function Lines({ lines }) {
         <span class="who">${line.nodes.join(" ")}</span>
         <span>
           <${Dot} level=${LEVELS[line.level] ?? "wait"} />
-          ${capital(line.event)}
+          ${titleOf(line.event)}
           <${Facts} of=${line.facts} />
         </span>
       </li>`,
     )}
   </ol>`;
+}
+
+/** An event in readable form: `over: needs attention: slow_disk` is "Resolved: slow disk". */
+export function titleOf(event) {
+  const trouble = event.replace(OVER, "");
+  const [, severity, code] = trouble.match(FINDING) ?? [];
+  const finding = code?.replaceAll("_", " ");
+  if (OVER.test(event)) return `Resolved: ${finding ?? trouble}`;
+  return capital(finding ? `${severity}: ${finding}` : event);
 }
 
 function Facts({ of: { at, runbook, ...facts } }) {

@@ -170,7 +170,8 @@ function Stored(props) {
     <${Outcome} found=${found}>
       No retained line matches. ${unknown.size > 0 && !found.mismatches.length && `The newest lines have no field ${list(unknown)}. `}
     <//>
-    ${found.records.length > 0 && html`<${Download} name=${stream.name} pages=${found.pages} />`}
+    ${found.records.length > 0 &&
+    html`<${Download} name=${stream.name} pages=${found.pages} isAscending=${found.isAscending} />`}
   <//>`;
 }
 

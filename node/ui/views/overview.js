@@ -55,7 +55,7 @@ function Verdict({ state, members }) {
       )}
       ${notes.map(
         ({ code, reason, runbook }) => html`<li>
-          Note: ${code.startsWith("group_") ? withGroupLink(reason) : withCode(reason)}. ${code !== "verified" && html`<${Runbook} name=${runbook} />`}
+          Note: ${noteText(code, reason)}. ${code !== "verified" && html`<${Runbook} name=${runbook} />`}
         </li>`,
       )}
     </ul>`}
@@ -75,6 +75,17 @@ const sentence = (reason, { nodes }) =>
   `${nodes.some(({ id }) => reason.startsWith(id)) || !/^[a-z]+ /.test(reason) ? reason : capital(reason)}.`;
 
 const withCode = (text) => text.split("`").map((part, place) => (place % 2 ? html`<code>${part}</code>` : part));
+
+function noteText(code, reason) {
+  if (code === "dead_letters") return withLettersLink(reason);
+  return code.startsWith("group_") ? withGroupLink(reason) : withCode(reason);
+}
+
+/** A note on dead letters ends with the command that lists them. The stream's page does that here. */
+function withLettersLink(reason) {
+  const [, name, letters] = reason.match(/^(\S+) has (.*); see `.*`$/s) ?? [];
+  return name ? html`${name} has <a href=${link(["streams", name])}>${letters}</a>` : withCode(reason);
+}
 
 /** A note on one group begins with its name. */
 function withGroupLink(reason) {

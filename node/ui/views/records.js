@@ -121,7 +121,8 @@ function Pages({ stream, asked, opened }) {
     <${Mismatches} reports=${found.mismatches} />
     ${asked.by === "index" && html`<${Meant} stream=${stream} asked=${asked} />`}
     ${asked.by === "query" && html`<${Scanned} stream=${stream} q=${asked.q} /><${Hints} ...${{ stream, asked, found }} />`}
-    ${found.records.length > 0 && html`<${Download} key=${JSON.stringify(asked)} name=${stream.name} pages=${found.pages} />`}
+    ${found.records.length > 0 &&
+    html`<${Download} key=${JSON.stringify(asked)} name=${stream.name} pages=${found.pages} isAscending=${found.isAscending} />`}
     <${List} stream=${stream} records=${found.records} opened=${opened} isBusy=${found.isBusy} pattern=${pattern} />
     <${Outcome} found=${found}>
       ${asked.by === "newest" && !hasText(asked) ? html`<${First} stream=${stream} />` : noneIn(stream, asked)}

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import AsyncIterator
+from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -17,6 +18,7 @@ from cute_logger.node.logs import LINES_KEPT
 from cute_logger.replication.state.settings import KEPT
 from cute_logger.testing.cluster import ProcessCluster
 from support.browser import ONE_LOOP
+from support.command import cute
 from support.kafka import join_alone
 from support.processes import http
 from support.waiting import DEADLINE_S
@@ -114,6 +116,10 @@ async def test_group_links_to_its_dead_letters_with_their_count(
     link = tab.get_by_role("link", name="30 in parked", exact=True)
     assert await link.get_attribute("href") == "#/streams/parked"
 
+    await go(tab, "")
+    note = tab.get_by_role("link", name="30 open dead letters", exact=True)
+    assert await note.get_attribute("href") == "#/streams/parked"
+
     await fail_jobs(url, "archivers", 2)
     await fail_jobs(url, "senders", 1)
     await log.trim("parked", 5)
@@ -131,12 +137,17 @@ async def test_group_links_to_its_dead_letters_with_their_count(
     await tab.get_by_role("heading", name="3 open dead letters").wait_for()
 
 
-async def downloaded(tab: Any) -> list[Record]:
+async def downloaded_file(tab: Any) -> Path:
     async with tab.expect_download() as download:
         await tab.get_by_role("button", name="Download as JSON lines").click()
     file = await download.value
     assert file.suggested_filename.endswith(".jsonl")
-    return [parse_record(line)[0] for line in (await file.path()).read_bytes().splitlines()]
+    return Path(await file.path())
+
+
+async def downloaded(tab: Any) -> list[Record]:
+    file = await downloaded_file(tab)
+    return [parse_record(line)[0] for line in file.read_bytes().splitlines()]
 
 
 async def test_download_has_all_results_as_import_reads_them(
@@ -153,13 +164,17 @@ async def test_download_has_all_results_as_import_reads_them(
     stored = await log.read("orders", limit=2000)
     tab = await visit(url)
     for place, expected in {
-        "streams/orders": stored[::-1],
+        "streams/orders": stored,
         "streams/orders?by=offset&q=1000": stored[1000:],
-        "streams/orders?by=key&q=k1": stored[1:1100:3][::-1],
-        "streams/orders?by=index&index=n&q=1": stored[1:1100:2][::-1],
-        "streams/orders?by=query&q=n%3D0": stored[0:1100:2][::-1],
-        "log?streams=orders&key=k2": stored[2:1100:3][::-1],
-        "streams/orders?follow=1": stored[:-51:-1],
+        "streams/orders?by=key&q=k1": stored[1:1100:3],
+        "streams/orders?by=index&index=n&q=1": stored[1:1100:2],
+        "streams/orders?by=query&q=n%3D0": stored[0:1100:2],
+        "streams/orders?by=query&q=n%3D0&order=asc": stored[0:1100:2],
+        "streams/orders?by=time&q=-1h": stored,
+        "streams/orders?show=lines": stored,
+        "streams/orders?show=lines&order=asc": stored,
+        "log?streams=orders&key=k2": stored[2:1100:3],
+        "streams/orders?follow=1": stored[-50:],
     }.items():
         await go(tab, "indexes")
         await tab.get_by_role("heading", name="Indexes").wait_for()
@@ -170,13 +185,54 @@ async def test_download_has_all_results_as_import_reads_them(
         assert [each.header_list for each in found] == [each.header_list for each in expected]
 
 
+async def test_an_imported_download_has_the_last_value_of_each_key(
+    url: str, log: AsyncClient, visit
+) -> None:
+    # More than a page of a download. The last change of k0 deletes it.
+    changes = [Record.with_json({"n": n, "odd": n % 2}, key=b"k%d" % (n % 7)) for n in range(1100)]
+    changes.append(Record(None, b"k0"))
+    compacted = {"cleanup.policy": "compact"}
+    await log.create_stream("prices", compacted)
+    await log.produce("prices", changes)
+    await log.create_stream("rates", partitions=2)
+    for batch in (changes[:500], changes[500:]):
+        await log.produce("rates", [record for record in batch if record.key < b"k3"])
+        await log.produce("rates@1", [record for record in batch if record.key >= b"k3"])
+    odd = changes[1:1100:2]
+    tab = await visit(url)
+    for number, (place, partitions, expected) in enumerate(
+        [
+            ("streams/prices", 1, changes),
+            ("streams/rates", 2, changes),
+            ("streams/prices?by=query&q=odd%3D1", 1, odd),
+            ("streams/rates?by=query&q=odd%3D1&all=1", 2, odd),
+        ]
+    ):
+        await go(tab, "indexes")
+        await tab.get_by_role("heading", name="Indexes").wait_for()
+        await go(tab, place)
+        file = await downloaded_file(tab)
+        copy = f"copy-{number}"
+        await log.create_stream(copy, compacted, partitions=partitions)
+        done = await cute("import", copy, str(file), "--server", url)
+        assert (done.code, done.stderr) == (0, ""), place
+        copied = []
+        for name in [copy, f"{copy}@1"][:partitions]:
+            copied += await log.read(name, limit=2000)
+        assert last_values(copied) == last_values(expected), place
+
+
+def last_values(records: list[Record]) -> dict[bytes | None, bytes | None]:
+    return {record.key: record.value for record in records}
+
+
 @pytest.mark.beyond_sample
 async def test_download_says_when_it_is_incomplete(url: str, log: AsyncClient, visit) -> None:
     async with log.producer("clicks", create=True) as producer:
         await producer.send_many([b"x"] * 100_001)
     tab = await visit(f"{url}/#/streams/clicks")
-    assert len(await downloaded(tab)) == 100_000
-    await tab.get_by_text("The file has only the first 100,000 records.").wait_for()
+    assert [record.offset for record in await downloaded(tab)] == [*range(1, 100_001)]
+    await tab.get_by_text("The file has only the newest 100,000 records.").wait_for()
 
 
 async def test_retention_does_not_displace_an_election(url: str, log: AsyncClient, visit) -> None:

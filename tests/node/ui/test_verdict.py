@@ -28,6 +28,11 @@ MERGED = """async (members) => {
   return merged(new Map(members));
 }"""
 
+TITLES = """async (events) => {
+  const { titleOf } = await import("/page/views/events.js");
+  return events.map(titleOf);
+}"""
+
 
 def status(count: int, changes: dict[str, Any] | None = None, **cluster: Any) -> dict[str, Any]:
     """Return a status with its verdict; `changes` apply to the last of `count` nodes."""
@@ -128,6 +133,16 @@ async def test_repeated_node_reports_are_one_event(say) -> None:
         ("a node is unreachable", ["n1", "n2"]),
     ]
     assert (shown[-1]["at"], shown[-1]["facts"]["for_s"]) == (0, 120)
+
+
+async def test_events_have_readable_titles(say) -> None:
+    titles = {
+        "needs attention: slow_disk": "Needs attention: slow disk",
+        "over: needs attention: slow_disk": "Resolved: slow disk",
+        "over: a node is unreachable": "Resolved: a node is unreachable",
+        "became leader": "Became leader",
+    }
+    assert await say.tab.evaluate(TITLES, [*titles]) == [*titles.values()]
 
 
 async def test_a_verdict_names_a_fence_and_another_cluster(say) -> None:
