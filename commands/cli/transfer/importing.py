@@ -22,6 +22,7 @@ from cute_logger.common.moments import is_ambiguous_number, moment_text, parse_m
 
 from ...formats.columns import FIELDS
 from ...formats.kcat import parse_kcat_line
+from ..changes import print_note
 from ..output import Counter
 from ..read_command import partitions_of
 
@@ -29,6 +30,8 @@ BATCH_RECORDS = 1000
 BATCH_BYTES = 1 << 20
 HELD_BYTES_MAX = 16 << 20
 """Maximum total size of the lines buffered for all partitions before they are sent."""
+_ORDERED_SOURCES_MAX = 100_000
+"""Maximum number of the input's partitions whose order is checked."""
 _PARTITION = re.compile(r"@([0-9]{1,9})\Z")
 
 
@@ -66,6 +69,7 @@ class ImportRun:
         """Lower bound of the source stream's partition count, inferred from the lines read so far.
         """
         self._held_bytes = 0
+        self._order = _OrderCheck()
         self.has_several_sources = False
         """Whether the input has records of more than one partition, as a topic's export does."""
 
@@ -107,7 +111,9 @@ class ImportRun:
 
     async def add(self, line: bytes) -> None:
         """Buffer a line's record until `send` or a full batch. Raises InvalidRecord."""
-        await self.add_record(*parse_record(line), len(line))
+        record, normalized, source = parse_record(line)
+        self._order.examine(source, record.offset)
+        await self.add_record(record, normalized, source, len(line))
 
     async def add_record(self, record: Record, said: bytes, source: str | None, size: int) -> None:
         """Buffer a record of `size` bytes from the partition `source`; `said` identifies it."""
@@ -151,6 +157,31 @@ class ImportRun:
         count = len(self._partitions)
         has = "one partition" if count == 1 else f"{count} partitions"
         click.echo(f"cute: {self._stream} has {has}, and {text}", err=True)
+
+
+class _OrderCheck:
+    """A warning, printed once, that the offsets of one of the input's partitions descend."""
+
+    def __init__(self) -> None:
+        self._last_offsets: dict[str | None, int] = {}
+        self._has_warned = False
+
+    def examine(self, source: str | None, offset: int | None) -> None:
+        """Take the next line's partition and offset; each is None if the line lacks it."""
+        if self._has_warned or not isinstance(offset, int):
+            return
+        previous = self._last_offsets.get(source, offset)
+        if offset < previous:
+            self._has_warned = True
+            partition = "" if source is None else f" of {source}"
+            print_note(
+                f"warning: the input's offsets descend: offset {offset}{partition} follows"
+                f" {previous}. Records are appended in the input's order, so older values can"
+                " replace newer ones, and deleted keys can return. If the input is newest first,"
+                " reverse its lines, as with `tac`, and import it into an empty stream"
+            )
+        elif source in self._last_offsets or len(self._last_offsets) < _ORDERED_SOURCES_MAX:
+            self._last_offsets[source] = offset
 
 
 class _Target:

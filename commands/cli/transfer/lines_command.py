@@ -237,7 +237,9 @@ def _print_totals(importing: ImportRun, stream: str, *, as_json: bool) -> None:
     if as_json:
         told = {"count": importing.count, "repeated": importing.duplicate_count}
         print_json({"stream": stream, **told, **({"removed": removed} if removed else {})})
-    else:
+    elif sys.stdout.isatty():
+        print(_totals_text(importing))
+    else:  # scripts rely on this wording
         print(f"{importing.count} records, {importing.duplicate_count} of them were in already")
     if removed:
         raise click.ClickException(
@@ -252,6 +254,15 @@ def _print_totals(importing: ImportRun, stream: str, *, as_json: bool) -> None:
             "nothing was appended: an earlier import had the same records. To send a record again,"
             " use `cute produce`, which has --header, and --tombstone to delete a key"
         )
+
+
+def _totals_text(importing: ImportRun) -> str:
+    skipped = importing.duplicate_count + importing.removed
+    appended = importing.count - skipped
+    text = f"imported {appended:,} record{'' if appended == 1 else 's'}"
+    if skipped:
+        text += f", and skipped {skipped:,} that an earlier import had appended"
+    return text
 
 
 async def _import_lines(importing: ImportRun, source: int, file: str, is_rows: bool) -> None:

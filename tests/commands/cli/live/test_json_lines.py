@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
 import gzip
 import json
+import re
+import sys
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 from cute_logger.client import AsyncClient, Record
+from cute_logger.commands.cli.main import run
 from cute_logger.commands.cli.transfer.importing import ImportRun
 from support.command import cute, cute_here, start_cute
 
@@ -158,3 +163,43 @@ async def test_a_stopped_nodes_records_are_exported_also_from_its_log(node: Node
     assert (done.code, done.stdout) == (1, b"")
     assert "unknown stream other; known streams: orders" in done.stderr
     await node.recover()
+
+
+@pytest.mark.parametrize(
+    ("positions", "warning"),
+    [
+        ([(None, 2), (None, 1), (None, 0)], "offset 1 follows 2"),
+        ([("a", 5), ("a@1", 9), ("a", 6), ("a@1", 8), ("a", 4)], "offset 8 of a@1 follows 9"),
+        ([("a", 5), ("a@1", 0), ("b", 1), ("a", 5), ("a", None), ("a", 6)], None),
+    ],
+)
+async def test_import_warns_once_if_the_offsets_of_a_partition_descend(
+    node: Node, positions: list[tuple[str | None, int | None]], warning: str | None
+) -> None:
+    lines = [
+        json.dumps({"stream": stream, "offset": offset, "value": str(number)})
+        for number, (stream, offset) in enumerate(positions)
+    ]
+    arguments = ("import", "copy", "--create", "--server", node.config.http_url)
+    done = await cute_here(*arguments, stdin="\n".join(lines).encode())
+    assert done.code == 0
+    assert done.stdout.decode() == f"{len(lines)} records, 0 of them were in already\n"
+    assert re.findall(r"offsets descend: (.*?)\.", done.stderr) == ([warning] if warning else [])
+
+
+async def test_import_describes_its_totals_at_a_terminal(
+    node: Node,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+    file = tmp_path / "records.jsonl"
+    arguments = ["import", "copy", str(file), "--create", "--server", node.config.http_url]
+    for count in (1, 3):
+        file.write_text('{"value": "a"}\n' * count)
+        assert await asyncio.to_thread(run, arguments) == 0
+    assert capsys.readouterr().out.splitlines() == [
+        "imported 1 record",
+        "imported 2 records, and skipped 1 that an earlier import had appended",
+    ]
