@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from cute_logger.client import AsyncClient
+from cute_logger.node.requests.admission.traffic import APPENDS
 from support.alerts import RULES, Phase, Scrape, check_have_results, scrape_all
 from support.kafka import join_alone, kafka
 from support.waiting import until
@@ -81,6 +82,15 @@ async def test_a_healthy_cluster_fills_the_panels_and_shows_no_fault(
         f"sum(max without (le) (idelta({timed}[5m]))) == 3",
     ]
     check_have_results(tmp_path, queries, repeated(figures))
+
+
+def test_the_web_ui_times_the_same_appends_as_the_dashboard() -> None:
+    (panel,) = (each for each in json.loads(TEXT)["panels"] if each["title"] == "Append latency")
+    for target in panel["targets"]:
+        patterns = dict(re.findall(r'(\w+)=~"([^"]*)"', target["expr"]))
+        routes = patterns["route"].replace(".stream.", "{stream}").split("|")
+        assert set(routes) == {route for route, _ in APPENDS}
+        assert set(patterns["method"].split("|")) == {method for _, method in APPENDS}
 
 
 def test_the_first_row_shows_a_lost_majority(tmp_path: Path) -> None:
