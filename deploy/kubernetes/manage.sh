@@ -45,7 +45,7 @@ case ${1:-}:$# in
 certs:[12] | enable:1 | disable:1 | job:1 | offline:[12] | restore:1) fail "missing arguments; $usage" ;;
 enable:*) enable_options "${@:2}" ;;
 disable:*) disable_options "${@:2}" ;;
-cute:*) cute_in statefulset/cute "${@:2}" ;;
+cute:*) run_cute "${@:2}" ;;
 start:1 | can-update:1 | check:1 | enable-trial:1) "${1//-/_}" ;;
 secrets:1 | add-token:1 | drop-token:1 | can-reuse-values:1 | allow-shorter-keep:1) "${1//-/_}" ;;
 certs:* | claims:* | job:* | offline:* | renew:* | update:* | restore:*) "$@" ;;

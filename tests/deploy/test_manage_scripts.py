@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import pty
 import shutil
 import subprocess
 from pathlib import Path
@@ -11,6 +12,8 @@ from pathlib import Path
 import pytest
 
 from support.machines import ROOT
+from support.skips import require_programs
+from support.waiting import DEADLINE_S
 
 PROGRAM = """#!/bin/sh
 echo "$*" >> "$CALLS"
@@ -182,3 +185,38 @@ def test_can_update_warns_of_a_node_that_would_not_start_again(tmp_path: Path) -
     report = f"attention\n- there is no backup\n- {finding}"
     result, _ = manage(tmp_path, "kubernetes", "can-update", REPORT=report)
     assert (result.returncode, result.stderr) == (0, f"warning: {finding}\n")
+
+
+@pytest.mark.parametrize(
+    ("line", "options"),
+    [
+        ("./manage.sh cute tail orders", "--stdin --tty"),
+        ("./manage.sh cute --server URL --ca=FILE read import", "--stdin --tty"),
+        ("./manage.sh cute tail orders </dev/null", ""),
+        ("./manage.sh cute tail orders | cat", ""),
+        ("./manage.sh cute tail orders 2>/dev/null", ""),
+        ("set -m; ./manage.sh cute tail orders & wait $!", ""),
+        ("./manage.sh cute stream rm tail", ""),
+        ("./manage.sh cute import tail", "--stdin"),
+    ],
+)
+def test_only_a_command_that_never_prompts_gets_a_terminal_and_only_if_it_owns_one(
+    tmp_path: Path, line: str, options: str
+) -> None:
+    require_programs("ps", "setsid")
+    (tmp_path / "kubectl").write_text(PROGRAM)
+    (tmp_path / "kubectl").chmod(0o755)
+    calls = tmp_path / "calls"
+    outer, inner = pty.openpty()
+    with open(outer, "rb"), open(inner, "rb") as terminal:
+        subprocess.run(
+            ["setsid", "--ctty", "--wait", "bash", "-c", line],
+            cwd=ROOT / "deploy/kubernetes",
+            env={"PATH": f"{tmp_path}:{os.environ['PATH']}", "CALLS": str(calls)},
+            stdin=terminal,
+            stdout=terminal,
+            stderr=terminal,
+            timeout=DEADLINE_S,
+            check=True,
+        )
+    assert calls.read_text().partition("statefulset/cute")[0].split() == ["exec", *options.split()]

@@ -52,17 +52,47 @@ data_claims() {
 }
 
 # Run cute in the pod $1. For a StatefulSet, kubectl prefers a ready pod.
-# Pods of 0.8.0 lack the variables.
 cute_in() {
     local stdin=  # for other commands, kubectl would consume the input of the caller's loop
     case " $* " in
     *" --value "* | *" --value="*) ;;
     *" import "* | *" produce "* | *" ship "*) stdin=--stdin ;;
     esac
-    # shellcheck disable=SC2016,SC2086  # the pod expands its variables; $stdin may be empty
-    kubectl exec $stdin "$1" -- sh -c '
+    exec_cute "$stdin" "$@"
+}
+
+# Run cute with the options $1 of kubectl exec, in the pod $2.
+# Pods of 0.8.0 lack the variables.
+exec_cute() {
+    # shellcheck disable=SC2016,SC2086  # the pod expands its variables; $1 has any number of options
+    kubectl exec $1 "$2" -- sh -c '
         export CUTE_SERVER=$CUTE_HTTP_ADVERTISE CUTE_CA=$CUTE_TLS_CA
-        exec cute --token-file "$CUTE_ROOT_TOKEN_FILE" "$@"' sh "${@:2}"
+        exec cute --token-file "$CUTE_ROOT_TOKEN_FILE" "$@"' sh "${@:3}"
+}
+
+# Succeed if these arguments of cute name a command that can run for long, and never prompts.
+is_long_command() {
+    case ${1:-} in
+    --server | --token-file | --ca) is_long_command "${@:3}" ;;
+    --server=* | --token-file=* | --ca=*) is_long_command "${@:2}" ;;
+    tail | consume | sub | subscribe | read | search | count | export | bench) ;;
+    *) return 1 ;;
+    esac
+}
+
+# A pod's terminal merges stderr into stdout and adds carriage returns, so nothing may be redirected.
+# In the background, as under `timeout`, kubectl would be stopped when it takes over the terminal.
+owns_terminal() {
+    [[ -t 0 && -t 1 && -t 2 ]] && [[ $(ps -o stat= -p $$ 2>/dev/null) == *+* ]]
+}
+
+# Run the user's command. Ctrl-C reaches it only through a terminal, but with one it could prompt.
+run_cute() {
+    if is_long_command "$@" && owns_terminal; then
+        exec_cute "--stdin --tty" statefulset/cute "$@"
+    else
+        cute_in statefulset/cute "$@"
+    fi
 }
 
 # Print the members' ids, or nothing if no node responds. A node without a leader may be outdated.
