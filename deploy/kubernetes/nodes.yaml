@@ -92,7 +92,7 @@ spec:
                       until cute --token-file /secrets/root-token cluster can-stop "$CUTE_ID"; do
                         [ $? = 1 ] || break  # no leader: appends have stopped already
                         sleep 2
-                      done'
+                      done' || true  # Kubernetes would warn of a failed hook whenever all pods stop
           volumeMounts:
             - { name: data, mountPath: /var/lib/cute }
             - { name: secrets, mountPath: /secrets, readOnly: true }

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import json
+import os
+import runpy
 import shutil
 import subprocess
+import sys
 import tomllib
 from pathlib import Path
 from typing import Any
@@ -211,6 +214,76 @@ def test_variables_and_volumes_reach_the_nodes_and_all_users_of_a_bucket() -> No
         assert mount in pod["containers"][0]["volumeMounts"]
     # The hook runs before a parent chart creates the volume's source.
     assert volume not in pod_of(objects["Job/cute-check"])["volumes"]
+
+
+def hook_refusal(**values: Any) -> str | None:
+    """Run the hook's check of settings as rendered; return its reason if it refuses them."""
+    (container,) = pod_of(render(**values)["Job/cute-check"])["containers"]
+    variables = environment_of(container, "cute-check-abcde", "default")
+    variables["PATH"] = os.path.dirname(sys.executable)
+    hook = runpy.run_path(str(CHART / "files/check.py"))
+    try:
+        hook["check_settings"](variables, "--hidden-settings" in container["args"])
+    except hook["Mismatch"] as error:
+        return str(error)
+    return None
+
+
+SLOW_ELECTION = {"election_timeout_min": "2s"}
+"""Settings that are valid only together with a higher `election_timeout_max`."""
+FROM_SECRET = {"valueFrom": {"secretKeyRef": {"name": "own", "key": "timeout"}}}
+IN_EXTRA_VOLUME = {
+    "extraEnv": [{"name": "CUTE_CONFIG", "value": "/own/node.toml"}],
+    "extraVolumes": [{"name": "own", "configMap": {"name": "own"}}],
+    "extraVolumeMounts": [{"name": "own", "mountPath": "/own"}],
+}
+
+
+@pytest.mark.parametrize(
+    ("values", "cause"),
+    [
+        ({"settings": SLOW_ELECTION}, "election_timeout_max: must exceed"),
+        ({"settings": {"drain_timeout": "2m"}, **IN_EXTRA_VOLUME}, "drain_timeout"),
+        ({"extraEnv": [{"name": "CUTE_CACHE_BYTES", "value": "much"}]}, "cache_bytes"),
+    ],
+)
+def test_the_hook_refuses_invalid_settings(values: dict[str, Any], cause: str) -> None:
+    assert cause in (hook_refusal(**values) or "")
+
+
+@pytest.mark.parametrize(
+    "values",
+    [
+        {"extraEnv": [{"name": "CUTE_ELECTION_TIMEOUT_MAX", "value": "4s"}]},
+        {"extraEnv": [{"name": "CUTE_ELECTION_TIMEOUT_MAX", **FROM_SECRET}]},
+        {
+            "extraEnv": [
+                {"name": "TIMEOUT", **FROM_SECRET},
+                {"name": "CUTE_ELECTION_TIMEOUT_MAX", "value": "$(TIMEOUT)"},
+            ]
+        },
+        IN_EXTRA_VOLUME,
+    ],
+    ids=["value", "secret", "reference", "file"],
+)
+def test_the_hook_accepts_settings_that_extra_variables_complete(values: dict[str, Any]) -> None:
+    assert hook_refusal(settings=SLOW_ELECTION, **values) is None
+
+
+def test_the_hook_accepts_settings_that_depend_on_a_nodes_pod() -> None:
+    settings = {
+        "insecure": False,
+        "join": True,
+        "http_hosts": "logs.example.com,$(CUTE_ID).example.com",
+        "kafka_advertise": "cute-0=a.example.com:9092,cute-1=$(POD_NAMESPACE).example.com:9092",
+        "rack": "$(CUTE_ID)",
+        "memory_limit": "512GiB",
+        "disk_reserve": "10GiB",
+    }
+    (node,) = pod_of(render(settings=settings, ipv6=True)["StatefulSet/cute"])["containers"]
+    config = load_config({"data": "/data"}, environment_of(node, "cute-1", "default"))
+    assert config.is_guarded
+    assert hook_refusal(settings=settings, ipv6=True) is None
 
 
 def test_openshift_keeps_only_the_ids_that_were_chosen() -> None:

@@ -1,7 +1,7 @@
 """Refuse a revision of the chart that does not fit the running cluster.
 
 A cluster that is down is no reason to refuse, because the revision may repair it. A rollback runs
-this script with an older image against newer nodes, so it uses only the HTTP API.
+this script with an older image against newer nodes, so it uses only the HTTP API and the command.
 """
 
 # ruff: noqa: T201
@@ -10,10 +10,12 @@ from __future__ import annotations
 import argparse
 import json
 import math
+import os
 import re
 import ssl
+import subprocess
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from dataclasses import dataclass
@@ -30,6 +32,18 @@ TIMEOUT_S: Final = 10
 TOKEN: Final = re.compile(rb"[\x21-\x7e]{1,1024}")
 UNTRUSTED_ISSUER: Final = (7, 18, 19, 20, 21)
 """OpenSSL's codes for a certificate of another CA. An expired one has a different code."""
+CHECK_TIMEOUT_S: Final = 120
+USAGE_ERROR: Final = 2
+LONE_NODE: Final = {
+    "CUTE_ID": "check",
+    "CUTE_DATA": os.devnull,  # no folder, so that no disk is measured
+    "CUTE_CLUSTER": "check=127.0.0.1:9101",
+    "CUTE_RAFT": "127.0.0.1:9101",
+    "CUTE_HTTP": "127.0.0.1:8101",
+}
+"""Replacements for the chart's own settings, with which the check contacts no other node."""
+OF_SECRETS: Final = ("CUTE_TLS_", "CUTE_ROOT_TOKEN_FILE", "CUTE_HTTP_ADVERTISE")
+"""Prefixes of the chart's variables that need a node's Secrets."""
 
 
 class Mismatch(Exception):
@@ -186,6 +200,34 @@ def check_retentions(retentions: Sequence[tuple[str, str, str]]) -> None:
         )
 
 
+def check_settings(variables: Mapping[str, str], has_hidden_settings: bool) -> None:
+    """Raise Mismatch if a node of this image would refuse the settings among these variables.
+
+    With `has_hidden_settings`, nodes get further settings, which may resolve a conflict between
+    two values. Then only a value that is invalid by itself is refused.
+    """
+    kept = {name: value for name, value in variables.items() if not name.startswith(OF_SECRETS)}
+    try:
+        result = subprocess.run(
+            ["cute", "node", "--check"],  # noqa: S607  # the image has it on PATH
+            env=kept | LONE_NODE,
+            capture_output=True,
+            text=True,
+            timeout=CHECK_TIMEOUT_S,
+        )
+    except (OSError, subprocess.TimeoutExpired) as error:
+        print(f"the settings were not checked: {error}")
+        return
+    # Only invalid settings are a usage error. The other checks concern this pod, and go to stdout.
+    _, is_refused, reason = result.stderr.partition("Error: ")
+    if result.returncode != USAGE_ERROR or not is_refused:
+        return
+    if has_hidden_settings and "(environment)" not in reason:
+        print(f"extraEnv must resolve this conflict of settings: {reason}")
+        return
+    raise Mismatch(f"no node would start with these settings: {reason.strip()}")
+
+
 def installed_value(name: str) -> str:
     """Return a key of the ConfigMap cute-installed; empty before the first installation."""
     path = Path("/installed", name)
@@ -199,6 +241,7 @@ def main() -> None:
     parser.add_argument("--cert-manager", action="store_true")
     parser.add_argument("--issuer", type=Path)
     parser.add_argument("--keep", nargs=2, action="append", metavar=("NAME", "AGE"), default=[])
+    parser.add_argument("--hidden-settings", action="store_true")
     options = parser.parse_args()
     revision = Revision(
         PODS[: options.nodes], options.namespace, options.cert_manager, issuer_file=options.issuer
@@ -206,6 +249,7 @@ def main() -> None:
     installed_pods = int(installed_value("nodes") or 0)
     addresses = [f"{pod}.cute-nodes:8101" for pod in PODS[: installed_pods or len(PODS)]]
     try:
+        check_settings(os.environ, options.hidden_settings)
         check_retentions([(name, installed_value(name), keep) for name, keep in options.keep])
         check(revision, addresses, installed_pods)
     except Mismatch as error:

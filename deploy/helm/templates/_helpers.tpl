@@ -77,6 +77,35 @@ securityContext:
   capabilities: { drop: [ALL] }
 {{- end }}
 
+{{/* The variables of a node between CUTE_ID and extraEnv. A setting may refer to earlier ones. */}}
+{{- define "cute.nodeVariables" -}}
+{{- $host := .Values.ipv6 | ternary "[::]" "0.0.0.0" }}
+{{- $members := list }}
+{{- range until (int .Values.nodes) }}
+{{- $members = append $members (printf "cute-%d=cute-%d.cute-nodes:9101" . .) }}
+{{- end -}}
+- name: POD_NAMESPACE
+  valueFrom: { fieldRef: { fieldPath: metadata.namespace } }
+- name: CUTE_CLUSTER
+  value: {{ join "," $members }}
+- { name: CUTE_RAFT, value: "{{ $host }}:9101" }
+- { name: CUTE_HTTP, value: "{{ $host }}:8101" }
+- { name: CUTE_HTTP_ADVERTISE, value: "https://$(CUTE_ID).cute-nodes.$(POD_NAMESPACE).svc:8101" }
+- { name: CUTE_TLS_CA, value: /certificates/ca.pem }
+- { name: CUTE_TLS_CERT, value: "/certificates/$(CUTE_ID).pem" }
+- { name: CUTE_TLS_KEY, value: "/certificates/$(CUTE_ID)-key.pem" }
+- { name: CUTE_ROOT_TOKEN_FILE, value: /secrets/root-token }
+- { name: CUTE_WATCH_ROOT_TOKEN, value: "true" }
+# For commands that run in this container.
+- { name: CUTE_SERVER, value: "https://$(CUTE_ID).cute-nodes:8101" }
+- { name: CUTE_CA, value: /certificates/ca.pem }
+{{- range $key, $value := .Values.settings }}
+{{- if not (kindIs "invalid" $value) }}
+- { name: CUTE_{{ upper $key }}, value: {{ include "cute.string" $value | quote }} }
+{{- end }}
+{{- end }}
+{{- end }}
+
 {{/* The fields of a pod that is not a node. */}}
 {{- define "cute.jobPod" -}}
 {{ include "cute.pod" . }}

@@ -13,6 +13,18 @@ data:
   version: {{ quote .Chart.AppVersion }}
 ---
 {{- $hasOwnIssuer := and .Values.certManager.enabled (not .Values.certManager.issuerRef) }}
+{{- /* The Job lacks what extraEnv and extraVolumes refer to, which may not exist before the upgrade. */}}
+{{- $literalSettings := list }}
+{{- $hasHiddenSettings := false }}
+{{- range .Values.extraEnv }}
+{{- if hasPrefix "CUTE_" .name }}
+{{- if or .valueFrom (eq .name "CUTE_CONFIG") (contains "$(" (toString .value)) }}
+{{- $hasHiddenSettings = true }}
+{{- else }}
+{{- $literalSettings = append $literalSettings . }}
+{{- end }}
+{{- end }}
+{{- end }}
 # A rollback renders nothing, and runs the hook that was stored with its target. So every revision
 # has this Job, which compares that revision with the running cluster.
 apiVersion: batch/v1
@@ -54,6 +66,15 @@ spec:
             {{- end }}
             {{- if .Values.certManager.enabled }}
             - --cert-manager
+            {{- end }}
+            {{- if $hasHiddenSettings }}
+            - --hidden-settings
+            {{- end }}
+          env:
+            - { name: CUTE_ID, value: cute-0 }
+            {{- include "cute.nodeVariables" . | nindent 12 }}
+            {{- range $literalSettings }}
+            - {{ toJson . }}
             {{- end }}
           resources: {{ toJson .Values.jobResources }}
           volumeMounts:

@@ -1,8 +1,3 @@
-{{- $host := .Values.ipv6 | ternary "[::]" "0.0.0.0" }}
-{{- $members := list }}
-{{- range until (int .Values.nodes) }}
-{{- $members = append $members (printf "cute-%d=cute-%d.cute-nodes:9101" . .) }}
-{{- end -}}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -49,26 +44,7 @@ spec:
           env:
             - name: CUTE_ID
               valueFrom: { fieldRef: { fieldPath: metadata.name } }
-            - name: POD_NAMESPACE
-              valueFrom: { fieldRef: { fieldPath: metadata.namespace } }
-            - name: CUTE_CLUSTER
-              value: {{ join "," $members }}
-            - { name: CUTE_RAFT, value: "{{ $host }}:9101" }
-            - { name: CUTE_HTTP, value: "{{ $host }}:8101" }
-            - { name: CUTE_HTTP_ADVERTISE, value: "https://$(CUTE_ID).cute-nodes.$(POD_NAMESPACE).svc:8101" }
-            - { name: CUTE_TLS_CA, value: /certificates/ca.pem }
-            - { name: CUTE_TLS_CERT, value: "/certificates/$(CUTE_ID).pem" }
-            - { name: CUTE_TLS_KEY, value: "/certificates/$(CUTE_ID)-key.pem" }
-            - { name: CUTE_ROOT_TOKEN_FILE, value: /secrets/root-token }
-            - { name: CUTE_WATCH_ROOT_TOKEN, value: "true" }
-            # For commands that run in this container.
-            - { name: CUTE_SERVER, value: "https://$(CUTE_ID).cute-nodes:8101" }
-            - { name: CUTE_CA, value: /certificates/ca.pem }
-            {{- range $key, $value := .Values.settings }}
-            {{- if not (kindIs "invalid" $value) }}
-            - { name: CUTE_{{ upper $key }}, value: {{ include "cute.string" $value | quote }} }
-            {{- end }}
-            {{- end }}
+            {{- include "cute.nodeVariables" . | nindent 12 }}
             {{- range .Values.extraEnv }}
             - {{ toJson . }}
             {{- end }}
@@ -101,7 +77,7 @@ spec:
                       until cute --token-file /secrets/root-token cluster can-stop "$CUTE_ID"; do
                         [ $? = 1 ] || break  # no leader: appends have stopped already
                         sleep 2
-                      done'
+                      done' || true  # Kubernetes would warn of a failed hook whenever all pods stop
           volumeMounts:
             - { name: data, mountPath: /var/lib/cute }
             - { name: secrets, mountPath: /secrets, readOnly: true }
