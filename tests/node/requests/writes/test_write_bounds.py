@@ -149,10 +149,17 @@ def truncated_array(length: int) -> msgspec.Raw:
     ],
 )
 async def test_a_long_msgpack_array_is_refused_before_its_items_are_read(
-    node: Node, path: str, body: dict[str, object], field: str, limit: int
+    node: Node,
+    monkeypatch: pytest.MonkeyPatch,
+    path: str,
+    body: dict[str, object],
+    field: str,
+    limit: int,
 ) -> None:
+    decoded = calls(monkeypatch, bodies, "_decode")
     problem = await node.refused("POST", path, "invalid_request", **sent(body, MSGPACK))
     assert problem["detail"] == f"{field}: Expected array of length <= {limit}"
+    assert not decoded
 
 
 @pytest.mark.parametrize("content_type", [JSON, MSGPACK])
