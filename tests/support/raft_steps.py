@@ -41,12 +41,12 @@ def keep_no_entries_in_memory(node: RaftNode, patch: pytest.MonkeyPatch) -> None
     node.restart()
 
 
-def load_wanted_entries(node: RaftNode) -> None:
+def load_wanted_entries(node: RaftNode, bytes_max: int = 1 << 20) -> None:
     """Load the entries that the core has asked for, as the engine does."""
     journal = node.journal
     while journal.wanted:
         start = journal.wanted.pop()
-        journal.add_loaded(start, journal.wal.load(start, 1 << 20)(), journal.generation)
+        journal.add_loaded(start, journal.wal.load(start, bytes_max)(), journal.generation)
     node.core.on_entries_loaded()
 
 

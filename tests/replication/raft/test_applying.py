@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from cute_logger.replication.raft import applying
+from cute_logger.replication.raft import applying, journal
 from cute_logger.replication.raft.messages import AppendEntries, CommitNotice
 from cute_logger.replication.raft.upstream import COMMAND
 from cute_logger.storage.wal.wal import Entry
@@ -52,6 +52,30 @@ def test_entries_from_disk_are_applied_only_up_to_the_commit_index(
     for commit in (1, 3, 4):
         node.receive("n1", CommitNotice(1, commit, 1))
         assert node.machine.indexes == list(range(1, commit + 1))
+
+
+def test_entries_that_are_loaded_one_by_one_are_applied_in_order(
+    node: RaftNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    keep_no_entries_in_memory(node, monkeypatch)
+    node.follow(term=1, log=[1, 1, 1], commit=2)
+    for commit in (2, 2, 3, 3):
+        load_wanted_entries(node, bytes_max=1)
+        node.receive("n1", CommitNotice(1, commit, 1))
+    assert node.machine.indexes == [1, 2, 3]
+
+
+def test_unused_loads_make_room_for_new_ones(
+    node: RaftNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    keep_no_entries_in_memory(node, monkeypatch)
+    last = journal.LOADED_CHUNKS_MAX + 1
+    node.follow(term=1, log=[1] * last)
+    for start in range(1, last + 1):
+        assert node.journal.read(start, 1) is None
+        load_wanted_entries(node, bytes_max=1)
+    assert [entry.index for entry in node.journal.read(last, 1)] == [last]
+    assert node.journal.read(1, 1) is None
 
 
 def test_loaded_entry_is_not_applied_after_it_was_replaced(

@@ -89,6 +89,18 @@ def test_claim_of_a_cluster_delays_the_bootstrap_of_several_nodes(node: RaftNode
     assert votes(node)
 
 
+def test_bootstrap_names_the_voters_that_it_waits_for(node: RaftNode) -> None:
+    node.restart(empty_disk(), links=["n1", "n2", "n3"])
+    bootstrap = node.core.bootstrap
+    for hello in (EMPTY, replace(EMPTY, node="n2", cluster_id="old"), replace(EMPTY, node="n4")):
+        bootstrap.on_introduced(hello)
+    assert bootstrap.awaited_voters() == {
+        "n2": "has data of cluster old",
+        "n3": "cannot be reached",
+        "n4": "cannot be reached",
+    }
+
+
 def test_single_empty_node_listens_for_a_cluster_before_it_bootstraps(node: RaftNode) -> None:
     node.restart(empty_disk(["n0"]), links=())
     node.core.bootstrap.listen(1.5 * TIMEOUT_S)

@@ -66,6 +66,15 @@ def test_entries_that_a_follower_has_lost_stop_counting_and_are_resent(node: Raf
     assert node.core.commit_index() < index
 
 
+def test_rejection_acknowledges_nothing(node: RaftNode) -> None:
+    """The follower's log is shorter, and its entries may be those of another leader."""
+    node.follow(term=1, log=[1, 1, 1])
+    node.lead()
+    node.flush()
+    reject(node, "n1", node.core.sent, next_index=3)
+    assert node.core.match_index("n1") == 0
+
+
 def test_late_replies_do_not_undo_an_acknowledgement(node: RaftNode) -> None:
     term = lead_until_idle(node)
     earlier = node.core.sent
@@ -104,6 +113,7 @@ def test_leader_sends_entries_once_they_are_loaded_from_disk(
     node.flush()
     node.sent.clear()
     reject(node, "n1", node.core.sent, next_index=1)
+    keep_leading(node, SOON_S)
     assert take_entries(node, "n1") == []
     load_wanted_entries(node)
     node.core.tick()
@@ -219,11 +229,11 @@ def test_follower_behind_the_logs_start_gets_a_snapshot_and_then_entries(node: R
     assert node.take(SnapshotOffer) == []
 
     snapshots.offer(SnapshotMark(trimmed, term, size=100))
-    earlier = node.core.sent
     keep_leading(node, SOON_S)
+    sequences = [message.sequence for _, message in node.sent]
     ((peer, offer),) = node.take(SnapshotOffer)
     assert (peer, offer) == ("n4", SnapshotOffer(term, offer.sequence, trimmed, term, 100))
-    assert offer.sequence > earlier
+    assert sequences.count(offer.sequence) == 1, "its reply could not confirm a read"
     snapshots.withdraw()
     keep_leading(node, SOON_S)
     assert node.take(SnapshotOffer) == []

@@ -43,3 +43,18 @@ def test_matching_committed_entry_is_acknowledged(follower: RaftNode, message: M
     follower.receive("n2", message)
     follower.flush()
     assert [reply.success for _, reply in follower.take(AppendReply)] == [True]
+
+
+@pytest.mark.parametrize("term", [1, 3])
+def test_conflict_with_the_last_committed_entry_is_fatal(follower: RaftNode, term: int) -> None:
+    with pytest.raises(CommitConflict):
+        follower.receive("n2", AppendEntries(3, 1, 0, 2, 1, [Entry(COMMAND, 3, term)]))
+    assert follower.journal.term_at(3) == 2
+
+
+def test_dropped_entry_may_have_the_term_of_the_last_dropped_one(node: RaftNode) -> None:
+    node.follow(term=1, log=[1, 1], commit=2)
+    node.journal.wal.forget_through(2)
+    node.sent.clear()
+    node.follow(term=1, log=[1])
+    assert [reply.success for _, reply in node.take(AppendReply)] == [True]

@@ -85,11 +85,26 @@ def test_node_is_admitted_by_any_config_that_may_still_be_committed() -> None:
     members = Members("n0", "", Config(()))
     members.add(5, THREE)
     members.record_peer_config("n1", 4, ("n0", "n1", "removed"))
-    members.record_peer_config("n2", 6, ("n0", "n2", "added"))
+    members.record_peer_config("n2", 5, ("n0", "n2", "added"))
     admitted = filter(members.may_be_member, ["n1", "removed", "added", "stranger"])
     assert list(admitted) == ["n1", "added"]
 
-    members.add(6, THREE.without("n2"))
+    members.record_peer_config("n2", 6, ("n0", "n2"))
+    members.add(6, THREE.without("n2").without("n1"))
+    assert not members.may_be_member("n1"), "with a leader, a replaced config admits nobody"
+    changes = members.changes
     members.mark_applied(6)
+    assert members.changes > changes
     assert not members.may_be_member("n2"), "its own report must not keep a removed node"
-    assert members.newest == THREE.without("n2")
+
+
+def test_joining_node_is_a_member_only_while_its_log_lists_it() -> None:
+    assert Members("n0", "", THREE).is_listed
+    members = Members("n0", "", config_of(["n0"]), joins=True)
+    assert not members.is_listed
+    assert not members.bootstraps_alone
+    members.add(1, THREE)
+    assert members.is_listed
+    members.add(2, THREE.without("n0"))
+    assert not members.is_listed
+    assert not members.is_drained

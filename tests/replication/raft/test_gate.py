@@ -2,7 +2,13 @@
 
 from __future__ import annotations
 
-from cute_logger.replication.raft.messages import AppendEntries, AppendReply, Vote, VoteRequest
+from cute_logger.replication.raft.messages import (
+    AppendEntries,
+    AppendReply,
+    SnapshotData,
+    Vote,
+    VoteRequest,
+)
 from cute_logger.replication.raft.upstream import COMMAND
 from cute_logger.storage.wal.wal import Entry
 from support.raft_rules import RaftNode
@@ -55,3 +61,11 @@ def test_held_replies_are_dropped_with_their_connection(node: RaftNode) -> None:
     node.core.on_connected("n1")
     node.flush()
     assert take_acknowledged(node) == []
+
+
+def test_message_that_promises_nothing_does_not_wait_for_the_fsync(node: RaftNode) -> None:
+    receive_entry(node, 1)
+    for data in (b"bytes", None):
+        node.gate.post("n1", SnapshotData(1, data))
+        assert node.take(SnapshotData) == [("n1", SnapshotData(1, data))]
+    assert node.gate.sent_bytes == len(b"bytes")

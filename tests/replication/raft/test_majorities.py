@@ -61,6 +61,8 @@ def test_sole_voter_leads_at_once_and_commits_what_it_has_fsynced(node: RaftNode
     node.flush()
     assert node.machine.indexes == [1, index]
     assert not node.core.has_work()
+    assert not node.core.has_followers
+    assert node.core.quorum_heard_at() == pytest.approx(node.monotonic(), abs=0.001)
 
 
 def test_second_leader_in_a_term_stops_the_node(node: RaftNode) -> None:
@@ -98,7 +100,9 @@ def test_config_is_in_effect_from_its_append_until_its_truncation(node: RaftNode
 
     first, second = config_of(), config_of().without("n4")
     entries = [config_entry(first, 1, 1), config_entry(second, 2, 1)]
+    changes = node.core.members.changes
     node.receive("n1", AppendEntries(1, 1, 0, 0, 0, entries))
+    assert node.core.members.changes > changes, "the transport would miss the new members"
     node.follow(term=1, log=[1, 1, 1])
     assert asked_for_pre_votes() == ["n1", "n2", "n3"]
     changes = node.core.members.changes
@@ -168,7 +172,6 @@ def test_removed_voter_stops_counting_before_its_removal_is_committed(node: Raft
     assert node.core.commit_index() == 1
     acknowledge(node, "n2", "n3")
     assert node.core.commit_index() == 2
-    assert node.core.all_caught_up()
 
 
 def test_voter_with_a_new_disk_loses_its_acknowledgements_and_returns_as_a_learner(
@@ -243,3 +246,56 @@ def test_reply_of_a_node_that_is_no_member_is_ignored(node: RaftNode) -> None:
     node.receive("stranger", AppendReply(term, 1, next_index=2, success=True))
     acknowledge(node, "n1")
     assert node.core.commit_index() == 0
+
+
+def test_added_voter_counts_at_once_and_a_demoted_one_no_longer(node: RaftNode) -> None:
+    restart_with(node, config_of(NAMES[:4]))
+    node.core.on_introduced("n4", "its disk")
+    lead_until_idle(node)
+    node.core.change_members(config_of().put(Member("n4", "n4", 0, disk_id="its disk")))
+    node.flush()
+    acknowledge(node, "n1", "n4")
+    assert node.core.commit_index() == 2
+
+    node.core.change_members(with_member(node.core.members.newest, "n4", ("n4", 0), as_voter=False))
+    read_indexes: list[int | None] = []
+    node.core.read_index(read_indexes.append)
+    node.flush()
+    acknowledge(node, "n1", "n4")
+    assert read_indexes == []
+
+
+def test_learner_that_replies_often_but_stays_behind_is_not_promoted(node: RaftNode) -> None:
+    add_future_voter(node)
+    indexes = propose(node, count=4, size=2 * progress.CAUGHT_UP_BYTES)
+    for index in (1, indexes[0], indexes[1], indexes[2]):
+        acknowledge(node, "n5", index=index)
+    assert "n5" not in node.core.members.newest.voters()
+
+
+def test_first_config_is_never_replaced(node: RaftNode) -> None:
+    node.receive("n1", AppendEntries(1, 1, 0, 0, 0, [config_entry(config_of(), 1, 1)]))
+    with pytest.raises(Fatal, match="bootstrap entry"):
+        node.follow(term=2, log=[2], leader="n2")
+
+
+def test_only_a_leader_knows_that_all_members_have_caught_up(node: RaftNode) -> None:
+    assert not node.core.all_caught_up()
+    assert not node.core.has_followers
+    assert not node.core.has_many_waiting
+    node.lead()
+    node.replicate_to("n1", "n2", "n3")
+    assert not node.core.all_caught_up()
+    node.replicate_to("n4")
+    assert node.core.all_caught_up()
+
+
+def test_leaders_contact_is_as_old_as_that_of_its_majority(node: RaftNode) -> None:
+    """Reads of bounded staleness depend on this time."""
+    lead_until_idle(node)
+    keep_leading(node, TIMEOUT_S, alive=["n1", "n2"])
+    heard_at = node.monotonic()
+    keep_leading(node, SOON_S, alive=["n1"])
+    assert node.core.quorum_heard_at() == pytest.approx(heard_at, abs=0.01)
+    node.wait(TIMEOUT_S)
+    assert node.core.silence_s() == pytest.approx(node.monotonic() - heard_at, abs=0.01)

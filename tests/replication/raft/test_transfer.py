@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from cute_logger.replication.raft import progress
 from cute_logger.replication.raft.members import with_drained
-from cute_logger.replication.raft.messages import PreVoteRequest, TimeoutNow, VoteRequest
+from cute_logger.replication.raft.messages import PreVoteRequest, TimeoutNow, Vote, VoteRequest
 from support.raft_rules import PEERS, SOON_S, TIMEOUT_S, RaftNode
 from support.raft_steps import (
     NAMES,
@@ -105,3 +105,12 @@ def test_new_leader_ends_a_pending_transfer(node: RaftNode) -> None:
     node.wait(SOON_S)
     assert node.take(PreVoteRequest) == []
     assert node.core.leader_id() == "n2"
+
+
+def test_target_does_not_count_the_votes_of_an_election_that_it_lost(node: RaftNode) -> None:
+    term = node.campaign().term
+    node.receive("n1", Vote(term))
+    node.follow(term, leader="n3")
+    node.receive("n3", TimeoutNow(term))
+    node.receive("n2", Vote(term + 1))
+    assert node.core.state_name() == "candidate"
