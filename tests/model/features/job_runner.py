@@ -90,7 +90,7 @@ def _restart_until_exhausted(run: Run, queue: str, dead: str, culprit: bytes) ->
         try:
             for _ in range(RESTARTS_MAX):
                 with log.work(queue, ttl=4, **options) as jobs, suppress(TimeoutError):
-                    jobs.run(partial(handle, threading.Lock()), threads=3, time_limit=1, grace=0)
+                    jobs.run(partial(handle, threading.Lock()), threads=3, time_limit=2, grace=0)
                 if jobs.is_exhausted:
                     return
         finally:
