@@ -7,7 +7,12 @@ from typing import Any
 import pytest
 
 from cute_logger.replication import levels
-from cute_logger.replication.errors import OutOfOrderSequence, ProducerExpired, ProducerFenced
+from cute_logger.replication.errors import (
+    OutOfOrderSequence,
+    ProducerExpired,
+    ProducerFenced,
+    Refused,
+)
 from cute_logger.replication.state import producers
 from cute_logger.replication.state.commands import (
     CreateStream,
@@ -15,7 +20,7 @@ from cute_logger.replication.state.commands import (
     MarkTransaction,
     RegisterProducer,
 )
-from cute_logger.replication.state.producers import PRODUCER_IDLE_MS, WINDOW_BATCHES
+from cute_logger.replication.state.producers import PRODUCER_IDLE_MS, WINDOW_BATCHES, ProducerRow
 from support.applied import lower
 from support.group_feed import GroupFeed
 
@@ -76,20 +81,22 @@ def test_restored_producer_starts_anew_in_a_later_epoch_or_stream(feed: GroupFee
 def test_each_append_keeps_a_producer_from_expiring(feed: GroupFeed) -> None:
     active, idle = register(feed), register(feed)
     append(feed, idle, 0)
-    for sequence in range(2):
-        assert append(feed, active, sequence).count == 1
-        evict_after(feed, PRODUCER_IDLE_MS)
-    assert append(feed, active, 1).duplicate
+    feed.now += 1
+    append(feed, active, 0)
+    evict_after(feed, PRODUCER_IDLE_MS)
+    assert append(feed, active, 0).duplicate
     assert isinstance(append(feed, idle, 0), ProducerExpired)
     assert feed(DeleteStream("s", 0)) is None, "the stream still lists the evicted producer"
 
 
-def test_new_epoch_and_new_transaction_keep_a_producer_from_expiring(feed: GroupFeed) -> None:
-    register(feed, "billing")
-    evict_after(feed, PRODUCER_IDLE_MS)
+@pytest.mark.parametrize("use", ["new epoch", "transaction"])
+def test_other_uses_keep_a_producer_from_expiring(feed: GroupFeed, use: str) -> None:
     holder = register(feed, "billing")
-    evict_after(feed, PRODUCER_IDLE_MS)
-    feed(MarkTransaction(holder, True, 0))
+    feed.now += 1
+    if use == "new epoch":
+        holder = register(feed, "billing")
+    else:
+        feed(MarkTransaction(holder, True, 0))
     evict_after(feed, PRODUCER_IDLE_MS)
     assert append(feed, holder, 0).count == 1
 
@@ -163,3 +170,113 @@ def test_kafka_producer_may_skip_only_batches_from_before_a_restore(feed: GroupF
     assert isinstance(send(feed, (*holder, 7)), OutOfOrderSequence)
     late_start = 2**31 - 9  # by the wraparound, this is before 0
     assert send(feed, (*holder, late_start), stream="t").first_offset == 0
+
+
+def test_evicted_name_is_resumed_only_by_its_newest_epoch(feed: GroupFeed) -> None:
+    old, new = register(feed, "billing"), register(feed, "billing")
+    append(feed, new, 0)
+    evict_after(feed, PRODUCER_IDLE_MS + 1)
+    table = feed.machine.producers
+    table.resume(old, feed.machine.log_time)
+    assert isinstance(append(feed, new, 0), ProducerExpired)
+    assert list(table.names()) == []
+    table.resume(new, feed.machine.log_time + 1)
+    evict_after(feed, PRODUCER_IDLE_MS + 1)
+    assert list(table.names()) == [("billing", new[0])]
+
+
+def test_evicted_kafka_producer_continues_with_a_batch_or_a_transaction(feed: GroupFeed) -> None:
+    sender, transactor = (register(feed, name, is_kafka=True) for name in ("first", "second"))
+    evict_after(feed, PRODUCER_IDLE_MS + 1)
+    assert send(feed, (*sender, 7)).first_offset == 0
+    assert send(feed, (*sender, 7)).duplicate
+    assert feed(MarkTransaction(transactor, True, 0)) is None
+
+
+def test_evicted_anonymous_kafka_producer_may_begin_its_next_epoch(feed: GroupFeed) -> None:
+    producer, epoch = register(feed, is_kafka=True)
+    evict_after(feed, PRODUCER_IDLE_MS + 1)
+    assert send(feed, (producer, epoch + 1, 0)).first_offset == 0
+
+
+def test_transaction_of_a_former_id_is_dropped_with_its_receipts(feed: GroupFeed) -> None:
+    table = feed.machine.producers
+    lost: list[int] = []
+    table.on_receipts_lost = lost.append
+    former, _ = register(feed, "billing")
+    table.register("billing", feed.machine.log_time, epoch_max=0)
+    assert lost == [former]
+
+
+def test_name_from_before_cluster_specific_ids_still_fences_its_holder(feed: GroupFeed) -> None:
+    old = register(feed, "billing")
+    assert register(feed, "billing", is_kafka=True) == (old[0], old[1] + 1)
+
+
+def test_id_belongs_to_its_name_also_after_an_eviction(feed: GroupFeed) -> None:
+    table = feed.machine.producers
+    named, _ = register(feed, "billing")
+    anonymous, _ = register(feed)
+    assert table.is_misnamed(anonymous, "billing")
+    for idle_ms in (0, PRODUCER_IDLE_MS + 1):
+        evict_after(feed, idle_ms)
+        assert table.is_misnamed(named, "another")
+        assert not table.is_misnamed(named, "billing")
+    assert not table.is_misnamed(anonymous, "billing"), "nothing is known about it any more"
+
+
+def test_checkpoint_cannot_give_an_id_or_a_name_to_two_producers(feed: GroupFeed) -> None:
+    table = feed.machine.producers
+    taken, _ = register(feed, "billing")
+    assert not table.load(ProducerRow(taken, 0, None, 0, []))
+    assert not table.load(ProducerRow(taken + 1, 0, "billing", 0, []))
+
+
+@pytest.mark.parametrize("level", [levels.KAFKA, levels.KAFKA_PRODUCER_IDS])
+def test_kafkas_rules_change_exactly_at_their_feature_level(
+    monkeypatch: pytest.MonkeyPatch, level: int
+) -> None:
+    """Nodes of different builds must accept the same batches."""
+    feed = GroupFeed(level)
+    holder = register(feed)
+    assert send(feed, (*holder, 0)).count == 1
+    feed(DeleteStream("s", 0), CreateStream("s", {}, 0))
+    in_recreated_stream = send(feed, (*holder, 1))
+    of_unknown_producer = send(feed, (2**40, 0, 9))
+    assert send(feed, (2**41, 1, 0)).count == 1
+    in_its_next_stream = send(feed, (2**41, 1, 9), stream="t")
+    limited = register(feed)
+    lower(monkeypatch, "producer_streams", 1)
+    assert send(feed, (*limited, 0)).count == 1
+    beyond_the_limit = send(feed, (*limited, 0), stream="t")
+
+    is_earlier = level < levels.KAFKA_PRODUCER_IDS
+    for result in (in_recreated_stream, of_unknown_producer, in_its_next_stream, beyond_the_limit):
+        assert isinstance(result, Refused) == is_earlier
+    assert (limited[0] > 2**41) == is_earlier
+
+
+@pytest.mark.parametrize(("level", "kept"), [(levels.KAFKA, 2), (levels.HIGHER_LIMITS, 1)])
+def test_limit_of_all_receipts_begins_at_its_feature_level(
+    monkeypatch: pytest.MonkeyPatch, level: int, kept: int
+) -> None:
+    lower(monkeypatch, "producer_streams_in_all", 1)
+    feed = GroupFeed(level)
+    for _ in range(2):
+        append(feed, register(feed), 0)
+    assert len(feed.machine.producers) == kept
+
+
+@pytest.mark.parametrize(
+    ("level", "kept"),
+    [(levels.GRADUAL_PRODUCER_EXPIRY - 1, 1), (levels.GRADUAL_PRODUCER_EXPIRY, 2)],
+)
+def test_gradual_expiry_begins_at_its_feature_level(
+    monkeypatch: pytest.MonkeyPatch, level: int, kept: int
+) -> None:
+    monkeypatch.setattr(producers, "EXPIRY_STEP", 2)
+    feed = GroupFeed(level)
+    for _ in range(3):
+        register(feed)
+    evict_after(feed, PRODUCER_IDLE_MS + 1)
+    assert len(feed.machine.producers) == kept
