@@ -235,6 +235,7 @@ def test_log_leaves_no_file_open(tmp_path: Path) -> None:
     with Log.open(str(tmp_path), CONFIG, vouched=LogState(), idle=IdleSegments(1)) as log:
         append(log, 10)
         log.trim(3)
+        log.read(3, 0)
         log.remove_trimmed(log.sync())
         compact(log)
         log.read(3, ALL)

@@ -24,6 +24,7 @@ from cute_logger.storage.errors import LogMisuse
 from cute_logger.storage.log.log import Log
 from cute_logger.storage.log.verify import VerifyCursor
 from cute_logger.storage.segments.names import SegmentName, segment_names, store_path
+from cute_logger.storage.segments.sealed import Compacted, SealedSegment
 from cute_logger.testing.sim.engine.world.disk import SimDisk
 
 from .disks import flip_bit, new_disk, read_file, synced_copy
@@ -49,6 +50,22 @@ def log(disk: SimDisk) -> Log:
 def stored(disk: SimDisk) -> list[int]:
     """Return the base offsets of the segments that have a file."""
     return [name.base_offset for name in segment_names(disk.listdir(FOLDER))]
+
+
+def append_compressed(log: Log) -> None:
+    offset = log.log_end_offset
+    codec, body = compress(CODEC_ZSTD, encode_records([Record(b"%1000d" % offset)]))
+    assert codec == CODEC_ZSTD
+    batch = build_batch(
+        body,
+        count=1,
+        base_offset=offset,
+        timestamp=offset,
+        max_timestamp=offset,
+        chain=log.last_digest,
+        codec=codec,
+    )
+    log.append([batch])
 
 
 class TestTrim:
@@ -203,22 +220,12 @@ class TestRead:
         self, disk: SimDisk
     ) -> None:
         log = Log.open(FOLDER, files=disk)
-        for count in (60, 5, 60):
-            append(log, count)
-            offset = log.log_end_offset
-            codec, body = compress(CODEC_ZSTD, encode_records([Record(b"%1000d" % offset)]))
-            assert codec == CODEC_ZSTD
-            compressed = build_batch(
-                body,
-                count=1,
-                base_offset=offset,
-                timestamp=offset,
-                max_timestamp=offset,
-                chain=log.last_digest,
-                codec=codec,
-            )
-            log.append([compressed])
-        assert offsets(log) == list(range(128))
+        # The long run of compressed batches fills more than half of the largest read.
+        for plain, compressed in [(60, 1), (5, 1500), (60, 1)]:
+            append(log, plain)
+            for _ in range(compressed):
+                append_compressed(log)
+        assert offsets(log) == list(range(1627))
 
     @pytest.mark.parametrize("newest", ["active", "sealed", "empty"])
     def test_search_by_time_stays_within_the_log(self, log: Log, newest: str) -> None:
@@ -252,6 +259,13 @@ class TestCompaction:
         assert offsets(open_log(after_power_loss)) == [4, 5, 6, 7]
         assert stored(after_power_loss) == [base for base, _ in log.sync().segments]
 
+    def test_search_by_time_finds_the_records_of_a_merged_segment(self, log: Log) -> None:
+        assert log.find_timestamp(5) == 5
+        log.set_segment_bytes_max(ALL)  # so that the segments are merged
+        compact(log)
+        assert log.segment_range(0) == range(6)
+        assert log.find_timestamp(5) <= 5
+
     def test_verification_resumes_after_a_compaction(self, log: Log) -> None:
         cursor, _ = log.read_verified(VerifyCursor(4), 0)
         at_end, _ = log.read_verified(cursor, ALL)
@@ -278,6 +292,19 @@ class TestCompaction:
         assert log.read_verified(cursor, ALL)[0].offset == 10
         checkpoint = log.sync()
         assert offsets(open_log(synced_copy(disk), checkpoint)) == [7, 8, 9]
+
+    def test_append_after_an_unchanged_batch_does_not_invalidate_a_merge_in_flight(
+        self, log: Log
+    ) -> None:
+        digest, copy = log.last_digest, log.read(6, ALL)
+        log.roll(begins=True)
+        writer = log.new_segment(SegmentName(6, 1))
+        writer.append(copy)
+        writer.finish(digest)
+        log.swap(SealedSegment(6, 8, writer.size, 1, Compacted(6, 1, digest, digest)))
+        swaps = log.swaps
+        append(log, 1)
+        assert log.swaps == swaps
 
     def test_batch_that_follows_neither_version_breaks_the_chain(self, log: Log) -> None:
         append(log, 1)
@@ -309,6 +336,20 @@ class TestRepair:
         log.mend(7, bytes(newest.data))
         assert log.last_digest == newest.digest()
         assert offsets(open_log(synced_copy(disk), checkpoint)) == list(range(8))
+
+    @pytest.mark.parametrize("predecessor", ["trimmed", "damaged"])
+    def test_first_batch_of_a_segment_is_repaired_without_its_predecessor(
+        self, disk: SimDisk, log: Log, predecessor: str
+    ) -> None:
+        (copy,) = log.read(3, 0)
+        flip_bit(disk, store_path(FOLDER, 3), copy.size - 1)
+        if predecessor == "trimmed":
+            log.trim(3)
+        else:
+            flip_bit(disk, store_path(FOLDER, 0), 3 * copy.size - 1)
+        log = open_log(disk, log.sync())
+        log.mend(3, bytes(copy.data))
+        assert log.read(3, 0) == [copy]
 
     def test_deleted_segment_is_reported_as_damage_and_can_be_repaired(self) -> None:
         disk = ReplicaDisk(Random(0))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from cute_logger.storage.wal.frame import LOCATION_BYTES, frame_size
 from cute_logger.storage.wal.wal import Wal
 from cute_logger.testing.sim.engine.world.disk import SimDisk
 
@@ -130,3 +131,27 @@ def test_log_continues_after_all_its_entries_are_dropped() -> None:
     append(wal, 1, term=2)
     flush(wal)
     assert_terms_survive_restarts(disk, wal, {3: 2})
+
+
+def test_large_entries_before_a_truncation_are_read_from_disk() -> None:
+    """The log has cached the position of each entry, and so of the first truncated one."""
+    wal = Wal.open(FOLDER, files=new_disk(), cache_bytes_max=0)
+    append(wal, 3, size=LOCATION_BYTES)
+    flush(wal)
+    wal.truncate(3)
+    append(wal, 1, term=2)
+    flush(wal)
+    assert [entry.term for entry in entries(wal)] == [1, 1, 2]
+
+
+def test_size_limit_of_a_read_holds_for_entries_that_are_rewritten_during_a_flush() -> None:
+    wal = Wal.open(FOLDER, files=new_disk(), cache_bytes_max=0)
+    append(wal, 3)
+    in_flight = wal.begin_flush()
+    assert in_flight is not None
+    wal.truncate(1)
+    append(wal, 4, term=2)
+    in_flight.run()
+    wal.end_flush(in_flight)
+    for start in (1, 2):
+        assert wal.read(start, 2 * frame_size(10)) == entries(wal)[start - 1 : start + 1]
