@@ -26,7 +26,7 @@ pytestmark = pytest.mark.quick_core
 FOLDER = "/wal"
 PATH = segment_path(FOLDER, 1)
 PAYLOAD = bytes(10)
-"""As long as the payloads that `append` writes."""
+"""A payload of the size that `append` writes."""
 
 
 @pytest.fixture
