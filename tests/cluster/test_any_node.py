@@ -21,7 +21,8 @@ async def test_write_to_each_node_read_from_each_node(shared_cluster: ProcessClu
         assert status == 200, receipt
         assert receipt["first_offset"] == number
         assert receipt["durability"] == "quorum"
-        status, page, _ = await http("GET", records, params={"offset": str(number)})
+        own_write = {"offset": str(number), "after": str(receipt["index"])}
+        status, page, _ = await http("GET", records, params=own_write)
         assert [record["value"] for record in page["records"]] == [f"from {name}"]
 
     last = receipt["index"]

@@ -308,6 +308,7 @@ async def test_forwarded_write_ends_once_the_follower_is_cut_off(
 @pytest.fixture
 async def follower(cluster: list[Node], disk: Disk, monkeypatch: pytest.MonkeyPatch) -> Node:
     """A follower with the stream `s` whose disk hangs."""
+    monkeypatch.setattr(own_writes, "APPLIED_S", 0.2)  # writes wait all of it for this disk
     monkeypatch.setattr(own_writes, "SLOW_WAITS", 2)
     monkeypatch.setattr(own_writes, "RECHECK_S", 10 * DEADLINE_S)
     await cluster[0].create("s")
