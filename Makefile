@@ -33,7 +33,7 @@ PEER_LOADS := figures deployed paths calls peers small many
 
 .PHONY: help up test test-core test-slow test-fast test-all lint shellcheck docs site dist record-release load figures \
 	peers-installed screenshots alerts buckets slow-links slow-link-failovers hosts hours model chaos mutations languages generated-clients \
-	contract fuzz kafka takeover linearizability properties memory-limit replacement saturation overload limits senders deployment constraints clean
+	contract fuzz kafka takeover linearizability properties stress sweep memory-limit replacement saturation overload limits senders deployment constraints clean
 
 help:
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-11s %s\n", $$1, $$2 }' Makefile
@@ -65,6 +65,12 @@ test-all: $(STAMP)  ## run test and test-slow with all seeds and faults, then wi
 	rm -rf build/newest
 	$(MAKE) test SUITE=both VENV=build/newest PYTHON=$(BIN)/python CONSTRAINTS= WORKERS=$(WORKERS)
 	$(MAKE) test SUITE=interpreter VENV=build/between PYTHON=$(PYTHON_BETWEEN)
+
+stress: $(STAMP)  ## run the test files changed since SINCE (the newest release) with stalls and lagging followers
+	$(MODULE) campaigns.stress $(if $(SINCE),--since $(SINCE)) $(BENCH)
+
+sweep: $(STAMP)
+	$(MODULE) campaigns.sweep $(BENCH)
 
 properties: $(STAMP)  ## run the property tests with fresh seeds, for half an hour
 	$(MODULE) campaigns.properties $(BENCH)

@@ -1,0 +1,1 @@
+"""Changed tests under stalls and with lagging followers: `make stress`."""
