@@ -3,7 +3,7 @@
 They are unpacked from Git, with their fixtures. `tests/builds/tests-VERSION.toml` lists what they
 need to know about later changes. If one fails, a program written for the release may fail, too:
 restore the behaviour. Only if the test touches an internal, quotes a message or expects a wrong
-result, add a line there.
+result, add a line there. Never change an internal to suit a released test.
 
 `make test-slow` runs a fixed sample across the files, and `make test-all` all. The variable
 `RELEASED` selects files or folders, and runs all of their tests:
