@@ -18,13 +18,17 @@ from ...node.conftest import (  # noqa: F401
 )
 
 
-@pytest.fixture(params=[None, "all"], ids=["stream", "topic"])
-def partition(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str | None:
-    """Run a test with each default of `partition`, which selects the class of consumer or worker.
+@pytest.fixture(params=["stream", "topic"])
+def form(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
+    """Run a test with the consumers and workers of one stream, and with those of a whole topic.
 
-    It applies to both clients, because the blocking one calls `AsyncClient`.
+    With the indirect parameter "log", `consume` returns a consumer of the global order. Each form
+    applies to both clients, because the blocking one calls `AsyncClient`.
     """
-    for name in "consume", "work":
-        method = partialmethod(getattr(AsyncClient, name), partition=request.param)
-        monkeypatch.setattr(AsyncClient, name, method)
+    if request.param == "topic":
+        for name in "consume", "work":
+            method = partialmethod(getattr(AsyncClient, name), partition="all")
+            monkeypatch.setattr(AsyncClient, name, method)
+    elif request.param == "log":
+        monkeypatch.setattr(AsyncClient, "consume", AsyncClient.consume_log)
     return request.param

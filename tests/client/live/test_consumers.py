@@ -30,7 +30,9 @@ from cute_logger.client.consumer import held_lease, topic_lease
 from support.tcp_proxy import TcpProxy
 from support.waiting import until
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("partition")]
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("form")]
+every_form = pytest.mark.parametrize("form", ["stream", "topic", "log"], indirect=True)
+"""For tests that use no committed offset: in the global order, it is not that of a record."""
 
 SOON_S = 60.0
 LEASE = Lease("billing", "orders", "m", 1, 15_000, None, 1)
@@ -126,6 +128,7 @@ async def test_output_records_are_appended_atomically_with_the_commit(log: Async
 
 
 @pytest.mark.quick
+@every_form
 async def test_another_member_takes_over_when_the_first_leaves(log: AsyncClient) -> None:
     async with asyncio.timeout(SOON_S):
         async with log.consume("orders", group="billing") as orders:
@@ -136,6 +139,7 @@ async def test_another_member_takes_over_when_the_first_leaves(log: AsyncClient)
             assert await taken(orders, 1) == [b"c"]
 
 
+@every_form
 async def test_new_member_replaces_an_older_one_with_the_same_name(
     log: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -159,7 +163,8 @@ async def test_new_member_replaces_an_older_one_with_the_same_name(
 SCRIPT = """
 import sys
 from cute_logger import Client
-url, partition = sys.argv[1], sys.argv[2] or None
+url, form = sys.argv[1:]
+partition = "all" if form == "topic" else None
 with Client(url) as log, log.consume("orders", group="billing", partition=partition) as orders:
     for record in orders:
         print(record.offset, flush=True)
@@ -169,11 +174,11 @@ with Client(url) as log, log.consume("orders", group="billing", partition=partit
 
 
 async def test_another_member_takes_over_immediately_after_a_crash(
-    node, log: AsyncClient, partition: str | None
+    node, log: AsyncClient, form: str
 ) -> None:
     process = await asyncio.create_subprocess_exec(
         sys.executable,
-        *("-c", SCRIPT, node.config.http_url, partition or ""),
+        *("-c", SCRIPT, node.config.http_url, form),
         stdin=asyncio.subprocess.PIPE,
         stdout=asyncio.subprocess.PIPE,
     )
@@ -195,16 +200,17 @@ import os, sys
 from cute_logger import Client
 from cute_logger.client.consumer import held_lease
 held_lease.TTL_MS, held_lease.TRY_S, held_lease.HOLD_MS = 3_600_000, 60, 60_000
-url, partition = sys.argv[1], sys.argv[2] or None
+url, form = sys.argv[1:]
+partition = "all" if form == "topic" else None
 with Client(url) as log, log.consume("orders", group="billing", partition=partition):
     os._exit(9)
 """
 
 
 async def test_consumer_that_crashes_on_entry_is_replaced_immediately(
-    node, log: AsyncClient, partition: str | None
+    node, log: AsyncClient, form: str
 ) -> None:
-    arguments = node.config.http_url, partition or ""
+    arguments = node.config.http_url, form
     process = await asyncio.create_subprocess_exec(sys.executable, "-c", DYING_SCRIPT, *arguments)
     async with asyncio.timeout(SOON_S):
         assert await process.wait() == 9
@@ -212,6 +218,7 @@ async def test_consumer_that_crashes_on_entry_is_replaced_immediately(
             assert await taken(orders, 1) == [b"a"]
 
 
+@every_form
 async def test_cancelled_entry_leaves_no_lease(log: AsyncClient, monkeypatch) -> None:
     async def give_up(*_: object) -> None:
         raise asyncio.CancelledError
@@ -251,6 +258,7 @@ async def test_a_lease_lasts_as_long_as_a_handler(
     assert await log.committed_offset("billing", "orders") == 5
 
 
+@every_form
 async def test_consumer_paused_beyond_its_lease_yields_no_records(
     node, log: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -280,6 +288,7 @@ async def test_consumer_paused_beyond_its_lease_yields_no_records(
     assert seen == [b"a"]
 
 
+@every_form
 async def test_expired_lease_is_renewed_if_uncontested(
     log: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -290,7 +299,7 @@ async def test_expired_lease_is_renewed_if_uncontested(
         assert await taken(orders, 3) == [b"c", b"d", b"e"]
 
 
-@pytest.mark.parametrize("partition", ["all"], indirect=True)
+@pytest.mark.parametrize("form", ["topic"], indirect=True)
 async def test_no_record_is_delivered_after_the_lease_of_a_later_partition_expired(
     log: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -392,6 +401,7 @@ async def test_closing_the_client_ends_the_consumer_quietly(
     assert not caplog.messages
 
 
+@every_form
 async def test_consumer_is_usable_only_inside_its_block(log: AsyncClient) -> None:
     orders = log.consume("orders", group="billing")
     for _ in range(2):
@@ -401,6 +411,7 @@ async def test_consumer_is_usable_only_inside_its_block(log: AsyncClient) -> Non
             assert await taken(orders, 1) == [b"a"]
 
 
+@every_form
 async def test_cancelled_wait_misses_no_records(log: AsyncClient) -> None:
     async with log.consume("orders", group="billing") as orders:
         await taken(orders, 5)
@@ -450,33 +461,32 @@ def values_of(records: list[Record]) -> bytes:
     return b"".join(record.value or b"" for record in records)
 
 
-@pytest.mark.parametrize("method", ["consume", "consume_log"])
-async def test_batch_spans_pages_and_is_done_when_the_next_is_asked_for(
-    log: AsyncClient, method: str
-) -> None:
-    consume = getattr(log, method)
+@every_form
+async def test_batch_spans_pages_and_is_done_when_the_next_is_asked_for(log: AsyncClient) -> None:
     async with asyncio.timeout(SOON_S):
-        async with consume("orders", group="billing") as orders:
+        async with log.consume("orders", group="billing") as orders:
             assert values_of(await orders.batch(2)) == b"ab"
             with pytest.raises(TimeoutError):
                 await asyncio.wait_for(orders.batch(4), 0.02)
             await log.produce("orders", ["f", "g"])
             assert values_of(await orders.batch(4)) == b"cdef"
-        async with consume("orders", group="billing") as orders:
+        async with log.consume("orders", group="billing") as orders:
             assert values_of(await orders.batch(1)) == b"c"
             assert values_of(await orders.batch(100, timeout=0.02)) == b"defg"
             await orders.transact()
             assert await orders.batch(timeout=0) == []
-        async with consume("orders", group="billing", until_empty=True) as orders:
+        async with log.consume("orders", group="billing", until_empty=True) as orders:
             assert await orders.batch() == []
 
 
-@pytest.mark.parametrize("method", ["consume", "consume_log"])
-async def test_new_group_starts_at_the_end_once(node, log: AsyncClient, method: str) -> None:
+@every_form
+async def test_new_group_starts_at_the_end_once(node, log: AsyncClient) -> None:
     def run() -> bytes:
         with Client(node.config.http_url) as client:
-            consume, found = getattr(client, method), []
-            with consume("orders", group="billing", start="latest", until_empty=True) as orders:
+            found = []
+            with client.consume(
+                "orders", group="billing", start="latest", until_empty=True
+            ) as orders:
                 while batch := orders.batch(2):
                     found += batch
                 assert orders.is_stopped
@@ -487,9 +497,10 @@ async def test_new_group_starts_at_the_end_once(node, log: AsyncClient, method: 
     assert await asyncio.to_thread(run) == b"fgh"
     assert await asyncio.to_thread(run) == b""
     with pytest.raises(ValueError, match="start: expected one of earliest, latest"):
-        getattr(log, method)("orders", group="billing", start="soon")
+        log.consume("orders", group="billing", start="soon")
 
 
+@pytest.mark.parametrize("form", ["log"], indirect=True)
 async def test_filtered_consumer_commits_what_it_skipped_on_leaving(log: AsyncClient) -> None:
     await log.produce("orders", "x", key="rare")
     async with asyncio.timeout(SOON_S):

@@ -29,7 +29,7 @@ from cute_logger.client.work import job as jobs_module
 from cute_logger.client.work import worker as worker_module
 from cute_logger.client.work.exchange import Report
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("partition")]
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("form")]
 
 
 @pytest.fixture
@@ -202,7 +202,7 @@ async def test_job_may_outlast_its_ttl(log: AsyncClient) -> None:
 
 
 async def test_worker_with_a_slow_job_leaves_other_jobs_to_other_workers(
-    log: AsyncClient, monkeypatch: pytest.MonkeyPatch, partition: str | None
+    log: AsyncClient, monkeypatch: pytest.MonkeyPatch, form: str
 ) -> None:
     monkeypatch.setattr(worker_module, "IDLE_S", 0.05)
     async with log.work("jobs", group="g") as slow:
@@ -211,7 +211,7 @@ async def test_worker_with_a_slow_job_leaves_other_jobs_to_other_workers(
         # After a stall of `IDLE_S`, the slow worker may get another job than the first.
         async with await anext(slow) as held, log.work("jobs", group="g") as quick:
             found = [(await anext(quick)).record.value for _ in range(2)]
-    if partition:
+    if form == "topic":
         found.sort()  # the slow worker's waiting poll may get a job back, and return it again
     assert found == [value for value in (b"a", b"b", b"c") if value != held.record.value]
 
