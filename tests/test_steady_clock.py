@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import ctypes
 import os
 import subprocess
@@ -55,6 +56,14 @@ def test_time_passes_while_a_test_blocks() -> None:
 
     with steady_time():
         assert any(sleep_counts() for _ in range(100))  # a true stall may fall into a sleep
+
+
+async def test_time_stops_with_the_loop_of_a_test_that_requests_it(steady_clock: None) -> None:
+    began = time.monotonic()
+    time.sleep(STALL_S)  # noqa: ASYNC251
+    assert time.monotonic() - began < STALL_S / 2
+    await asyncio.sleep(STALL_S)
+    assert time.monotonic() - began > STALL_S
 
 
 def fork() -> None:

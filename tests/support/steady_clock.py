@@ -1,12 +1,13 @@
 """A monotonic clock that stops while this whole process is stalled, and the tests that get it.
 
 A stall also stops the nodes and proxies in the process, so a short time limit would take it for a
-silent peer. A thread advances the clock, so a test that blocks its event loop still sees time pass.
-Other processes, C libraries, blocking waits and the wall clock keep the true time.
+silent peer. By default a thread advances the clock, so a test that blocks its event loop still sees
+time pass. Other processes, C libraries, blocking waits and the wall clock keep the true time.
 """
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 import os
 import re
@@ -28,6 +29,8 @@ TESTS: Final = Path(__file__).parents[1]
 TICK_S: Final = 0.01
 STEP_S_MAX: Final = 0.03
 """Longest time that one stall counts for."""
+LOOP_STEP_S_MAX: Final = 0.1
+"""Longest time that one iteration of the event loop counts for, if the loop advances the clock."""
 
 FOLDER: Final = TESTS / "client"
 """The folder in which the clock is the default. In tests of nodes, a stall may reveal a fault."""
@@ -59,8 +62,10 @@ class _Clock:
         """The true time and this clock's time at the last tick; None unless it is running."""
         self._suspended_s = 0.0
         """Lead of the clock of leases over the monotonic clock."""
+        self._step_s_max = STEP_S_MAX
 
-    def start(self) -> None:
+    def start(self, step_s_max: float) -> None:
+        self._step_s_max = step_s_max
         self._suspended_s = _true_uptime_s() - _true_monotonic()
         true_now = _true_monotonic()
         self._last_tick = true_now, true_now
@@ -86,7 +91,7 @@ class _Clock:
         if last_tick is None:
             return true_now, true_now
         true_at, shown_at = last_tick
-        return true_now, shown_at + min(true_now - true_at, STEP_S_MAX)
+        return true_now, shown_at + min(true_now - true_at, self._step_s_max)
 
 
 _clock: Final = _Clock()
@@ -104,14 +109,43 @@ def steady_time() -> Iterator[None]:
             _clock.tick()
 
     ticker = threading.Thread(target=advance, name="steady clock", daemon=True)
+    with _installed(STEP_S_MAX):
+        ticker.start()
+        try:
+            yield
+        finally:
+            has_ended.set()
+            ticker.join()
+
+
+@contextmanager
+def steady_loop_time() -> Iterator[None]:
+    """Like `steady_time`, but the running event loop advances the clock.
+
+    That also hides the loop's overload, which comes before any stall if it runs several nodes.
+    """
+    loop = asyncio.get_running_loop()
+
+    def advance() -> None:
+        nonlocal timer
+        _clock.tick()
+        timer = loop.call_later(2 * TICK_S, advance)
+
+    with _installed(LOOP_STEP_S_MAX):
+        timer = loop.call_soon(advance)
+        try:
+            yield
+        finally:
+            timer.cancel()
+
+
+@contextmanager
+def _installed(step_s_max: float) -> Iterator[None]:
     _replace(_REPLACEMENTS)
-    _clock.start()
-    ticker.start()
+    _clock.start(step_s_max)
     try:
         yield
     finally:
-        has_ended.set()
-        ticker.join()
         _clock.stop()
         _replace([(steady, true) for true, steady in _REPLACEMENTS])
 
