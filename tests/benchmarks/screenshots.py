@@ -2,7 +2,8 @@
 
     python -m benchmarks.screenshots [--minutes 5]
 
-The charts need some minutes of history. Needs Chromium.
+The charts need some minutes of history. Needs Chromium, and an idle machine: the command names each
+picture that shows a cluster that is not healthy.
 """
 
 from __future__ import annotations
@@ -40,14 +41,17 @@ VIEWS: Final = (
     ("indexes", "indexes", "light", WIDE),
     ("events", "events", "dark", WIDE),
 )
+TROUBLE: Final = "header:has(.dot.warn, .dot.bad), ol.lines li:has(.warn, .bad)"
+"""The selector of a verdict that is not healthy, and of warnings among the events."""
+CLICKS: Final = ("clicks", "clicks@1", "clicks@2")
+"""The partitions of the sample topic."""
 SETTLED_MS: Final = 20_000
 """The wait before a screenshot: growth rates appear only after the UI's second poll."""
 
 
-async def work(log: AsyncClient) -> None:
+async def work(log: AsyncClient, urls: list[str]) -> None:
     """Create sample streams, and keep writing to and consuming them until cancelled."""
     settings: dict[str, dict[str, str]] = {
-        "clicks": {"retention.bytes": "10GiB"},
         "invoices": {"immutable": "true"},
         "mails.dead": {},
         "orders": {"retention.ms": "30d"},
@@ -55,16 +59,20 @@ async def work(log: AsyncClient) -> None:
     }
     for name, config in settings.items():
         await log.create_stream(name, config)
+    await log.create_stream("clicks", {"retention.bytes": "10GiB"}, partitions=len(CLICKS))
     await log.create_index("orders", "by-user", "value:/user")
     await log.create_index("users", "by-city", "value:/city")
     async with asyncio.TaskGroup() as group:
         group.create_task(fill(log, "orders", order, 12, 0.3))
-        group.create_task(fill(log, "clicks", lambda n: f"GET /products/{n % 400}", 40, 0.1))
+        for partition in CLICKS:
+            group.create_task(fill(log, partition, lambda n: f"GET /products/{n % 400}", 40, 0.3))
+            group.create_task(read_on(log, "reports", partition, 3000))
         group.create_task(fill(log, "invoices", order, 1, 1.5))
         group.create_task(fill(log, "users", lambda _: '{"city": "Porto"}', 1, 4))
         group.create_task(send_mails(log))
-        for name, stream, behind in (("billing", "orders", 3), ("reports", "clicks", 9000)):
-            group.create_task(read_on(log, name, stream, behind))
+        group.create_task(read_on(log, "billing", "orders", 3))
+        for _ in range(6):  # each client keeps to one follower
+            group.create_task(read_from_followers(urls))
 
 
 async def append_lines(log: AsyncClient) -> None:
@@ -111,6 +119,19 @@ async def read_on(log: AsyncClient, group: str, stream: str, behind: int) -> Non
         await asyncio.sleep(2)
 
 
+async def read_from_followers(urls: list[str]) -> None:
+    async with AsyncClient(urls, read_from="followers") as log:
+        while True:
+            await log.read("orders", limit=20, order="desc")
+            await asyncio.sleep(0.1 * random.uniform(0.4, 1.6))
+
+
+async def check_health(tab: Any, name: str) -> None:
+    """Warn if the page shows a finding or a warning, as it does on a busy machine."""
+    if await tab.locator(TROUBLE).count():
+        print(f"{name}.webp shows a finding or a warning: retake it on an idle machine")
+
+
 async def take(
     browser: Any, url: str, name: str, colours: str, size: dict[str, int], wait_ms: int = 0
 ) -> None:
@@ -123,6 +144,7 @@ async def take(
     options = {"format": "webp", "quality": 80}
     picture = await devtools.send("Page.captureScreenshot", options)
     (DOCS / f"{name}.webp").write_bytes(base64.b64decode(picture["data"]))
+    await check_health(tab, name)
     await context.close()
 
 
@@ -140,7 +162,7 @@ async def main(minutes: float) -> None:
             AsyncClient(nodes.urls) as log,
             asyncio.TaskGroup() as tasks,
         ):
-            working = tasks.create_task(work(log))
+            working = tasks.create_task(work(log, nodes.urls))
             await asyncio.sleep(minutes * 60)
             async with chromium() as browser:
                 for name, path, colours, size in VIEWS:
@@ -160,5 +182,5 @@ if __name__ == "__main__":
     reason = missing()
     if reason is not None:
         parser.error(reason)
-    logging.disable(logging.WARNING)  # the failed jobs are intended
+    logging.disable(logging.ERROR)  # the failed jobs are intended
     asyncio.run(main(arguments.minutes))
