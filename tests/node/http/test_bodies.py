@@ -105,7 +105,11 @@ def test_a_value_may_look_like_json_itself(value) -> None:
         assert records_of(decode(body))[0].value == value.encode()
 
 
-@given(st.lists(st.tuples(st.text(), st.dictionaries(st.text(), st.text())), min_size=1))
+HEADER_NAMES = st.text().filter(lambda name: not name.startswith("cute-"))
+"""Hypothesis also draws the source's constants, and the values of reserved headers have rules."""
+
+
+@given(st.lists(st.tuples(st.text(), st.dictionaries(HEADER_NAMES, st.text())), min_size=1))
 def test_any_text_passes_through_json_and_msgpack(rows) -> None:
     body = {"records": [{"value": value, "headers": headers} for value, headers in rows]}
     wanted = [(value.encode(), headers) for value, headers in rows]
