@@ -41,8 +41,8 @@ READ_BYTES, READ_RECORDS_MAX = 32 << 20, 100_000
 HEADLINE_RATE = "append 100 B records in batches, records/s"
 HEADLINE_SINGLE = "64 writers, each with one 1 KB append in flight, appends/s"
 HEADLINES = {
-    HEADLINE_RATE: (OURS, "records of 100 bytes a second"),
-    HEADLINE_SINGLE: (OURS, "single appends of 1 KB"),
+    HEADLINE_RATE: (OURS, "records a second in batches"),
+    HEADLINE_SINGLE: (OURS, "single appends a second"),
 }
 """The rows that the README repeats, each with its column and the words that follow it there."""
 
