@@ -258,6 +258,9 @@ class TopicConsumer(Consumer):
         """Move past the gaps, since a partition may get no record whose commit would do so."""
         committed = self._received - len(self._uncommitted)
         gaps = {name: gap for name, gap in self._skipped.items() if gap.records_before <= committed}
+        if self._transaction is not None and self._transaction[0].offset > committed:
+            for commit in self._transaction[1]:
+                gaps.pop(commit.stream, None)  # the node would refuse it as a step backwards
 
         async def send(partition: str) -> None:
             await self._send_commit(self._commit_of(partition, gaps[partition].end), timeout)

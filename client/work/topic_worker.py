@@ -26,7 +26,7 @@ from ..api.topic import REFRESH_S, Topic
 from ..concurrency import REQUESTS_MAX, for_each, run_together
 from ..errors import CuteError, Throttled
 from ..loggers import WarningLimit
-from ..models.groups import GroupPosition
+from ..models.groups import GroupPosition, TxAppend, TxReceipt
 from ..partitions import no_partition_warning
 from ..transport.retry import Backoff
 from .exchange import Exchange, Report
@@ -76,6 +76,14 @@ class TopicWorker(Worker):
     async def _run(self) -> None:
         with no_partition_warning():
             await super()._run()
+
+    async def transact(
+        self, job: Job, appends: Sequence[TxAppend], *, timeout: float | None = None
+    ) -> TxReceipt:
+        receipt = await super().transact(job, appends, timeout=timeout)
+        if job.record.key is not None:
+            self._mark_due(job._stream)  # the next job of its key is free now
+        return receipt
 
     def _take_ready(self) -> Job | None:
         # Beforehand: a signal handler that raised afterwards would lose the job.
@@ -212,7 +220,7 @@ class TopicWorker(Worker):
         )
         share = ceil(count / len(names))
         responses: dict[str, Polled] = {}
-        first_served_at = self._served_at[self._stream]
+        first_served_at = self._served_at.get(self._stream)  # it may not be joined yet
 
         async def poll(name: str) -> None:
             del self._due[name]
@@ -226,7 +234,7 @@ class TopicWorker(Worker):
         except CuteError:
             await self._accept_round(names, responses)
             raise
-        has_other_job = bool(self._ready) or self._served_at[self._stream] != first_served_at
+        has_other_job = bool(self._ready) or self._served_at.get(self._stream) != first_served_at
         if has_other_job and self._ahead == 1 and not self._free_slots():
             for polled in responses.values():  # the long poll was quicker
                 self._give_back(polled)

@@ -9,8 +9,9 @@ from typing import Any
 
 import pytest
 
-from cute_logger.client import AsyncClient, Record
+from cute_logger.client import AsyncClient, Record, TxAppend
 from cute_logger.client.api.topic import Topic
+from cute_logger.client.consumer import consumer
 from cute_logger.client.work import topic_worker, worker
 from cute_logger.node.requests.admission.access import Quota
 from support.waiting import DEADLINE_S, until
@@ -178,6 +179,42 @@ async def test_worker_stops_prefetching_once_it_is_idle(log, requests) -> None:
     assert states["taken"] == 1
 
 
+async def test_transaction_frees_the_next_job_of_its_key_without_a_listing(
+    log, requests, monkeypatch
+) -> None:
+    await log.create_stream("results")
+    await log.produce("orders@1", [Record("job", key="ann")] * 2)
+    async with log.work("orders", ttl=3600, **ALL) as jobs:
+        first = await anext(jobs)
+        monkeypatch.setattr(topic_worker.TopicWorker, "_find_due", lambda *_: None)
+        async with first:
+            second = asyncio.ensure_future(anext(jobs))
+            await until_more(requests, "listing", 1)
+            await until(lambda: not jobs._due)
+            await until_more(requests, "listing", 5)
+            await jobs.transact(first, [TxAppend("results", "done")])
+        job = await asyncio.wait_for(second, DEADLINE_S)
+    assert job.record.offset == 1
+
+
+async def test_batch_begins_before_it_has_joined_the_first_partition(log, monkeypatch) -> None:
+    join, has_job = topic_worker.TopicWorker._join, asyncio.Event()
+
+    async def slow_join(self, partition: str) -> None:
+        if partition == "orders":
+            await has_job.wait()
+        await join(self, partition)
+
+    monkeypatch.setattr(topic_worker.TopicWorker, "_join", slow_join)
+    await log.produce("orders@1", "job")
+    async with log.work("orders", until_empty=True, **ALL) as jobs:
+        async for job in jobs:
+            async with job:
+                has_job.set()
+    assert has_job.is_set()
+    assert jobs.is_exhausted
+
+
 async def test_throttled_worker_leaves_the_quota_to_its_renewals(url, log, requests, monkeypatch):
     monkeypatch.setattr(topic_worker, "REFRESH_S", 0.02)
     monkeypatch.setattr(topic_worker, "POLL_S", 3600)
@@ -227,3 +264,24 @@ async def test_skipped_gap_is_not_committed_past_an_unfinished_record(log) -> No
         await anext(orders)
         orders._note_skipped_gap("orders@1", 1)
     assert await log.committed_offset("g", "orders@1") == 0
+
+
+async def test_skipped_gap_is_not_committed_past_a_transaction(log, monkeypatch) -> None:
+    """The transaction also commits the earlier record, which must not be a step backwards."""
+    transact = log.transact
+
+    async def slow_transact(*args: Any, **options: Any) -> Any:
+        await orders._commit()  # as the periodic commit may
+        return await transact(*args, **options)
+
+    monkeypatch.setattr(consumer, "COMMIT_EVERY_S", 3600)
+    await log.produce("orders@1", "ignored")
+    async with log.consume("orders", on_gap="skip", until_empty=True, **ALL) as orders:
+        await anext(orders)
+        orders._note_skipped_gap("orders@1", 2)
+        await log.produce("orders@2", "order")
+        await anext(orders)
+        await log.produce("orders@1", "removed")
+        monkeypatch.setattr(log, "transact", slow_transact)
+        await orders.transact()
+    assert await log.committed_offset("g", "orders@1") == 2
