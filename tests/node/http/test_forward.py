@@ -142,6 +142,27 @@ async def test_lost_response_is_an_unknown_outcome_and_is_not_resent(cluster) ->
     assert [request.split(b" ")[0] for request in heard] == [b"POST", b"DELETE", b"PUT"]
 
 
+async def test_leaders_other_503_is_not_taken_for_a_refusal_to_lead(cluster) -> None:
+    """`no_leader` would tell the client that nothing was written, and that it may send again."""
+    leader, follower, _ = cluster
+    await leader.server.close()
+    heard: list[bytes] = []
+    body = b'{"code": "outcome_unknown"}'
+
+    async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer):
+            if head := await read_head(reader):
+                heard.append(head)
+                writer.write(b"HTTP/1.1 503 \r\nContent-Length: %d\r\n\r\n%s" % (len(body), body))
+                await writer.drain()
+
+    server = await asyncio.start_server(respond, *leader.config.http)
+    async with server, follower.http.delete(follower.url("/v1/streams/orders")) as response:
+        assert await response.read() == body
+    (head,) = heard
+    assert f"Cute-Forwarded: {follower.config.id}".encode() in head
+
+
 async def test_a_leader_that_hangs_is_waited_for_until_another_leads(cluster) -> None:
     leader, follower, _ = cluster
     await leader.create("orders")

@@ -9,6 +9,7 @@ from cute_logger.node.requests.reads import freshness
 pytestmark = pytest.mark.slow
 
 RECORDS = "/v1/streams/orders/records"
+OFFSET = "/v1/groups/billing/streams/orders/offset"
 
 
 def stay_behind(follower, patch: pytest.MonkeyPatch) -> None:
@@ -49,6 +50,10 @@ async def test_reads_wait_for_a_follower_that_is_behind(cluster, monkeypatch) ->
     found = await follower.call("GET", "/v1/streams/orders/idempotency/c", status=200)
     assert found["first_offset"] == 2
 
+    stay_behind(follower, monkeypatch)
+    await leader.call("PUT", OFFSET, status=200, json={"offset": 3})
+    await follower.call("GET", OFFSET, status=200)
+
 
 async def test_index_that_takes_long_is_refused_only_if_the_leader_lacks_it_too(
     cluster, monkeypatch
@@ -61,3 +66,16 @@ async def test_index_that_takes_long_is_refused_only_if_the_leader_lacks_it_too(
     index = (await leader.append("orders", "a"))["index"]
     assert (await follower.read("orders", after=index))["high_watermark"] == 1
     await follower.refused("GET", RECORDS, "not_caught_up", params={"after": index + 1000})
+
+
+@pytest.mark.parametrize("size", [1, 500_000], ids=["relay", "http"])
+async def test_write_is_readable_at_the_follower_that_forwarded_it(
+    cluster, monkeypatch, size: int
+) -> None:
+    _, follower, _ = cluster
+    monkeypatch.setattr("cute_logger.node.http.own_writes.APPLIED_S", 60)
+    await follower.create("orders")
+    await follower.read("orders", consistency="linearizable")  # a missing stream makes it catch up
+    stay_behind(follower, monkeypatch)
+    await follower.append("orders", "a" * size)
+    assert (await follower.read("orders"))["high_watermark"] == 1
