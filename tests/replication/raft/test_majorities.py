@@ -1,4 +1,4 @@
-"""Who counts toward a majority, as the members change: chapter 4 of Ongaro's thesis."""
+"""The majority, as the members change: chapter 4 of Ongaro's thesis."""
 
 from __future__ import annotations
 
