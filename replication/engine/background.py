@@ -141,7 +141,12 @@ class Background:
         self.handover = Handover(context.core, self.reports, context.measures)
         self._stall_check_at = 0.0
         self.compactor = Compactor(
-            context, self.repairs, self.capacity, clocks.log_ms, self.reports.members_before
+            context,
+            self.repairs,
+            self.capacity,
+            clocks.log_ms,
+            self.reports.members_before,
+            index_files.compaction_runs,
         )
         self.indexer = Indexer(
             jobs=context.jobs,

@@ -6,8 +6,8 @@ from hashlib import blake2b
 
 from ..batches.batch import Batch
 
-_KEY_BYTES_MAX = 32
-_DIGEST_BYTES = 40
+KEY_BYTES_MAX = 32
+DIGEST_BYTES = 40
 
 
 class NewestOffsets:
@@ -36,8 +36,8 @@ class NewestOffsets:
             key = row[0]
             if key is None or offset < start_offset:
                 continue
-            if len(key) > _KEY_BYTES_MAX:
-                key = _digest(key)
+            if len(key) > KEY_BYTES_MAX:
+                key = key_digest(key)
             if len(known) >= keys_max and key not in known:
                 self.stopped_at = offset
                 return False
@@ -57,12 +57,12 @@ class NewestOffsets:
             key = row[0]
             if key is None:
                 continue
-            newest = find(key if len(key) <= _KEY_BYTES_MAX else _digest(key), -1)
+            newest = find(key if len(key) <= KEY_BYTES_MAX else key_digest(key), -1)
             if newest > offset or (row[1] is None and offset < tombstones_below):
                 kept[number] = 0
         return bytes(kept)
 
 
-def _digest(key: bytes) -> bytes:
+def key_digest(key: bytes) -> bytes:
     """Return a digest that is longer than any unhashed key, so that the two never collide."""
-    return blake2b(key, digest_size=_DIGEST_BYTES).digest()
+    return blake2b(key, digest_size=DIGEST_BYTES).digest()

@@ -1,6 +1,8 @@
 """The compaction planner decides which records to remove, and which segments to merge.
 
 1. It *scans* what is new since the last compaction: where is the newest record of each key?
+   If there are too many keys for memory, the pass ends early, or it sorts the keys of all its
+   segments on disk (`sorted_keys.py`).
 2. It *evaluates* the segments, oldest first (`evaluate`): which records have a newer one?
    Neighbours that will fit into one segment make a run, with a bitmap of its kept records.
 3. `Merge` makes a new segment of each run by that bitmap, and decides nothing itself.
@@ -21,6 +23,7 @@ from ..segments.sealed import SealedSegment, VerifyCursor
 from .bitmap import BITMAP_RECORDS_MAX, BitmapWriter, join_bitmaps
 from .merge import Run
 from .newest_offsets import NewestOffsets
+from .sorted_keys import SortedKeys, SortPlan
 from .source import CompactableLog
 
 RUN_SEGMENTS_MAX = 1_000
@@ -70,20 +73,26 @@ class Planner:
         tombstones_below: int,
         keys_max: int,
         segment_bytes_max: int,
+        sort: SortPlan | None = None,
     ) -> None:
         """Plan for the offsets below `end_offset`; below `cleaned_until` every key occurs once.
 
         Tombstones below `tombstones_below`, which is at most `cleaned_until`, are removed: a
         completed pass has removed the records that they delete.
+
+        With `sort`, a pass with over `keys_max` keys may sort them on disk; call `close` then.
         """
         assert tombstones_below <= cleaned_until
         self.below = end_offset
-        """The offset where the pass ends; lowered if the limit on keys stops it sooner."""
+        """The offset where the pass ends; lowered if its keys exceed the memory or the sort."""
         self._log = log
         self._tombstones_below = tombstones_below
         self._segment_bytes_max = segment_bytes_max
-        self._newest = NewestOffsets(cleaned_until, keys_max)
-        self._cursor = VerifyCursor(max(cleaned_until, log.first_offset), swaps=log.swaps)
+        self._keys_max = keys_max
+        self._sort = sort
+        self._keys: NewestOffsets | SortedKeys = NewestOffsets(cleaned_until, keys_max)
+        self._start_offset = max(cleaned_until, log.first_offset)
+        self._cursor = VerifyCursor(self._start_offset, swaps=log.swaps)
         self._evaluating: SealedSegment | None = None
         self._bitmap = BitmapWriter()
         self._is_bitmap_full = False
@@ -92,28 +101,66 @@ class Planner:
         self._evaluated_until = 0
         self._open: list[EvaluatedSegment] = []
 
+    @property
+    def is_sorting(self) -> bool:
+        """True while the pass may have temporary files with keys."""
+        keys = self._keys
+        return isinstance(keys, SortedKeys) and not keys.is_complete
+
+    @property
+    def sort_bytes(self) -> int:
+        """Bytes that the pass has written to those files, and read from them."""
+        return self._keys.file_bytes if isinstance(self._keys, SortedKeys) else 0
+
+    def close(self) -> None:
+        """Delete the temporary files of a sort that is incomplete."""
+        if isinstance(self._keys, SortedKeys):
+            self._keys.close()
+
     def scan(self, bytes_max: int) -> int | None:
         """Scan the next batches and return their size in bytes; None once the scan is complete.
 
-        Raises DamagedBatch, OffsetOutOfRange.
+        Raises DamagedBatch, OffsetOutOfRange, SortFailed.
         """
+        if isinstance(self._keys, SortedKeys):
+            return self._keys.step()
         if self._cursor.offset >= self.below:
             return None
         self._cursor, batches = self._log.read_verified(self._cursor, bytes_max, end=self.below)
         for batch in batches:
             if is_reference(batch):  # a pass includes only trimmed ones, until their files are gone
                 raise OffsetOutOfRange(batch.base_offset, batch.next_offset, self.below)
-            if not self._newest.add(batch):
-                assert self._newest.stopped_at is not None
-                self.below = self._newest.stopped_at
+            if not self._keys.add(batch):
+                assert self._keys.stopped_at is not None
+                self._on_too_many_keys(self._keys.stopped_at, bytes_max)
                 break
         return sum(batch.size for batch in batches)
+
+    def _on_too_many_keys(self, stopped_at: int, step_bytes: int) -> None:
+        """End the pass at `stopped_at`, or start again with a sort if that gets much further.
+
+        A sort reads the clean records once more, so it must get further than two passes in memory.
+        """
+        sort = self._sort
+        two_passes_end = stopped_at + (stopped_at - self._start_offset)
+        if sort is None or min(self.below, sort.end_offset) <= two_passes_end:
+            self.below = stopped_at
+            return
+        # An unsorted tombstone must not count as cleaned: the records that it deletes would stay.
+        self.below = min(self.below, sort.end_offset)
+        self._keys = SortedKeys(
+            self._log,
+            sort._replace(end_offset=self.below),
+            tombstones_below=self._tombstones_below,
+            keys_max=self._keys_max,
+            step_bytes=step_bytes,
+        )
 
     def evaluate(self, bytes_max: int) -> tuple[int, PlannedMerge | None] | None:
         """Evaluate the next batches, after the scan; return None when all are done.
 
         Returns their size in bytes, and the merge to make before the next step, if one is due.
-        Skips segments that were trimmed meanwhile. Raises DamagedBatch.
+        Skips segments that were trimmed meanwhile. Raises DamagedBatch, SortFailed.
         """
         if self._evaluating is None and self._is_bitmap_full and self._open:
             # Finish this segment first: a later one may lose the tombstones of its records.
@@ -150,8 +197,11 @@ class Planner:
         """Return the batch's bitmap, and count the size of its kept records."""
         if self._is_bitmap_full:
             bitmap = b"\1" * batch.count
+        elif isinstance(self._keys, SortedKeys):
+            assert self._evaluating is not None
+            bitmap = self._keys.bitmap(self._evaluating, batch)
         else:
-            bitmap = self._newest.bitmap(batch, self._tombstones_below)
+            bitmap = self._keys.bitmap(batch, self._tombstones_below)
         self._size += batch.size * bitmap.count(1) // max(1, batch.count)
         return bitmap
 

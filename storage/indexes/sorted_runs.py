@@ -1,5 +1,7 @@
 """An external sort of index entries, so that a build writes each page of its tree once.
 
+Compaction sorts its keys with it too.
+
     RUN-PART    a file with one part of a sorted run: block, block, …
     block       size u32 │ XXH3-64 u64 │ msgpack array of entries
 
@@ -15,7 +17,7 @@ import os
 import shutil
 import struct
 from bisect import bisect_left
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
 from itertools import chain
 from operator import itemgetter
@@ -122,6 +124,33 @@ class SortedRuns:
                 os.unlink(path)
             except (OSError, struct.error) as error:
                 raise BadIndex(f"cannot read the sorted run {path}: {error}") from error
+
+
+def split_entries(runs: Sequence[list[bytes]], part_entries: int) -> Iterator[Part]:
+    """Yield the runs' entries in order, in parts of about `part_entries`, with an is-last flag.
+
+    The entries are never sorted as a whole: that would hold the GIL for too long.
+    """
+    count = sum(map(len, runs))
+    step = max(1, part_entries // 256)
+    # Each run's sample starts elsewhere: else short runs would give only their small entries.
+    sample = sorted(
+        entry for number, run in enumerate(runs) for entry in run[number * 29 % step :: step]
+    )
+    cuts = range(1, -(-count // part_entries) if sample else 1)
+    bounds = [sample[cut * len(sample) // (len(cuts) + 1)] for cut in cuts]
+    starts = [0] * len(runs)
+    for bound in bounds:
+        part: list[bytes] = []
+        for number, run in enumerate(runs):
+            end = bisect_left(run, bound, starts[number])
+            part += run[starts[number] : end]
+            starts[number] = end
+        part.sort()
+        yield part, False
+    rest = [entry for start, run in zip(starts, runs, strict=True) for entry in run[start:]]
+    rest.sort()
+    yield rest, True
 
 
 def _split_into_blocks(entries: list[bytes]) -> Iterator[list[bytes]]:

@@ -17,11 +17,11 @@ from cute_logger.replication.streams.indexes.tree_content import (
     CHECK_PAUSE_S,
     PART_ENTRIES,
     TreeContent,
-    split_entries,
 )
 from cute_logger.replication.streams.search.terms import SearchRequest
 from cute_logger.storage.batches.record import Record
 from cute_logger.storage.errors import DamagedBatch
+from cute_logger.storage.indexes.sorted_runs import split_entries
 from cute_logger.storage.indexes.tree_entries import entry
 from cute_logger.storage.indexes.value_tree import NoRoom, ValueIndex
 from cute_logger.storage.indexes.values import encode, text_value
@@ -61,11 +61,10 @@ def entries(node: Indexed) -> int:
 
 
 @pytest.mark.parametrize("count", [0, 1, 7, 8, 100, 1000])
-def test_runs_are_merged_in_parts(count: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("cute_logger.replication.streams.indexes.tree_content.PART_ENTRIES", 50)
+def test_runs_are_merged_in_parts(count: int) -> None:
     entries = [b"%04d" % (number * 7919 % 1009) for number in range(count)]
     runs = [sorted(entries[start : start + 30]) for start in range(0, count, 30)]
-    parts = list(split_entries(runs))
+    parts = list(split_entries(runs, 50))
     assert [is_last for _, is_last in parts] == [False] * (len(parts) - 1) + [True]
     assert [entry for part, _ in parts for entry in part] == sorted(entries)
     assert max(len(part) for part, _ in parts) <= 100
@@ -76,7 +75,7 @@ def test_merge_parts_of_short_runs_are_bounded(length: int) -> None:
     """LMDB keeps the pages of its largest transaction; one with half of the entries used 300 MB."""
     rng = Random(length)
     runs = [sorted(rng.randbytes(8) for _ in range(length)) for _ in range(300_000 // length)]
-    assert max(len(part) for part, _ in split_entries(runs)) <= 2 * PART_ENTRIES
+    assert max(len(part) for part, _ in split_entries(runs, PART_ENTRIES)) <= 2 * PART_ENTRIES
 
 
 def test_indexer_follows_appends(node: Indexed) -> None:

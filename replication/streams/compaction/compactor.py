@@ -16,6 +16,9 @@ input, or whose merge raises, fetches the new segment from another node (`fetche
 keeps its old segments until that is complete. If a step raises on the leader, that stream is
 skipped for a while, as is one whose segment no node can supply. `stalled_work` reports both. Only
 disk errors stop the node.
+
+A pass with too many keys for memory may sort them on disk (`sort_policy.py`). If that fails or its
+space is needed, the pass ends, and the stream's next one works in memory.
 """
 
 from __future__ import annotations
@@ -30,8 +33,11 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from cute_logger.common.health.model import SpaceShortage, StalledWork
+from cute_logger.common.rate_limit import rate_limited
 from cute_logger.storage.compaction.bitmap import BITMAP_RECORDS_MAX, is_oversized
+from cute_logger.storage.compaction.sorted_keys import SortFailed
 from cute_logger.storage.errors import DamagedBatch, StorageError
+from cute_logger.storage.indexes.sorted_runs import SortedRuns
 from cute_logger.storage.segments.names import SegmentName
 from cute_logger.storage.segments.offset_index import POSITION_MAX
 
@@ -54,6 +60,7 @@ from .materialization import ROOM_FACTOR, due_reference
 from .merging import MaterializationWork, Outcome, PassWork, RunWork, Step, result_or_error
 from .pass_queue import PassQueue
 from .schedule import Pass, due_segment_ends, first_oversized
+from .sort_policy import SortPolicy
 
 logger = logging.getLogger("cute_logger.replication.compaction.compactor")  # the released name
 
@@ -133,8 +140,12 @@ class Compactor:
         capacity: Capacity,
         log_ms: Callable[[], int],
         members_before: Callable[[tuple[int, int]], list[str]],
+        new_sorted_runs: Callable[[], SortedRuns],
     ) -> None:
-        """`members_before` returns the members that may run a release before the given one."""
+        """`members_before` returns the members that may run a release before the given one.
+
+        `new_sorted_runs` returns empty runs for a pass's sort, always in the same folder.
+        """
         self._jobs = context.jobs
         self._core = context.core
         self._machine = context.machine
@@ -147,6 +158,8 @@ class Compactor:
         self._capacity = capacity
         self._log_ms = log_ms
         self._members_before = members_before
+        self._new_sorted_runs = new_sorted_runs
+        self._sort_policy = SortPolicy(capacity, self._limits)
         self._is_busy = False
         self._step_began = 0.0
         self._next_at = 0.0
@@ -263,6 +276,8 @@ class Compactor:
         else:
             self._queue.clear()
             self._failed_copies.clear()
+            self._sort_policy.clear()
+        self._check_sort(is_leading=is_leading)
         if self._is_busy or is_fetching or self._fetcher.is_busy or now < self._next_at:
             return
         self._step_began = now
@@ -281,6 +296,16 @@ class Compactor:
         )
         if not is_serving:
             self._step_leader_work(now)
+
+    def _check_sort(self, *, is_leading: bool) -> None:
+        """End a sort whose files are useless or in the way, even while no step may run."""
+        for draft in self._passes():
+            if not (isinstance(draft.work, PassWork) and draft.work.is_sorting):
+                continue
+            if not is_leading:
+                self._end_leader_work(draft)
+            elif self._sort_policy.spare_bytes() < 0:
+                self._fail(draft, SortFailed("the disk is low on space or inodes"))
 
     def _free_disk_space(self, now: float) -> None:
         """Remove unfinished segments and postpone passes: trims need the remaining disk space."""
@@ -303,7 +328,8 @@ class Compactor:
         self._is_busy = True
         self._jobs.run(WorkerThread.STREAMS, job, done)
 
-    def _charge_rate_limit(self, size: int) -> None:
+    def _charge_rate_limit(self, size: int, sort_bytes: int = 0) -> None:
+        """End a step that read `size` bytes of segments; the metric counts only those."""
         self._is_busy = False
         self._measures.compacted_bytes += size
         now = clock.now()
@@ -311,7 +337,7 @@ class Compactor:
         if len(self._machine.backlog.compactions) > BEHIND_MAX:
             self._next_at = now
         else:
-            pause_s = max(size, STEP_BYTES_MIN) / self._limits.compaction_bytes_per_s
+            pause_s = max(size + sort_bytes, STEP_BYTES_MIN) / self._limits.compaction_bytes_per_s
             self._pause_until(max(self._next_at, now - LATE_S_MAX) + pause_s)
 
     def _pause_until(self, when: float) -> None:
@@ -543,9 +569,6 @@ class Compactor:
         size_limit = self._size_limit_of_next_pass(now)
         if not size_limit:
             return None
-        keys_max = self._limits.compaction_keys_max
-        if self.is_pass_running:
-            keys_max = math.ceil(keys_max / SMALL_PASS_DIVISOR)
 
         def may_run(stream: Stream) -> bool:
             return stream.size_bytes < size_limit and self._is_eligible(stream)
@@ -553,9 +576,16 @@ class Compactor:
         keeps_positions = self._machine.feature_level >= levels.GLOBAL_ORDER
         for stream, due in self._queue.candidates(may_run, self._log_ms(), CANDIDATES_MAX):
             if (plan := self._supported_part(stream, due)) is not None:
-                plan = plan._replace(keeps_positions=keeps_positions)
-                return PassWork(self._stream_files, plan, keys_max)
+                return self._begin_pass(stream, plan._replace(keeps_positions=keeps_positions))
         return None
+
+    def _begin_pass(self, stream: Stream, plan: Pass) -> PassWork:
+        """Return a new pass. One that runs beside another has fewer keys, and never sorts."""
+        keys_max = self._limits.compaction_keys_max
+        if self.is_pass_running:
+            return PassWork(self._stream_files, plan, math.ceil(keys_max / SMALL_PASS_DIVISOR))
+        sort = self._sort_policy.begin_pass(stream, self._new_sorted_runs())
+        return PassWork(self._stream_files, plan, keys_max, sort)
 
     def _size_limit_of_next_pass(self, now: float) -> float:
         """Return the size below which a stream's pass may start beside the running ones."""
@@ -623,7 +653,10 @@ class Compactor:
             self._charge_rate_limit(0)
             self._fail(draft, step)
             return
-        self._charge_rate_limit(step.size if step is not None else 0)
+        if step is None:
+            self._charge_rate_limit(0)
+        else:
+            self._charge_rate_limit(step.size, step.sort_bytes)
         if draft not in self._drafts:
             return
         if step is None:
@@ -649,14 +682,22 @@ class Compactor:
             self._propose_run(draft, run, 0)
 
     def _fail(self, draft: _LeaderWork, error: Exception) -> None:
-        """End a draft. Have damage repaired; after any other error, pause its stream."""
+        """End a draft. Have damage repaired; after any error but a sort's, pause its stream."""
         plan = draft.work.plan
         self._end_leader_work(draft)
         if isinstance(error, DamagedBatch):
             self._repairs.report(plan.stream_id, error)
             return
-        self._failed_at[plan.stream_id] = clock.now()
         self._may_have_pass = True
+        if isinstance(error, SortFailed):
+            logger.warning(
+                "compaction of stream %s gave up its sort on disk: %s",
+                plan.name,
+                error,
+                extra=rate_limited(stream=plan.name),
+            )
+            return
+        self._failed_at[plan.stream_id] = clock.now()
         report(self._measures, "compaction", plan.name, error)
         if isinstance(plan, Pass):
             self._queue.record_error(plan.stream_id, describe_error(error))
@@ -678,6 +719,10 @@ class Compactor:
         if run is None:
             self._may_have_pass = True  # of another stream, or the rest of this one
             self._queue.record_progress(draft.work.plan.stream_id, clock.now())
+            if outcome is True:
+                self._sort_policy.record_completion(
+                    draft.work.plan.stream_id, self._machine.streams
+                )
         elif outcome is True:
             draft.agreed = run
             if run.staging_id:

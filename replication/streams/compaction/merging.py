@@ -12,6 +12,7 @@ from typing import NamedTuple, TypeVar
 from cute_logger.storage.compaction.bitmap import BitmapReader, WrongBitmap
 from cute_logger.storage.compaction.merge import Merge, MergedSegment, Run, swap
 from cute_logger.storage.compaction.planner import PlannedMerge, Planner
+from cute_logger.storage.compaction.sorted_keys import SortPlan
 from cute_logger.storage.errors import DamagedBatch, OffsetOutOfRange
 from cute_logger.storage.log.log import Log
 from cute_logger.storage.segments.names import SegmentName
@@ -160,27 +161,38 @@ class Step(NamedTuple):
     """The result of one step of the leader's compaction pass or staged segment copy."""
 
     size: int
+    """Bytes read from segments."""
     run: CompactedRun | None = None
     """A run whose segment is written and durable; it must be committed before the next step."""
     below: int | None = None
     """Offset below which all records were processed, if the pass has ended."""
+    sort_bytes: int = 0
+    """Bytes written to the temporary files of a sort, or read from them."""
 
 
 class PassWork:
     """The leader's compaction pass over a stream: selects records to keep and writes segments."""
 
-    def __init__(self, files: StreamFiles, plan: Pass, keys_max: int) -> None:
+    def __init__(
+        self, files: StreamFiles, plan: Pass, keys_max: int, sort: SortPlan | None = None
+    ) -> None:
         self.plan = plan
         self._files = files
         self._keys_max = keys_max
+        self._sort = sort
         self._planner: Planner | None = None
         self._is_scanned = False
         self._planned: PlannedMerge | None = None
         self._bitmap: BitmapReader | None = None
         self._merge: Merge | None = None
 
+    @property
+    def is_sorting(self) -> bool:
+        """True while the pass may have the temporary files of a sort; safe on any thread."""
+        return self._planner is not None and self._planner.is_sorting
+
     def step(self) -> Step | None:
-        """Do one step of the pass. Raises DamagedBatch.
+        """Do one step of the pass. Raises DamagedBatch, SortFailed.
 
         Return None if the segments were removed, or are not written yet.
         """
@@ -204,13 +216,15 @@ class PassWork:
                 tombstones_below=self.plan.tombstones_below,
                 keys_max=self._keys_max,
                 segment_bytes_max=self.plan.segment_bytes_max,
+                sort=self._sort,
             )
         if self._merge is not None:
             return self._step_merge()
         if not self._is_scanned:
+            sort_bytes_before = self._planner.sort_bytes
             size = self._planner.scan(STEP_BYTES)
             self._is_scanned = size is None
-            return Step(size or 0)
+            return Step(size or 0, sort_bytes=self._planner.sort_bytes - sort_bytes_before)
         evaluated = self._planner.evaluate(STEP_BYTES)
         if evaluated is None:
             return Step(0, below=self._planner.below)
@@ -242,6 +256,8 @@ class PassWork:
         return merge
 
     def abandon(self) -> None:
+        if self._planner is not None:
+            self._planner.close()
         if self._merge is not None:
             self._merge.abandon()
             self._merge = None

@@ -7,6 +7,7 @@
     indexes/0000000042/0000000007.runs/          a build's sorted runs; `.new.runs` for a rebuild
     indexes/0000000042/key/<segment>.bloom       the filters that reads with `key=` use
     indexes/0000000042/times/<segment>.blocks    the time blocks that reads of a range of time use
+    indexes/compaction.runs/                     the sorted keys of the leader's compaction pass
 
 `<segment>` is its base offset, end offset and generation.
 
@@ -95,6 +96,13 @@ class IndexFiles:
         Their folder is beside the tree's, where `clean` removes it, even in earlier releases.
         """
         return SortedRuns(f"{self._folder(ref)}.runs")
+
+    def compaction_runs(self) -> SortedRuns:
+        """Return an empty set of runs for a compaction pass, without touching the disk.
+
+        They contain keys, so their folder is where `clean` removes it, even in earlier releases.
+        """
+        return SortedRuns(f"{self._root}/compaction.runs")
 
     # ---- on the index thread
 
@@ -211,7 +219,8 @@ class IndexFiles:
         return load_blocks(self._filter_path(ref, name), self._blocks_identity(ref, name))
 
     def close(self) -> None:
-        """Close all trees; call it after the worker threads have stopped."""
+        """Close all trees, and delete a pass's runs; call it after the worker threads stopped."""
+        self.compaction_runs().remove()
         for tree in self._trees.values():
             tree.close()
         self._trees.clear()

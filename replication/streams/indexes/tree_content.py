@@ -9,7 +9,6 @@ disk as a sorted run instead, and merges the runs in one commit.
 from __future__ import annotations
 
 import logging
-from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import lru_cache, partial
@@ -19,7 +18,12 @@ from typing import Final, NamedTuple
 from cute_logger.storage.batches.batch import Batch
 from cute_logger.storage.batches.record import StoredRecord
 from cute_logger.storage.indexes.leapfrog import TreeView
-from cute_logger.storage.indexes.sorted_runs import ENTRY_OVERHEAD_BYTES, Part, SortedRuns
+from cute_logger.storage.indexes.sorted_runs import (
+    ENTRY_OVERHEAD_BYTES,
+    Part,
+    SortedRuns,
+    split_entries,
+)
 from cute_logger.storage.indexes.tree_check import TreeCheck, TreeSum
 from cute_logger.storage.indexes.value_tree import BadIndex, Origin, ValueIndex, Witness
 from cute_logger.storage.indexes.values import Source, parse_source
@@ -395,7 +399,7 @@ class TreeContent:
             self._spill = _Spill(self._files.sorted_runs(self.ref), merge_at=end)
         spill = self._spill
         if self._spilling is None:
-            self._spilling = _PartWriter(split_entries(self._runs), spill.runs.add)
+            self._spilling = _PartWriter(split_entries(self._runs, PART_ENTRIES), spill.runs.add)
 
         def on_done(is_last: object) -> None:
             if is_last:
@@ -408,7 +412,7 @@ class TreeContent:
     def _commit_step(self, end: int) -> JobStep:
         """Return a step that writes the next part of the uncommitted entries to the tree."""
         if self._committing is None:
-            parts = split_entries(self._runs)
+            parts = split_entries(self._runs, PART_ENTRIES)
             if self._spill is not None:
                 parts = self._spill.runs.merge(parts, PART_ENTRIES)
                 self.pending_bytes += self._spill.runs.merge_bytes
@@ -473,33 +477,6 @@ class TreeContent:
                 self._check_at = now + CHECK_PAUSE_S
 
         return JobStep(job, on_done)
-
-
-def split_entries(runs: Sequence[list[bytes]]) -> Iterator[Part]:
-    """Yield the runs' entries in order, in parts of about PART_ENTRIES, with an is-last flag.
-
-    The entries are never sorted as a whole: that would hold the GIL for too long.
-    """
-    count = sum(map(len, runs))
-    step = max(1, PART_ENTRIES // 256)
-    # Each run's sample starts elsewhere: else short runs would give only their small entries.
-    sample = sorted(
-        entry for number, run in enumerate(runs) for entry in run[number * 29 % step :: step]
-    )
-    cuts = range(1, -(-count // PART_ENTRIES) if sample else 1)
-    bounds = [sample[cut * len(sample) // (len(cuts) + 1)] for cut in cuts]
-    starts = [0] * len(runs)
-    for bound in bounds:
-        part: list[bytes] = []
-        for number, run in enumerate(runs):
-            end = bisect_left(run, bound, starts[number])
-            part += run[starts[number] : end]
-            starts[number] = end
-        part.sort()
-        yield part, False
-    rest = [entry for start, run in zip(starts, runs, strict=True) for entry in run[start:]]
-    rest.sort()
-    yield rest, True
 
 
 @lru_cache(1024)
