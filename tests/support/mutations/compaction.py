@@ -6,6 +6,7 @@ import pytest
 
 from cute_logger.replication.state.stream import Stream
 from cute_logger.replication.streams.snapshots import staging as install
+from cute_logger.storage.compaction.sorted_keys import SortedKeys
 from cute_logger.storage.log.log import LogState
 from cute_logger.storage.segments.names import SegmentName
 from cute_logger.storage.segments.store import Store
@@ -40,6 +41,12 @@ mutation(
 )
 def _(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Stream, "tombstones_below", lambda self, now_ms: self.next_offset)
+
+
+@mutation("a sorted pass removes the record after the replaced one", "SortedKeys._remove", "calm")
+def _(patch: pytest.MonkeyPatch) -> None:
+    remove = SortedKeys._remove
+    patch.setattr(SortedKeys, "_remove", lambda self, number: remove(self, number + 1))
 
 
 @mutation("a snapshot keeps what was compacted there", "staging.plan_pieces", "snapshots")
