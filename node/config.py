@@ -409,7 +409,7 @@ class NodeConfig:
     compaction_bytes_per_s: int = _setting(
         8 * MiB,
         size(MiB // 16, 1024 * MiB),
-        "Rate at which a node reads segments to compact them.",
+        "Rate at which a node reads segments to compact them, including the files of a sort.",
         replica="compaction_bytes_per_s",
     )
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 from pathlib import Path
+from random import Random
 
 from cute_logger.client import AsyncClient, Record
 from cute_logger.testing.cluster import ProcessCluster, Site
@@ -45,12 +46,17 @@ NEWEST_RECORDS = [
 ]
 
 
+def padding(key: int) -> dict[str, str]:
+    """Return headers that make each append fill a segment."""
+    return {"padding": Random(key).randbytes(300).hex()}
+
+
 async def load(client: AsyncClient, stream: str) -> None:
     """Write all keys, update a third, delete a third, and start compaction."""
-    await client.create_stream(stream, {"segment.bytes": 1024})
+    await client.create_stream(stream, {"segment.bytes": "16KiB"})
     writes = [(b"old", range(KEYS)), (b"new", range(0, KEYS, 3)), (None, range(1, KEYS, 3))]
     for value, keys in writes:
-        records = [Record(value, key=b"%d" % key, headers={"h": str(key**40)}) for key in keys]
+        records = [Record(value, key=b"%d" % key, headers=padding(key)) for key in keys]
         await client.produce(stream, records)
     await client.produce(stream, b"", key="last")
     await client.alter_stream(stream, COMPACT)
@@ -86,7 +92,9 @@ async def test_release_applies_a_sorted_pass_and_deletes_its_files_after_a_rollb
 
             await load(client, "held")
             await until((patches / "held.sorted").exists)
-            backup = await cute("backup", "create", str(tmp_path / "b"), CUTE_SERVER=nodes.url("n1"))
+            backup = await cute(
+                "backup", "create", str(tmp_path / "b"), CUTE_SERVER=nodes.url("n1")
+            )
             assert backup.code == 0
             assert not [path for path in (tmp_path / "b").rglob("*") if ".runs" in path.name]
 

@@ -259,14 +259,14 @@ async def test_no_sort_begins_without_room(
 
 @pytest.fixture
 async def small_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Cluster]:
-    """One node on a tmpfs, whose sorts leave 2 MiB free above a reserve of 16 MiB."""
+    """One node on a tmpfs, whose sorts leave 6 MiB free above a reserve of 16 MiB."""
     monkeypatch.setattr(capacity, "CHECK_S", 0.05)
-    monkeypatch.setattr(sort_policy, "MARGIN_BYTES", MiB // 2)
+    monkeypatch.setattr(sort_policy, "MARGIN_BYTES", 2 * MiB)
     limits = replace(
         LIMITS,
         compaction_keys_max=10_000,
         disk_reserve_bytes=16 * MiB,
-        uncommitted_bytes=MiB // 2,
+        uncommitted_bytes=MiB,
         wal_segment_bytes=MiB,
     )
     cluster = Cluster(tmp_path, 1, limits, PATIENT)
@@ -296,24 +296,24 @@ def fill(folder: Path, left_bytes: int) -> None:
 async def test_sort_gives_way_to_appends_when_the_disk_fills(
     small_disk: Cluster, passes: Passes, caplog: pytest.LogCaptureFixture
 ) -> None:
-    keys = 40_000
-    passes.hold_from_bytes = 2 * MiB
+    keys = 25_000
+    passes.hold_from_bytes = MiB
     leader = await small_disk.leader()
     background = leader._engine.background
     await leader.writes.create_stream("s", {}, timeout_s=60)
     await load(leader, keys=keys)
     await passes.until_holding()
 
-    # These appends need the space of the sort's files. Each fails the test if it is refused.
-    fill(small_disk.folder_of("n1"), left_bytes=18 * MiB)
-    await until(lambda: background.room_bytes < 2 * MiB, "the measurement")
-    for _ in range(10):
-        await leader.writes.append(append_of(os.urandom(100_000)), timeout_s=60)
-    await until(lambda: GAVE_UP in caplog.text, "the end of the sort")
-    await until(lambda: background.room_bytes > MiB, "the space of the files")
-    for _ in range(6):
-        await leader.writes.append(append_of(os.urandom(100_000)), timeout_s=60)
+    fill(small_disk.folder_of("n1"), left_bytes=24 * MiB)
+    await until(lambda: background.room_bytes < 5 * MiB, "the measurement")
+    assert GAVE_UP not in caplog.text
 
+    async def has_given_way() -> bool:
+        await leader.writes.append(append_of(os.urandom(200_000)), timeout_s=60)  # never refused
+        return not runs_folder(small_disk, leader).exists()
+
+    await until(has_given_way, "the deletion of the files")
+    assert f"{GAVE_UP}: the disk is low" in caplog.text
     passes.hold_from_bytes = None
     await until_compacted(small_disk, keys=keys)
     assert passes.completed[:2] == ["memory", "memory"]

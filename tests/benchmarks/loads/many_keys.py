@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Iterator
-from itertools import islice
+from collections.abc import Iterator, Mapping
+from itertools import cycle, islice
 from pathlib import Path
 from typing import NamedTuple
 
@@ -19,6 +19,7 @@ from cute_logger.commands.local_cluster import NodeProcess
 STREAM = "rows"
 DEADLINE_S = 4 * 3600
 SAMPLE_S = 0.1
+SCRAPE_S = 0.5
 SCATTER = 1_000_003
 """A prime, whose multiples visit the rows in scattered order."""
 LAST = Record(b"closes the last segment", key=b"end")
@@ -146,16 +147,21 @@ async def _kill_leader_in_a_pass(trial: Trial, cluster: CuteSystem, keys: int) -
 
 
 async def _until_compacted(cluster: CuteSystem, keys: int) -> None:
-    """Wait until the stream has no more records than keys, and every node's files agree."""
-    async with AsyncClient(cluster.servers, timeout=300) as log:
-        while (await log.stream(STREAM)).records > keys + 1:  # noqa: ASYNC110
-            await asyncio.sleep(0.5)
+    """Wait until a node has removed all replaced records, and the others have followed."""
+    for node in cycle(cluster.nodes.values()):
+        await asyncio.sleep(SCRAPE_S)
+        metrics = await metrics_of(node)
+        if metrics["cute_compaction_removed_records_total"] >= keys // 2:
+            break
+    index = metrics["cute_applied_index"]
     for node in cluster.nodes.values():
-        while True:
-            await asyncio.sleep(SAMPLE_S)
-            metrics = await metrics_of(node)
-            if not (metrics["cute_compaction_passes"] or metrics["cute_compaction_waiting_runs"]):
-                break
+        while not _is_idle(await metrics_of(node), index):
+            await asyncio.sleep(SCRAPE_S)
+
+
+def _is_idle(metrics: Mapping[str, float], index: float) -> bool:
+    is_compacting = metrics["cute_compaction_passes"] or metrics["cute_compaction_waiting_runs"]
+    return metrics["cute_applied_index"] >= index and not is_compacting
 
 
 def _newest_records(keys: int) -> Iterator[tuple[int, Record]]:
