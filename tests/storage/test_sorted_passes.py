@@ -237,18 +237,15 @@ def test_passes_keep_the_same_records_as_a_dictionary(
 ) -> None:
     kinds = Counter[str]()
     for seed in range(20 * SEED, 20 * SEED + 20):
-        print("seed", seed)
         random = Random(seed)
         monkeypatch.setattr(sorted_keys, "PART_ENTRIES", random.choice([2, 5, 100]))
         monkeypatch.setattr(sorted_keys, "RUNS_MAX", random.choice([12, 30, 256]))
-        with closing(Table(tmp_path / str(seed), random.randint(1, 12))) as table:
+        with closing(Table(tmp_path / f"seed {seed}", random.randint(1, 12))) as table:
             for _ in range(8):
                 append_at_random(table, random, random.randint(1, 15))
                 table.segment_bytes_max = random.choice([100, 600, 5000])
-                table.tombstones_below = random.choice(
-                    [table.tombstones_below, table.cleaned_until]
-                    + [random.randint(0, table.cleaned_until)]
-                )
+                expired_until = random.randint(0, 2 * table.cleaned_until)
+                table.tombstones_below = min(expired_until, table.cleaned_until)
                 kinds[run_random_pass(table, random)] += 1
                 table.check_current_values()
                 assert not table.runs_folder.exists()

@@ -11,6 +11,7 @@ from cute_logger.storage.log.log import LogState
 from cute_logger.storage.segments.names import SegmentName
 from cute_logger.storage.segments.store import Store
 from cute_logger.storage.segments.writer import SegmentWriter
+from cute_logger.testing.sim.engine.clients import keyed_appenders
 from support.mutations.registry import mutation
 from support.mutations.snapshots import STOPS_IN_THE_MIDDLE, trimmed_files_go_first
 
@@ -43,7 +44,17 @@ def _(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Stream, "tombstones_below", lambda self, now_ms: self.next_offset)
 
 
-@mutation("a sorted pass removes the record after the replaced one", "SortedKeys._remove", "calm")
+def keys_exceed_a_pass(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(keyed_appenders, "KEYS", 30)
+    patch.setattr(keyed_appenders, "THINK_S", 0.05)
+
+
+@mutation(
+    "a sorted pass removes the record after the replaced one",
+    "SortedKeys._remove",
+    "calm",
+    provoke=keys_exceed_a_pass,
+)
 def _(patch: pytest.MonkeyPatch) -> None:
     remove = SortedKeys._remove
     patch.setattr(SortedKeys, "_remove", lambda self, number: remove(self, number + 1))
