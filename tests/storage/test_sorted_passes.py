@@ -28,6 +28,7 @@ from cute_logger.storage.compaction.newest_offsets import KEY_BYTES_MAX, key_dig
 from cute_logger.storage.compaction.planner import Planner
 from cute_logger.storage.compaction.sorted_keys import (
     FILE_BYTES_PER_RECORD,
+    SortedKeys,
     SortFailed,
     SortPlan,
     sortable_until,
@@ -385,6 +386,29 @@ def test_harm_to_the_files_fails_the_sort(table: Table, harm: Callable[[Path], N
         list(iter(lambda: planner.scan(STEP_BYTES), None))
     with pytest.raises(SortFailed, match="interrupted"):
         planner.scan(STEP_BYTES)
+
+
+def test_closed_sort_deletes_its_files_and_writes_no_more(table: Table) -> None:
+    table.append_segments(range(20))
+    planner = table.planner()
+    while not table.runs_folder.exists():
+        planner.scan(STEP_BYTES)
+    planner.close()
+    with pytest.raises(SortFailed, match="interrupted"):
+        planner.scan(STEP_BYTES)
+    assert not table.runs_folder.exists()
+
+
+def test_result_is_refused_for_a_batch_whose_number_is_unknown(table: Table) -> None:
+    table.append_segments(range(20))
+    first, second = table.log.sealed_segments()
+    plan = SortPlan(SortedRuns(str(table.runs_folder)), first.next_offset)
+    keys = SortedKeys(table.log, plan, tombstones_below=0, keys_max=4, step_bytes=STEP_BYTES)
+    list(iter(keys.step, None))
+    with pytest.raises(SortFailed, match="expected a batch at offset 0, got 5"):
+        keys.bitmap(first, table.log.read(5, 0)[0])
+    with pytest.raises(SortFailed, match="segment at offset 10"):
+        keys.bitmap(second, table.log.read(10, 0)[0])
 
 
 def test_full_disk_fails_the_sort(table: Table, monkeypatch: pytest.MonkeyPatch) -> None:
