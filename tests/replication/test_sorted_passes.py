@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import os
 import shutil
 import subprocess
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from dataclasses import replace
 from pathlib import Path
 
@@ -15,6 +16,7 @@ import pytest
 from cute_logger.replication.config import Limits
 from cute_logger.replication.model.types import Append
 from cute_logger.replication.replica import Replica
+from cute_logger.replication.state.commands import Command, CompactStream
 from cute_logger.replication.streams.compaction import compactor, sort_policy
 from cute_logger.replication.streams.compaction.merging import PassWork, Step
 from cute_logger.replication.streams.disk import capacity
@@ -122,8 +124,26 @@ async def test_first_pass_works_in_memory_and_the_next_sorts_the_rest(
     cluster = await make_cluster(3, LIMITS)
     await load(await cluster.leader())
     await until_compacted(cluster)
-    assert passes.completed[0] == "memory"
-    assert "sorted" in passes.completed
+    assert passes.completed == ["memory", "sorted"]
+
+
+async def test_pass_is_not_repeated_while_its_end_waits_for_the_commit(
+    make_cluster: MakeCluster, passes: Passes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cluster = await make_cluster(1, LIMITS)
+    leader = await cluster.leader()
+    worker = leader._engine.background.compactor
+    propose = worker._propose
+
+    def propose_late(command: Command, size: int, done: Callable[[object], None]) -> None:
+        is_end = isinstance(command, CompactStream) and command.run is None
+        delay_s = 6 * LIMITS.compaction_period_s if is_end else 0
+        asyncio.get_running_loop().call_later(delay_s, propose, command, size, done)
+
+    monkeypatch.setattr(worker, "_propose", propose_late)
+    await load(leader)
+    await until_compacted(cluster)
+    assert passes.completed == ["memory", "sorted"]
 
 
 async def test_files_count_against_the_rate_limit_but_not_in_the_metric(

@@ -182,6 +182,11 @@ class Compactor:
         self._unchecked: list[str] = []
         """Names of the compacted streams that the current check has yet to visit."""
         self._queue = PassQueue(lambda name: self._machine.streams.get(name))
+        self._ending: set[int] = set()
+        """Ids of the streams whose pass is complete, while its last entry waits to be applied.
+
+        Another pass would start from the same offset, and repeat the work.
+        """
         self._may_have_pass = False
         """False if the queue had no pass to start, and has not changed since."""
         self._failed_runs: dict[int, _FailedRun] = {}
@@ -277,6 +282,7 @@ class Compactor:
             self._queue.clear()
             self._failed_copies.clear()
             self._sort_policy.clear()
+            self._ending.clear()
         self._check_sort(is_leading=is_leading)
         if self._is_busy or is_fetching or self._fetcher.is_busy or now < self._next_at:
             return
@@ -571,6 +577,8 @@ class Compactor:
             return None
 
         def may_run(stream: Stream) -> bool:
+            if stream.id in self._ending:
+                return False
             return stream.size_bytes < size_limit and self._is_eligible(stream)
 
         keeps_positions = self._machine.feature_level >= levels.GLOBAL_ORDER
@@ -663,6 +671,7 @@ class Compactor:
             self._end_leader_work(draft)
         elif step.below is not None and isinstance(work, PassWork):
             if step.below > work.plan.cleaned_until:
+                self._ending.add(work.plan.stream_id)
                 self._propose_run(draft, None, step.below)
                 self._end_leader_work(draft)
             else:
@@ -717,12 +726,12 @@ class Compactor:
         self, draft: _LeaderWork, run: CompactedRun | None, outcome: object
     ) -> None:
         if run is None:
+            stream_id = draft.work.plan.stream_id
+            self._ending.discard(stream_id)
             self._may_have_pass = True  # of another stream, or the rest of this one
-            self._queue.record_progress(draft.work.plan.stream_id, clock.now())
+            self._queue.record_progress(stream_id, clock.now())
             if outcome is True:
-                self._sort_policy.record_completion(
-                    draft.work.plan.stream_id, self._machine.streams
-                )
+                self._sort_policy.record_completion(stream_id, self._machine.streams)
         elif outcome is True:
             draft.agreed = run
             if run.staging_id:
