@@ -189,6 +189,27 @@ async def test_each_new_leader_makes_progress_although_no_sort_is_completed(
     await until_compacted(cluster)
 
 
+async def test_pass_of_an_earlier_term_permits_no_sort(
+    make_cluster: MakeCluster, passes: Passes
+) -> None:
+    cluster = await make_cluster(2, LIMITS)
+    leader = await cluster.leader()
+    await load(leader, keys=8)
+    await until_compacted(cluster, keys=8)
+    for _ in range(2):
+        current = await cluster.leader()
+        await current.members.transfer_leadership(None, timeout_s=60)
+        await until(lambda old=current: not old.status.is_leader, "the transfer")
+    assert await cluster.leader() is leader
+    await leader.writes.alter_stream("t", {"cleanup.policy": "delete"}, timeout_s=60)
+    records = [Record(b"v", b"%d" % key) for key in range(KEYS)]
+    for _ in range(2):
+        await leader.writes.append(Append("t", encode_records(records), KEYS, 100), timeout_s=60)
+    await leader.writes.alter_stream("t", COMPACT, timeout_s=60)
+    await until(lambda: "sorted" in passes.completed, "a sorted pass")
+    assert passes.completed == ["memory", "memory", "sorted"]
+
+
 async def test_files_are_deleted_while_a_deposed_leader_can_run_no_step(
     make_cluster: MakeCluster, passes: Passes
 ) -> None:
