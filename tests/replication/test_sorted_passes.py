@@ -205,6 +205,8 @@ async def test_pass_of_an_earlier_term_permits_no_sort(
     records = [Record(b"v", b"%d" % key) for key in range(KEYS)]
     for _ in range(2):
         await leader.writes.append(Append("t", encode_records(records), KEYS, 100), timeout_s=60)
+    # A pass that finds its segments unwritten is abandoned, which would also forbid a sort.
+    await until(lambda: not leader._engine.machine.backlog.unwritten_bytes, "the segments")
     await leader.writes.alter_stream("t", COMPACT, timeout_s=60)
     await until(lambda: "sorted" in passes.completed, "a sorted pass")
     assert passes.completed == ["memory", "memory", "sorted"]
