@@ -7,6 +7,7 @@ import pytest
 
 from cute_logger.storage.errors import Damaged
 from cute_logger.storage.wal.frame import (
+    FRAME_HEADER_SIZE,
     PAYLOAD_BYTES_MAX,
     FrameKind,
     WalFrameEncoder,
@@ -118,6 +119,22 @@ def test_damage_in_the_last_entry_is_not_cut_once_a_later_frame_vouches_for_it(
     wal.vouch()
     flush(wal)
     flip_bit(disk, PATH, end - frame_size(len(PAYLOAD)))
+    with pytest.raises(Damaged, match="marks as durable"):
+        Wal.open(FOLDER, files=disk)
+
+
+@pytest.mark.parametrize("shift", [-16, -8, 0])
+def test_damage_is_not_cut_wherever_the_rest_of_its_flush_begins(disk: SimDisk, shift: int) -> None:
+    """The search for a durable mark reads 256 KiB at a time, and must go on past entry 5."""
+    damaged_at = disk.open(PATH).size()
+    wal = Wal.open(FOLDER, files=disk)
+    append(wal, 1, size=256 * 1024 + shift - FRAME_HEADER_SIZE)
+    append(wal, 1)
+    flush(wal)
+    wal.vouch()
+    flush(wal)
+    wal.close()
+    flip_bit(disk, PATH, damaged_at)
     with pytest.raises(Damaged, match="marks as durable"):
         Wal.open(FOLDER, files=disk)
 
