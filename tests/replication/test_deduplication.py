@@ -20,7 +20,12 @@ from cute_logger.replication.state.commands import (
     MarkTransaction,
     RegisterProducer,
 )
-from cute_logger.replication.state.producers import PRODUCER_IDLE_MS, WINDOW_BATCHES, ProducerRow
+from cute_logger.replication.state.producers import (
+    IMPLICIT_ID_LEAD,
+    PRODUCER_IDLE_MS,
+    WINDOW_BATCHES,
+    ProducerRow,
+)
 from support.applied import lower
 from support.group_feed import GroupFeed
 
@@ -162,6 +167,17 @@ def test_producer_that_chooses_its_id_starts_at_zero_and_keeps_that_id(feed: Gro
     assert register(feed) != chosen
 
 
+@pytest.mark.parametrize("lead", [IMPLICIT_ID_LEAD - 1, IMPLICIT_ID_LEAD])
+def test_id_that_is_chosen_far_ahead_is_not_new_again_after_its_eviction(
+    feed: GroupFeed, lead: int
+) -> None:
+    chosen = (register(feed)[0] + 1 + lead, 0)
+    first = append(feed, chosen, 0)
+    evict_after(feed, PRODUCER_IDLE_MS + 1)
+    retry = append(feed, chosen, 0)
+    assert isinstance(first, Refused) != isinstance(retry, Refused), "expected exactly one append"
+
+
 def test_kafka_producer_may_skip_only_batches_from_before_a_restore(feed: GroupFeed) -> None:
     holder = register(feed, is_kafka=True)
     send(feed, (*holder, 0))
@@ -211,6 +227,15 @@ def test_transaction_of_a_former_id_is_dropped_with_its_receipts(feed: GroupFeed
 def test_name_from_before_cluster_specific_ids_still_fences_its_holder(feed: GroupFeed) -> None:
     old = register(feed, "billing")
     assert register(feed, "billing", is_kafka=True) == (old[0], old[1] + 1)
+
+
+def test_native_producer_fences_the_kafka_holder_of_its_name() -> None:
+    """At this feature level a former id leaves no fence, so the name must keep its id."""
+    feed = GroupFeed(levels.KAFKA_PRODUCER_IDS)
+    old = register(feed, "billing", is_kafka=True)
+    send(feed, (*old, 0))
+    register(feed, "billing")
+    assert isinstance(send(feed, (*old, 0)), ProducerFenced)
 
 
 def test_id_belongs_to_its_name_also_after_an_eviction(feed: GroupFeed) -> None:

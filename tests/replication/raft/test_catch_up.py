@@ -242,6 +242,22 @@ def test_follower_behind_the_logs_start_gets_a_snapshot_and_then_entries(node: R
     assert take_entries(node, "n4") == [kept]
 
 
+def test_follower_that_first_connects_to_a_new_leader_needs_no_snapshot(node: RaftNode) -> None:
+    """It has acknowledged nothing in this term, but may have the whole log."""
+    node.follow(term=1, log=[1, 1], commit=2)
+    node.journal.wal.forget_through(1)
+    node.core.on_disconnected("n4")
+    term = node.lead()
+    node.flush()
+    node.sent.clear()
+    node.core.on_connected("n4")
+    keep_leading(node, SOON_S)
+    assert not node.core.snapshots.take_request()
+    probe = dict(node.take(AppendEntries))["n4"]
+    node.receive("n4", AppendReply(term, probe.sequence, next_index=3, success=False))
+    assert take_entries(node, "n4") == [3]
+
+
 def test_offered_snapshot_is_passed_on_but_not_acknowledged(node: RaftNode) -> None:
     node.follow(term=2, log=[1])
     node.sent.clear()
