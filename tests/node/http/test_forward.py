@@ -8,6 +8,7 @@ from contextlib import closing
 import msgspec
 import pytest
 
+from cute_logger.node.http import forward
 from cute_logger.node.http.relay.messages import PREAMBLE
 
 pytestmark = pytest.mark.slow
@@ -115,6 +116,21 @@ async def test_a_leader_that_cannot_be_reached_means_refused(cluster) -> None:
 
     assert problem["leader"] == leader.config.id
     assert leader.replica.reads.stream("orders").high_watermark == 0
+
+
+async def test_append_that_waits_for_another_leader_does_not_hold_up_its_election(
+    cluster, monkeypatch
+) -> None:
+    leader, follower, _ = cluster
+    monkeypatch.setattr(forward, "LEADER_WAIT_S", 60)
+    await leader.create("orders")
+    await leader.server.close()
+    path = f"{RECORDS}?timeout_ms=60000"
+    append = asyncio.create_task(follower.call("POST", path, status=200, json=ONE))
+    await asyncio.wait([append], timeout=0.1)
+    await leader.replica.stop()
+    leader.context.replica = None
+    assert (await append)["first_offset"] == 0
 
 
 async def read_head(reader: asyncio.StreamReader) -> bytes | None:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from cute_logger.client import AsyncClient
+from cute_logger.node.requests.admission.access import Access
 from cute_logger.node.requests.reads import freshness
 
 pytestmark = pytest.mark.slow
@@ -79,3 +81,15 @@ async def test_write_is_readable_at_the_follower_that_forwarded_it(
     stay_behind(follower, monkeypatch)
     await follower.append("orders", "a" * size)
     assert (await follower.read("orders"))["high_watermark"] == 1
+
+
+async def test_new_token_is_valid_at_a_follower_that_is_behind(cluster, monkeypatch) -> None:
+    leader, follower, _ = cluster
+    monkeypatch.setattr(freshness, "_SECOND_CHECK_S", 60)
+    for node in cluster:
+        node.context.access = Access(["the-root-token"], node.context.live_replica)
+    stay_behind(follower, monkeypatch)
+    async with AsyncClient([leader.config.http_url], token="the-root-token") as admin:
+        token = await admin.create_token("shop", "read")
+    headers = {"Authorization": f"Bearer {token}"}
+    await follower.call("GET", "/v1/streams", status=200, headers=headers)
