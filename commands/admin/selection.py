@@ -106,6 +106,14 @@ def find_idle_groups(groups: Iterable[GroupInfo], idle_ms: int) -> IdleGroups:
     return found
 
 
+async def active_groups(client: GroupCalls, pattern: str, idle_ms: int) -> set[str]:
+    """Return the names of the matching groups that are not idle in the latest state."""
+    await require_latest_state(client)
+    groups = await matching_groups(client, pattern)
+    idle = find_idle_groups(groups, idle_ms).idle
+    return {group.name for group in groups} - {group.name for group in idle}
+
+
 def _was_used(position: GroupPosition, since: float) -> bool:
     is_leased = position.lease is not None and position.lease.expires_in_ms > 0
     return is_leased or (position.committed_at or 0) >= since
@@ -114,6 +122,10 @@ def _was_used(position: GroupPosition, since: float) -> bool:
 def _count_open_jobs(position: GroupPosition) -> int:
     if (jobs := position.jobs) is None:
         return 0
-    # Jobs whose records were removed are counted until a worker asks for jobs again.
+    # A node counts jobs whose records were removed until a worker asks for jobs again. So the
+    # count is limited to the retained records that workers have reached. The lag consists of the
+    # records that they have not reached, the free jobs, and some of the blocked jobs.
     retained = position.high_watermark - position.log_start_offset
-    return min(retained, jobs.free + jobs.taken + jobs.delayed + jobs.blocked)
+    unreached = max(0, position.lag - jobs.free - jobs.blocked)
+    reached = max(0, retained - unreached)
+    return min(reached, jobs.free + jobs.taken + jobs.delayed + jobs.blocked)

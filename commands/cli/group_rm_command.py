@@ -15,7 +15,7 @@ from ...replication.model.patterns import is_global_order
 from ..admin.calls import Checks, Effort
 from ..admin.group_moves import has_consumers
 from ..admin.losses import BEYOND_BRIEF, BRIEF_POSITIONS, open_jobs_among
-from ..admin.selection import find_idle_groups, matching_groups
+from ..admin.selection import active_groups, find_idle_groups, matching_groups
 from .changes import confirm, dry_run_option, print_note, yes_option
 from .connect import async_command, group_argument, json_option, responding_client, server_option
 from .deletions import delete_all
@@ -68,9 +68,7 @@ async def rm(
                 found = [await client.group(name)]
             return await _preview_removal(client, found, checks, as_json=as_json)
         if is_selection:
-            await require_latest_state(client)
-            found = await _select(client, name, idle_ms)
-            return await _remove_all(client, found, is_sure=is_sure, as_json=as_json)
+            return await _remove_all(client, name, idle_ms, is_sure=is_sure, as_json=as_json)
         await _remove_one(client, name)
     print_result({"name": name, "deleted": True}, f"{name} deleted", as_json=as_json)
     return 0
@@ -123,23 +121,31 @@ async def _preview_removal(
 
 
 async def _remove_all(
-    client: JobCalls, groups: list[GroupInfo], *, is_sure: bool, as_json: bool
+    client: _Client, pattern: str, idle_ms: int | None, *, is_sure: bool, as_json: bool
 ) -> int:
-    """Remove the groups and print the count; groups with consumers are kept."""
+    """Remove the selected groups and print the count; groups with consumers are kept."""
+    await require_latest_state(client)
+    groups = await _select(client, pattern, idle_ms)
     names = [each.name for each in groups]
     _warn_of_backlogs(groups)
+    resumed = set[str]()
     if names and not is_sure:
         examples = ", ".join(names[:3]) + (", …" if len(names) > 3 else "")
         selected = f"{len(names):,} groups ({examples})"
         if can_prompt():
             confirm(client, f"Remove {selected}?")
+            if idle_ms is not None:  # the answer may have taken long
+                resumed = await active_groups(client, pattern, idle_ms) & {*names}
         else:
             print_note(f"no terminal, so removing {selected} unconfirmed; see --dry-run and --yes")
+    for name in sorted(resumed):
+        print_note(f"{name} was not deleted: it was used after the listing")
+    names = [name for name in names if name not in resumed]
     deleted, _, kept = await delete_all(
         client.delete_group, names, missing_on=UnknownGroup, kept_on=LeaseLost
     )
     print_result({"deleted": sorted(deleted)}, f"{len(deleted):,} groups deleted", as_json=as_json)
-    return 1 if kept else 0
+    return 1 if kept or resumed else 0
 
 
 def _warn_of_backlogs(groups: list[GroupInfo]) -> None:

@@ -97,6 +97,23 @@ async def test_group_with_an_open_job_in_any_partition_is_not_idle(client, shell
     assert (await shell("group rm mail*")).stdout == b"1 groups deleted\n"
 
 
+@pytest.mark.parametrize(("log_start", "kept"), [(2, ["mailers"]), (3, [])])
+async def test_removed_jobs_keep_a_group_only_while_a_finished_one_would_run_again(
+    client, shell, log_start: int, kept: list[str]
+) -> None:
+    await client.produce("mails", ["reminder", "reminder"], delay=3600, create=True)
+    await client.produce("mails", "now")
+    async with client.work("mails", group="mailers", until_empty=True) as jobs:
+        async for job in jobs:
+            async with job:
+                pass
+    await client.produce("mails", ["not reached by any worker"] * 5)
+    await client.trim("mails", log_start)
+
+    done = await shell("group rm * --idle 1ms --yes")
+    assert (done.code, [group.name for group in await client.groups()]) == (0, kept)
+
+
 @pytest.mark.quick
 async def test_concurrently_removed_groups_are_not_an_error(url: str, monkeypatch) -> None:
     listed = GroupCalls.groups

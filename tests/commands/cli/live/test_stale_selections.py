@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from cute_logger.commands.admin import calls
-from cute_logger.commands.cli import streams_command
+from cute_logger.commands.cli import group_rm_command, streams_command
 from support.command import Finished, cute_here
 
 pytestmark = pytest.mark.slow
@@ -36,6 +36,26 @@ def test_group_that_has_just_become_active_is_not_idle(cute_cluster) -> None:
     done = at_follower(cute_cluster, "group rm * --idle 1ms --yes")
     assert done.code == 0, done.stderr
     assert [group.name for group in log.groups()] == ["active"]
+
+
+def test_group_that_becomes_active_during_the_prompt_stays(cute_cluster, monkeypatch) -> None:
+    log = cute_cluster.client(read_from="leader")
+    log.create_stream("s")
+    for group in ("active", "unused"):
+        log.commit_offset(group, "s", 0)
+    cute_cluster.hold_back()
+
+    def work(*_: object) -> None:
+        log.produce("s", "reminder", delay=3600)
+        with log.work("s", group="active", until_empty=True) as jobs:
+            assert list(jobs) == []
+        log.commit_offset("unlisted", "s", 0)
+
+    monkeypatch.setattr(group_rm_command, "can_prompt", lambda: True)
+    monkeypatch.setattr(group_rm_command, "confirm", work)
+    done = at_follower(cute_cluster, "group rm * --idle 1ms")
+    assert [group.name for group in log.groups()] == ["active", "unlisted"]
+    assert (done.code, "active was not deleted" in done.stderr) == (1, True)
 
 
 @pytest.mark.parametrize("pattern", ["chat-*", "chat-1,chat-2"])
