@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterator
+from collections.abc import Callable, Container, Iterator
 from contextlib import contextmanager
 from contextvars import Context, ContextVar, copy_context
 from typing import Literal
@@ -23,6 +23,7 @@ _silenced_streams: set[str] = set()
 _warned_groups: dict[str, set[str]] = {}
 """The streams that were silenced by their own warning, with the groups that have had theirs."""
 _is_silenced = ContextVar("is_partition_warning_silenced", default=False)
+_replacement = ContextVar[Callable[[str, int], None] | None]("warning_replacement", default=None)
 _reading_group = ContextVar[str | None]("reading_group", default=None)
 _APPEND_ADVICE = "to spread keys over all, append to log.partition(stream, key)"
 _READ_ADVICE = "read_log and tail_log cover all"
@@ -68,9 +69,17 @@ def silence_partition_warning(*streams: str) -> None:
     _silenced_streams.update(streams)
 
 
-def is_partition_warning_silenced(stream: str) -> bool:
-    """Return whether `stream` has had its warning, or was passed to `silence_partition_warning`."""
-    return stream in _silenced_streams
+@contextmanager
+def replace_partition_warning(warn: Callable[[str, int], None]) -> Iterator[None]:
+    """Call `warn` with the topic and its number of partitions, instead of logging the warning.
+
+    This applies to the block and to the tasks that it starts; on the event loop only.
+    """
+    token = _replacement.set(warn)
+    try:
+        yield
+    finally:
+        _replacement.reset(token)
 
 
 def consumer_context(group: str) -> Context:
@@ -104,6 +113,9 @@ def warn_of_partitions(
     elif group is not None:
         route = "lease"
     if (group is None and stream in expected) or not _is_first_warning(stream, group):
+        return
+    if (warn := _replacement.get()) is not None:
+        warn(stream, count)
         return
     advice = _ADVICE.get(route, _APPEND_ADVICE if writes else _READ_ADVICE)
     if group is not None:

@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
+from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING
 
 import click
 
 from ...client.errors import OutcomeUnknown
 from ...client.internal import caller_of
-from ...client.partitions import is_partition_warning_silenced
+from ...client.partitions import replace_partition_warning
 from ...client.transport.urls import mask_passwords
 from .output import can_prompt, escape_controls
 
@@ -71,10 +71,14 @@ def failure_fields(outcome: Outcome) -> dict[str, object]:
     return {"failed": outcome.failed, "unknown": outcome.unknown}
 
 
-@contextmanager
-def advice_on_partitions(stream: str, advice: str) -> Iterator[None]:
-    """Print `advice` if the client warns that it has used only the first partition of `stream`."""
-    was_silenced = is_partition_warning_silenced(stream)
-    yield
-    if is_partition_warning_silenced(stream) and not was_silenced:
-        print_note(advice)
+def advice_on_partitions(advice: str) -> AbstractContextManager[None]:
+    """Print `advice` if the block uses only a topic's first partition, in place of the client's
+    advice for Python.
+    """
+
+    def warn(topic: str, count: int) -> None:
+        print_note(
+            f"{topic} has {count} partitions, but this command uses only the first: {advice}"
+        )
+
+    return replace_partition_warning(warn)

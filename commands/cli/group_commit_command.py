@@ -161,7 +161,7 @@ async def _commit_one(
     if lease is None:
         is_to_time = position.timestamp is not None
         checked = await advisory(check_commit(client, name, stream, is_to_time=is_to_time))
-    with advice_on_partitions(stream, _partitions_advice(stream, position)):
+    with advice_on_partitions(_partitions_advice(stream, position)):
         offset = await _resolve_offset(client, stream, position)
         try:
             receipt = await client.commit_offset(name, stream, offset, lease=lease)

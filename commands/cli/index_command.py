@@ -66,7 +66,7 @@ async def create(
     """
     async with responding_client(_Calls, server) as client:
         names = await _partition_names(client, stream, all_partitions=all_partitions)
-        with advice_on_partitions(stream, "to index every partition, add --all-partitions"):
+        with advice_on_partitions("to index every partition, add --all-partitions"):
             made = [
                 await client.create_index(each, name, on, kind=kind, replace=replace)
                 for each in names
@@ -82,7 +82,7 @@ async def create(
 async def ls(stream: str, server: str | None, as_json: bool) -> None:
     """List the indexes of STREAM and their coverage on the node that is queried."""
     async with responding_client(IndexCalls, server) as client:
-        with advice_on_partitions(stream, f"each has its own indexes: cute index ls {stream}@1"):
+        with advice_on_partitions(f"each has its own indexes: cute index ls {stream}@1"):
             found = await client.indexes(stream)
     if as_json:
         print_json({"indexes": [asdict(each) for each in found]})
@@ -108,9 +108,7 @@ async def rm(
         for each in others:
             with suppress(UnknownIndex):
                 await client.drop_index(each, name)
-        with advice_on_partitions(
-            stream, "to remove it from every partition, use --all-partitions"
-        ):
+        with advice_on_partitions("to remove it from every partition, use --all-partitions"):
             await client.drop_index(first, name)
     print_result(
         {"stream": stream, "name": name, "deleted": True}, f"{name} deleted", as_json=as_json

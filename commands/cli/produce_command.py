@@ -199,9 +199,7 @@ async def produce(stream: str, server: str | None, as_json: bool, **given: Any) 
         if options.is_by_key:
             router = await router_for(client, stream, plan.key, options.partitioner or "murmur2")
         with (
-            advice_on_partitions(
-                stream, _TOMBSTONE_ADVICE if options.is_tombstone else _KEY_ADVICE
-            ),
+            advice_on_partitions(_TOMBSTONE_ADVICE if options.is_tombstone else _KEY_ADVICE),
             _open_records(options, plan, texts) as portions,
             progress("produced") as count_more,
         ):

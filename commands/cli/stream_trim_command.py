@@ -135,7 +135,7 @@ async def trim(
 
 
 async def _trim_one(client: AsyncClient, name: str, before: int, *, as_json: bool) -> None:
-    with advice_on_partitions(name, _PARTITIONS_ADVICE):
+    with advice_on_partitions(_PARTITIONS_ADVICE):
         losses = await check_trim(client, name, before)
         start = await client.trim(name, before)
     result = {"name": name, "log_start_offset": start}

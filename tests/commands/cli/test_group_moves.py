@@ -144,6 +144,22 @@ async def test_preview_in_the_first_partition_has_one_note(log, group, caplog, p
     assert "uses only the first" not in caplog.text
 
 
+@pytest.mark.parametrize(
+    ("line", "advice"),
+    [
+        ("group commit g clicks earliest", "add --all"),
+        ("produce clicks --value v", "use --by-key"),
+    ],
+)
+async def test_command_replaces_the_advice_for_python(log, shell, caplog, line, advice) -> None:
+    partitions._silenced_streams.clear()
+    done = await shell(line)
+    (note,) = [each for each in done.stderr.splitlines() if "uses only the first" in each]
+    assert note.startswith("cute: clicks has 3 partitions")
+    assert note.endswith(advice)
+    assert "uses only the first" not in caplog.text
+
+
 async def test_invalid_moves_change_nothing(log, group) -> None:
     for words in ("clicks 1", "-1", "clicks", "clicks@1 latest", "latest --lease 1"):
         assert (await group("commit", "g", *words.split(), "--all")).code == 2, words
