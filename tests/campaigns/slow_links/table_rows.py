@@ -61,6 +61,17 @@ ROWS = [
         losses=("late drop",),
         accepted="fails",
     ),
+    # The copy that cures two drops leaves this upload too little of the link.
+    Row(
+        "2 MB, slow, tunnel, nginx, one cut, timeout=95",
+        size=2_000_000,
+        timeout_s=95,
+        mbit=0.5,
+        has_tunnel=True,
+        has_nginx=True,
+        losses=("cut",),
+        accepted="fails",
+    ),
     # Uploads that are lost.
     Row("import, nginx, two drops", "import", timeout_s=70, has_nginx=True, losses=TWO_DROPS),
     Row("import, two drops", "import", timeout_s=70, losses=TWO_DROPS),
