@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from campaigns.sweep.trials import CPU_MARGIN_S
 from support.suites import TESTS
 
 pytestmark = pytest.mark.slow
@@ -54,6 +55,23 @@ def test_empty_item():
     queue.add(0)
     assert queue.items == {expected}
 """
+SHARED_FIXTURE_TEST = """\
+import time
+import pytest
+from queues import Queue
+
+@pytest.fixture(scope="module")
+def costly():
+    end = time.process_time() + {cpu_s}
+    while time.process_time() < end:
+        pass
+
+def test_first_user(costly):
+    pass
+
+def test_second_user(costly):
+    Queue()
+"""
 
 
 def sweep(folder: Path, test: str, *options: str) -> subprocess.CompletedProcess[str]:
@@ -92,3 +110,8 @@ def test_sweep_refuses_tests_that_fail_without_a_mutant(tmp_path: Path) -> None:
     done = sweep(tmp_path, BETTER_TEST.format(expected=[0]))
     assert done.returncode == 2
     assert "without a mutant, test_queues.py::test_empty_item failed" in done.stdout + done.stderr
+
+
+def test_cost_of_a_shared_fixture_detects_no_mutant(tmp_path: Path) -> None:
+    done = sweep(tmp_path, SHARED_FIXTURE_TEST.format(cpu_s=CPU_MARGIN_S + 0.5))
+    assert "0 of 7 mutants were noticed" in done.stdout

@@ -8,7 +8,7 @@ import sys
 import threading
 import time
 from collections import Counter, defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Generator
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -51,6 +51,26 @@ class LineRecorder:
     def _on_line(self, frame: FrameType, event: str, argument: object) -> Callable:
         self.lines.add((real_path(frame.f_code.co_filename), frame.f_lineno))
         return self._on_line
+
+
+class SharedFixtures:
+    """Measures the fixtures that outlive a test. With a mutant, any of their users may be first."""
+
+    def __init__(self) -> None:
+        self.cpu_s: dict[str, float] = defaultdict(float)
+        self.wall_s: dict[str, float] = defaultdict(float)
+
+    @pytest.hookimpl(wrapper=True)
+    def pytest_fixture_setup(
+        self, fixturedef: pytest.FixtureDef
+    ) -> Generator[None, object, object]:
+        cpu_start, wall_start = time.process_time(), time.perf_counter()
+        value = yield
+        if fixturedef.scope != "function":
+            name = fixturedef.argname
+            self.cpu_s[name] = max(self.cpu_s[name], time.process_time() - cpu_start)
+            self.wall_s[name] = max(self.wall_s[name], time.perf_counter() - wall_start)
+        return value
 
 
 class Trials:
@@ -108,6 +128,8 @@ class Trials:
             functions.recompile(path)
         recorder = LineRecorder(set(map(str, self._paths)))
         threading.settrace(recorder.on_call)
+        shared = SharedFixtures()
+        tests[0].config.pluginmanager.register(shared)
         runs = []
         for test, following in zip_longest(tests, tests[1:]):
             recorder.lines = set()
@@ -117,6 +139,9 @@ class Trials:
             sys.settrace(None)
             cpu_s = time.process_time() - cpu_start
             wall_s = time.perf_counter() - wall_start
+            for name in getattr(test, "fixturenames", ()):
+                cpu_s += shared.cpu_s[name]
+                wall_s += shared.wall_s[name]
             runs.append((list(recorder.lines), cpu_s, wall_s))
         return {"runs": runs, "modules": list(sys.modules)}
 
