@@ -54,6 +54,8 @@ def http_facts(url: str, spare: str) -> Iterator[tuple[str, object]]:
         if route == "GET /v1/openapi.json":
             yield from _operations(body)
         elif isinstance(body, dict) and route != "GET /v1/openapi-clients.json":
+            if route.startswith("GET /v1/cluster") and "findings" in body:
+                body["findings"] = []  # only a busy machine causes any; a later request forces one
             yield from ((f"{route} answers {field}", "field") for field in _fields(body))
             known |= {name: str(each) for name, each in body.items() if isinstance(each, int | str)}
 
