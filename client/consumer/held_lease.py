@@ -46,6 +46,8 @@ POLL_S = 0.25
 """Interval of polling for a lease that another member holds, and of retries of a renewal."""
 NOTICE_S = 0.1
 """Time by which the holder may notice a closed connection later than the leader."""
+EARLY_EXPIRY_S = 0.1
+"""Time by which a lease may expire early: it counts from the log time, which advances in steps."""
 STOPPING_S = 5.0
 """Time for which a standby still waits for the lease after it was stopped."""
 STANDBY_WARNING_S = 20.0
@@ -64,6 +66,11 @@ def _first_ttl_ms() -> int:
     It is shorter than `TTL_MS`, so that a longer remaining time shows that a renewal was applied.
     """
     return TTL_MS * 4 // 5
+
+
+def earliest_expiry(asked_at: float, ttl_s: float) -> float:
+    """Return the time until which a lease certainly holds, if it was requested at `asked_at`."""
+    return asked_at + ttl_s - EARLY_EXPIRY_S
 
 
 def default_member() -> str:
@@ -196,7 +203,7 @@ class HeldLease:
             asked_at = uptime_s()
             try:
                 lease = await self._request(self._stream, _first_ttl_ms())
-                self._ends_at = asked_at + _first_ttl_ms() / 1000
+                self._ends_at = earliest_expiry(asked_at, _first_ttl_ms() / 1000)
                 return lease
             except CuteError as failure:
                 if (older := holder_in(failure)) is None:
@@ -342,7 +349,7 @@ class HeldLease:
                 await asyncio.sleep(POLL_S)
                 continue
             await self._check_renewed(lease, renewed)
-            self._ends_at, has_failed = asked_at + TTL_MS / 1000, False
+            self._ends_at, has_failed = earliest_expiry(asked_at, TTL_MS / 1000), False
             self._renewed.set()
 
     def _warn_of_failed_renewal(self, failure: CuteError) -> None:

@@ -19,7 +19,7 @@ from ..concurrency import cancel_tasks, for_each, run_together
 from ..errors import CuteError, LeaseLost
 from ..models.groups import Lease
 from ..uptime import uptime_s
-from .held_lease import POLL_S, TTL_MS, HeldLease, holder_in
+from .held_lease import POLL_S, TTL_MS, HeldLease, earliest_expiry, holder_in
 
 TTL_MS_PER_PARTITION = 120
 """Growth of the other leases' lifetime, which limits their renewals to about 25 a second."""
@@ -80,7 +80,7 @@ class TopicLease(HeldLease):
                 if (holder := holder_in(failure)) is None:
                     raise
             else:
-                self._others_end_at = min(self._others_end_at, asked_at + ttl_s)
+                self._others_end_at = min(self._others_end_at, earliest_expiry(asked_at, ttl_s))
                 return
             if not (holder.endswith(_MARK) or self._is_same_member(holder)):
                 return
@@ -129,7 +129,7 @@ class TopicLease(HeldLease):
         async with self._changing:
             asked_at = uptime_s()
             await for_each(self._others, renew)
-            self._others_end_at = asked_at + ttl_s
+            self._others_end_at = earliest_expiry(asked_at, ttl_s)
         self._renewed.set()
 
     async def release_others(self, timeout: float) -> None:

@@ -27,6 +27,7 @@ from cute_logger.client import (
     UnknownStream,
 )
 from cute_logger.client.consumer import held_lease, topic_lease
+from cute_logger.replication.engine.engine import TICK_S
 from support.tcp_proxy import TcpProxy
 from support.waiting import until
 
@@ -331,6 +332,24 @@ async def test_no_record_is_delivered_after_the_lease_of_a_later_partition_expir
         with pytest.raises(LeaseLost):
             await outlive()
     assert delivered == []
+
+
+@pytest.mark.parametrize("form", ["topic"], indirect=True)
+async def test_holder_allows_for_a_lease_that_counts_from_a_stale_log_time(
+    log: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for module in held_lease, topic_lease:
+        monkeypatch.setattr(module, "uptime_s", lambda: 0.0)
+    held = held_lease.HeldLease(log, "billing", "orders", None)
+    lease = await held.acquire()
+    assert 0 < held.remaining_s < lease.expires_in_ms / 1000 - TICK_S
+
+    monkeypatch.setattr(topic_lease, "TTL_MS", 5000)  # shorter than that of the first partition
+    await log.create_stream("payments", partitions=2)
+    async with log.consume("payments", group="billing") as payments:
+        assert 0 < payments._held.remaining_s < 5 - TICK_S
+        await payments._held._renew_others()
+        assert 0 < payments._held.remaining_s < 5 - TICK_S
 
 
 async def test_a_renewal_is_tried_twice_before_the_lease_ends(
