@@ -243,7 +243,7 @@ def test_follower_behind_the_logs_start_gets_a_snapshot_and_then_entries(node: R
 
 
 def test_follower_that_first_connects_to_a_new_leader_needs_no_snapshot(node: RaftNode) -> None:
-    """It has acknowledged nothing in this term, but may have the whole log."""
+    """The follower has acknowledged nothing in this term, but may have the whole log."""
     node.follow(term=1, log=[1, 1], commit=2)
     node.journal.wal.forget_through(1)
     node.core.on_disconnected("n4")
