@@ -15,6 +15,7 @@ import click
 from cute_logger.client import AsyncClient, SearchPage
 from cute_logger.client.api.terms import TypedTerm, is_ambiguous
 from cute_logger.client.internal import no_record_has_field
+from cute_logger.client.partitions import no_partition_warning
 from cute_logger.common.where import Comparison, FieldTerm, Groups, TermLiteral, source_named
 
 from ..connect import (
@@ -53,6 +54,11 @@ class SearchRunner:
 
     async def run(self, plan: Plan) -> None:
         """Print the records that the plan finds."""
+        # A search has its own hint. The warning of its lookup of indexes would name `cute index`.
+        with no_partition_warning():
+            await self._run(plan)
+
+    async def _run(self, plan: Plan) -> None:
         match plan:
             case IndexRange(index):
                 await self._search_index(index)

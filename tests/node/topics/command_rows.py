@@ -166,7 +166,10 @@ COMMANDS: Table = {
     ],
     "read": [Covers(run("read TOPIC"))],
     "search": [
-        Signals(run("search TOPIC by-key --prefix k"), "--all-partitions"),
+        Signals(run("search TOPIC by-key --prefix k"), "add --all-partitions"),
+        Signals(run("search TOPIC by-key --eq k1"), "add --all-partitions"),
+        Signals(run("search TOPIC by-key=absent"), "add --all-partitions"),
+        Signals(run("search TOPIC header:a!=b"), "add --all-partitions"),
         Covers(run("search TOPIC by-key --prefix k --all-partitions")),
     ],
     "ship": LOG_LINES,

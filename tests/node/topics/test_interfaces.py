@@ -52,6 +52,8 @@ async def test_rows_hold(kind: str, node, log, tmp_path, caplog) -> None:
     for (name, form), topic in zip(forms, topics, strict=True):
         try:
             await check(form, topic, caplog)
+            if kind == "commands":
+                assert "only the first" not in caplog.text, "it has the advice for Python"
         except Exception as error:
             failures.append(f"{name}, {type(form).__name__}: {error!r:.500}")
     partitions._silenced_streams.clear()
