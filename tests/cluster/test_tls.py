@@ -17,6 +17,7 @@ from support import netns
 from support.command import cute
 from support.netns import Network
 from support.ports import free_ports
+from support.processes import PATIENT, http
 from support.sniffer import sniffing
 from support.waiting import until
 
@@ -114,3 +115,14 @@ async def test_all_traffic_is_encrypted_and_renewal_interrupts_nothing(
     assert load.acknowledged.items() <= served.items()
     assert sniffer.found == {CONTROL}
     assert sniffer.seen_bytes > 100 * len(SECRET)
+
+
+async def test_follower_trusts_the_clusters_ca_when_it_forwards_a_write(tmp_path: Path) -> None:
+    """Appends use the relay, so this creates a stream, which is forwarded by HTTP."""
+    async with ProcessCluster.running(tmp_path, *PATIENT, tls=True) as cluster:
+        leader = await cluster.leader()
+        follower = next(node for node in cluster.http if node != leader)
+        url = f"{cluster.url(follower)}/v1/streams/orders?timeout_ms=30000"
+        status, body, _ = await http("PUT", url, ssl=cluster.trust)
+    assert status == 201, body
+    assert body["name"] == "orders"
