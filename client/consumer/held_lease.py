@@ -27,7 +27,7 @@ from ..iterators import mark_retrieved
 from ..loggers import get_logger
 from ..models.groups import Lease
 from ..transport.numbering import CallIdentity
-from ..uptime import uptime_s
+from ..uptime import earliest_expiry, uptime_s
 
 _log = get_logger(__name__)
 
@@ -46,8 +46,6 @@ POLL_S = 0.25
 """Interval of polling for a lease that another member holds, and of retries of a renewal."""
 NOTICE_S = 0.1
 """Time by which the holder may notice a closed connection later than the leader."""
-EARLY_EXPIRY_S = 0.1
-"""Time by which a lease may expire early: it counts from the log time, which advances in steps."""
 STOPPING_S = 5.0
 """Time for which a standby still waits for the lease after it was stopped."""
 STANDBY_WARNING_S = 20.0
@@ -66,11 +64,6 @@ def _first_ttl_ms() -> int:
     It is shorter than `TTL_MS`, so that a longer remaining time shows that a renewal was applied.
     """
     return TTL_MS * 4 // 5
-
-
-def earliest_expiry(asked_at: float, ttl_s: float) -> float:
-    """Return the time until which a lease certainly holds, if it was requested at `asked_at`."""
-    return asked_at + ttl_s - EARLY_EXPIRY_S
 
 
 def default_member() -> str:

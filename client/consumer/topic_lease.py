@@ -18,8 +18,8 @@ from ..api.topic import Topic
 from ..concurrency import cancel_tasks, for_each, run_together
 from ..errors import CuteError, LeaseLost
 from ..models.groups import Lease
-from ..uptime import uptime_s
-from .held_lease import POLL_S, TTL_MS, HeldLease, earliest_expiry, holder_in
+from ..uptime import earliest_expiry, uptime_s
+from .held_lease import POLL_S, TTL_MS, HeldLease, holder_in
 
 TTL_MS_PER_PARTITION = 120
 """Growth of the other leases' lifetime, which limits their renewals to about 25 a second."""

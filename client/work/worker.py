@@ -21,7 +21,7 @@ from ..loggers import get_logger
 from ..models.groups import GroupPosition, TxAppend, TxJob, TxReceipt
 from ..record import Record
 from ..transport.retry import Backoff
-from ..uptime import uptime_s
+from ..uptime import earliest_expiry, uptime_s
 from .exchange import Exchange, Report, WorkResponse
 from .job import Job
 from .shutdown import is_cancellation, is_from_stop_signal
@@ -417,7 +417,7 @@ class Worker:
 
     async def _poll(self, stream: str, count: int, *, waits: bool = True) -> Polled:
         """Take up to `count` jobs of `stream`."""
-        ends_at = uptime_s() + self._ttl_s
+        ends_at = earliest_expiry(uptime_s(), self._ttl_s)
         was_shared = self._suspects.shares_process()
         wait_s = min(POLL_S, self._ttl_s / 3) if waits else 0.0
         taken = await self._send(stream, take=count, wait_s=wait_s)
@@ -629,7 +629,7 @@ class Worker:
             self._held.pop(job, None)
         reports = [each for _, each in ended]
         reports += [job.said("kept") for job in kept] + [job.said("begun") for job in begun]
-        ends_at = uptime_s() + self._ttl_s
+        ends_at = earliest_expiry(uptime_s(), self._ttl_s)
         poll = os.urandom(8).hex() if take else None
         abandoned = [*self._abandoned[stream]]
         self._abandoned[stream].clear()

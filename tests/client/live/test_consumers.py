@@ -26,6 +26,7 @@ from cute_logger.client import (
     TxAppend,
     UnknownStream,
 )
+from cute_logger.client.concurrency import cancel_tasks
 from cute_logger.client.consumer import held_lease, topic_lease
 from cute_logger.replication.engine.engine import TICK_S
 from support.tcp_proxy import TcpProxy
@@ -338,11 +339,18 @@ async def test_no_record_is_delivered_after_the_lease_of_a_later_partition_expir
 async def test_holder_allows_for_a_lease_that_counts_from_a_stale_log_time(
     log: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    now_s = 0.0
     for module in held_lease, topic_lease:
-        monkeypatch.setattr(module, "uptime_s", lambda: 0.0)
+        monkeypatch.setattr(module, "uptime_s", lambda: now_s)
     held = held_lease.HeldLease(log, "billing", "orders", None)
     lease = await held.acquire()
     assert 0 < held.remaining_s < lease.expires_in_ms / 1000 - TICK_S
+
+    now_s += 100
+    renewing = asyncio.create_task(held.keep_renewing(lease))
+    await until(lambda: held.remaining_s > 0, "the lease to be renewed")
+    await cancel_tasks(renewing)
+    assert held.remaining_s < held_lease.TTL_MS / 1000 - TICK_S
 
     monkeypatch.setattr(topic_lease, "TTL_MS", 5000)  # shorter than that of the first partition
     await log.create_stream("payments", partitions=2)

@@ -28,6 +28,8 @@ from cute_logger.client import (
 from cute_logger.client.work import job as jobs_module
 from cute_logger.client.work import worker as worker_module
 from cute_logger.client.work.exchange import Report
+from cute_logger.replication.engine.engine import TICK_S
+from support.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("form")]
 
@@ -506,3 +508,20 @@ async def test_loop_without_with_is_warned_before_its_job_repeats(
     assert await waiting is None
     assert caplog.text.count("was taken but never entered") == 1
     assert "job at offset 1 of stream jobs" in caplog.text
+
+
+async def test_worker_allows_for_a_lease_that_counts_from_a_stale_log_time(
+    log: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    now_s = 0.0
+    monkeypatch.setattr(worker_module, "uptime_s", lambda: now_s)
+    monkeypatch.setattr(jobs_module, "uptime_s", lambda: now_s)
+    await log.produce("jobs", "job")
+    async with log.work("jobs", group="g", ttl=3) as jobs:
+        job = await anext(jobs)
+        first_end = job.ends_at
+        with job:
+            now_s += 100
+            await until(lambda: job.ends_at > now_s, "the lease to be renewed")
+    assert 2.5 < first_end < 3 - TICK_S
+    assert 2.5 < job.ends_at - now_s < 3 - TICK_S
