@@ -161,6 +161,7 @@ class SerialExecutor:
         while (item := self._jobs.get()) is not None:
             job, ended = item
             ended(FinishedFuture.of(job))
+            del item, job, ended  # an idle thread must not keep what its last job referred to
 
     def _deliver(self, done: Callable[[Future[Any]], None], future: Future[Any]) -> None:
         with contextlib.suppress(RuntimeError):  # closed: the process is ending anyway

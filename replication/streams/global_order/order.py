@@ -37,6 +37,8 @@ REMEMBERED: Final = 64
 """Capacity of each LRU cache: offsets by global position, and read-ahead."""
 _SPOTS_MAX: Final = 200_000
 """Maximum number of cached offsets, for all positions together."""
+DELETED_ROWS_MAX: Final = 10_000
+"""Weight of deleted streams (`StateMachine.deleted_rows`) that the caches may keep: about 3 MB."""
 _AHEAD_PAGES: Final = 5
 """Pages to read ahead for a sequential reader: each file read costs a thread switch."""
 _AHEAD_BYTES_MAX: Final = 24 * MiB
@@ -122,6 +124,8 @@ class GlobalOrder:
         self._large_merges = asyncio.Semaphore(_LARGE_MERGES_MAX)
         self._ahead: OrderedDict[GlobalPosition, _ReadAhead] = OrderedDict()
         self._selections: Selections
+        self._dropped_rows = 0
+        """`StateMachine.deleted_rows` when the caches last had no deleted stream."""
         self._trimmed: dict[int, tuple[int, int]] = {}
         """Cache for `_trimmed_through`: (log start offset, its result), by stream id."""
         self.waiters: dict[Patterns, dict[asyncio.Future[None], None]] = {}
@@ -133,6 +137,7 @@ class GlobalOrder:
         """Serve reads from `machine` and `files` from now on, and wake all waiting readers."""
         self._machine, self._files = machine, files
         self._selections = Selections(machine)
+        self._dropped_rows = machine.deleted_rows
         self._spots.clear()
         self._ahead.clear()
         self._wake(lambda _: True)
@@ -478,8 +483,18 @@ class GlobalOrder:
     def on_applied(self) -> None:
         """Wake the readers of the streams that the entries just applied have changed."""
         self._selections.record_changes()
+        if self._machine.deleted_rows > self._dropped_rows + DELETED_ROWS_MAX:
+            self._drop_deleted()
         if self.waiters and (changed := self._machine.changed):
             self._wake(lambda patterns: any(map(patterns.match, changed)))
+
+    def _drop_deleted(self) -> None:
+        """Free the deleted streams that the caches hold, since the state no longer counts them."""
+        self._dropped_rows = self._machine.deleted_rows
+        self._selections.drop_deleted()
+        self._spots = OrderedDict(
+            (position, end._replace(remainder=None)) for position, end in self._spots.items()
+        )
 
     def _wake(self, is_due: Callable[[Patterns], bool]) -> None:
         for patterns, waiters in self.waiters.items():

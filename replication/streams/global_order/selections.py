@@ -96,8 +96,15 @@ class Selection:
 
     def record_append(self, stream: Stream, index: int) -> None:
         """Record a stream's newest append; call it in the order of the Raft indexes."""
-        self._appended[stream] = index
-        self._appended.move_to_end(stream)
+        if self._streams.get(stream.name) is stream:  # else `drop_deleted` has removed it
+            self._appended[stream] = index
+            self._appended.move_to_end(stream)
+
+    def drop_deleted(self) -> None:
+        """Forget the deleted streams now, instead of at the next update."""
+        live = self._machine.streams
+        for name in [name for name, each in self._streams.items() if live.get(name) is not each]:
+            self._appended.pop(self._streams.pop(name), None)
 
 
 class Selections:
@@ -213,6 +220,12 @@ class Selections:
             changed.clear()
             self._selections.clear()
             self._members = self._chars = 0
+
+    def drop_deleted(self) -> None:
+        """Forget the deleted streams in all selections, some of which may never be used again."""
+        for selection in self._selections.values():
+            selection.drop_deleted()
+        self._members = sum(map(len, self._selections.values()))
 
     def _changed_after(self, version: int) -> list[str]:
         names = []

@@ -172,3 +172,25 @@ async def test_pages_miss_nothing_while_streams_change_between_steps(seed, is_do
         assert set(chats.retained(*covered)) <= set(found) <= set(before)
         assert found == sorted(set(found), reverse=is_down)
         after, until = (0, last - 1) if is_down else (last, chats.machine.applied_index)
+
+
+@pytest.mark.parametrize("seed", seeds(10))
+async def test_pages_are_right_if_deleted_streams_are_dropped_between_steps(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(order, "DELETED_ROWS_MAX", 0)
+    rng, chats = random.Random(seed), Chats(60)
+    preparing = asyncio.create_task(chats.order.prepare(CHATS))
+    while not preparing.done():
+        if chats.machine.streams:
+            chats(DeleteStream(rng.choice(sorted(chats.machine.streams)), 0))
+        await asyncio.sleep(0)
+    assert {*chats.order.streams(CHATS)} == {*chats.machine.streams.values()}
+    after = 0
+    for _ in range(30):
+        until = chats.machine.applied_index
+        found, last = await chats.page(after, until)
+        assert found == chats.retained(after, last)
+        after = last
+        for _ in range(4):
+            chats.change(rng)
