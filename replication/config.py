@@ -92,7 +92,7 @@ class Limits:
     compaction_bytes_per_s: int = 8 * MiB
     """Rate at which segments are read to be compacted."""
     compaction_keys_max: int = 500_000
-    """Maximum distinct keys that a compaction pass holds in memory (100 MB on the leader)."""
+    """Maximum distinct keys of a compaction pass in memory (100 MB); fewer on a small leader."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -137,7 +137,7 @@ class Background:
             shared_settings(context.core.timing, limits),
             self.service,
         )
-        self.memory = MemoryBudget(context, self.reports)
+        self.memory = MemoryBudget(context, self.reports, index_files.buffer_scale)
         self.handover = Handover(context.core, self.reports, context.measures)
         self._stall_check_at = 0.0
         self.compactor = Compactor(
@@ -147,6 +147,7 @@ class Background:
             clocks.log_ms,
             self.reports.members_before,
             index_files.compaction_runs,
+            index_files.buffer_scale,
         )
         self.indexer = Indexer(
             jobs=context.jobs,

@@ -14,7 +14,7 @@ from ...common.health.status import MEMORY_LIMIT
 from ...common.units import approx_size
 from ..errors import LimitReached
 from ..model.limits import NEAR, LimitUse
-from ..model.memory import PARTS, MemoryLimit
+from ..model.memory import PARTS, BufferScale, MemoryLimit
 from ..streams.disk.work_context import WorkContext
 from .reports import Reports
 from .state_size import StateSize
@@ -25,9 +25,11 @@ logger = logging.getLogger(__name__)
 class MemoryBudget:
     """The room that the state has left. `api/growth.py` decides which commands need any."""
 
-    def __init__(self, context: WorkContext, reports: Reports) -> None:
+    def __init__(self, context: WorkContext, reports: Reports, buffer_scale: BufferScale) -> None:
+        """`buffer_scale` is kept at this node's limit."""
         self._context = context
         self._reports = reports
+        self._buffer_scale = buffer_scale
         self.size = StateSize(context.machine)
         self.is_exhausted = False
         """True if the state did not fit at the last poll; writes check nothing else until then."""
@@ -41,6 +43,7 @@ class MemoryBudget:
             limit_bytes = self._context.measures.system_memory_bytes
         limit = MemoryLimit(limit_bytes, limits.cache_bytes) if limit_bytes else None
         self._reports.set_memory_limit(limit)
+        self._buffer_scale.limit_bytes = limit_bytes
         if limit is not None and limit.is_too_small:
             logger.warning(
                 "the memory limit leaves too little room beside the process and `cache_bytes`",

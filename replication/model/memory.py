@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
+from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from ...common.units import MiB
+from ...common.units import GiB, MiB
 from ...storage.numbers import Number
 
 PROCESS_BYTES: Final = 72 * MiB
@@ -15,6 +16,10 @@ PEAK_FACTOR: Final = 1.3
 """Memory of a catch-up or a backup command, relative to a node with the same state."""
 _BASE_SHARE_MAX: Final = 0.75
 """Largest share of a limit that is set aside, so that an oversized cache cannot refuse it all."""
+_FULL_BUFFERS_LIMIT_BYTES: Final = GiB
+"""Memory limit from which the buffers of background work have their full size."""
+_BUFFER_SHARE_MIN: Final = 1 / 8
+"""Smallest share of its full size that a buffer gets, so that the work still makes progress."""
 
 
 class MemoryLimit(NamedTuple):
@@ -41,6 +46,20 @@ class MemoryLimit(NamedTuple):
     def free_bytes(self, state_bytes: int) -> int:
         """Return what that state leaves of this limit; negative if it does not fit."""
         return self.limit_bytes - self.needed_bytes(state_bytes)
+
+
+@dataclass(slots=True)
+class BufferScale:
+    """Sizes the buffers of background work in proportion to this node's memory limit."""
+
+    limit_bytes: int | None = None
+    """The limit; 0 or None if there is none. It may change at any time."""
+
+    def apply(self, full_size: int) -> int:
+        """Return this node's share of `full_size`, which is in bytes or items; at least 1."""
+        limit_bytes = self.limit_bytes or _FULL_BUFFERS_LIMIT_BYTES
+        share = min(limit_bytes / _FULL_BUFFERS_LIMIT_BYTES, 1.0)
+        return math.ceil(full_size * max(share, _BUFFER_SHARE_MIN))
 
 
 class Part(NamedTuple):

@@ -43,6 +43,7 @@ from cute_logger.storage.segments.offset_index import POSITION_MAX
 
 from ... import levels
 from ...model.derived_work import describe_error, report
+from ...model.memory import BufferScale
 from ...raft.messages import RepairData, RepairRead
 from ...runtime import clock
 from ...runtime.runtime import WorkerThread
@@ -141,6 +142,7 @@ class Compactor:
         log_ms: Callable[[], int],
         members_before: Callable[[tuple[int, int]], list[str]],
         new_sorted_runs: Callable[[], SortedRuns],
+        buffer_scale: BufferScale,
     ) -> None:
         """`members_before` returns the members that may run a release before the given one.
 
@@ -159,6 +161,7 @@ class Compactor:
         self._log_ms = log_ms
         self._members_before = members_before
         self._new_sorted_runs = new_sorted_runs
+        self._buffer_scale = buffer_scale
         self._sort_policy = SortPolicy(capacity, self._limits)
         self._is_busy = False
         self._step_began = 0.0
@@ -589,10 +592,10 @@ class Compactor:
 
     def _begin_pass(self, stream: Stream, plan: Pass) -> PassWork:
         """Return a new pass. One that runs beside another has fewer keys, and never sorts."""
-        keys_max = self._limits.compaction_keys_max
+        keys_max = self._buffer_scale.apply(self._limits.compaction_keys_max)
         if self.is_pass_running:
             return PassWork(self._stream_files, plan, math.ceil(keys_max / SMALL_PASS_DIVISOR))
-        sort = self._sort_policy.begin_pass(stream, self._new_sorted_runs())
+        sort = self._sort_policy.begin_pass(stream, self._new_sorted_runs(), keys_max)
         return PassWork(self._stream_files, plan, keys_max, sort)
 
     def _size_limit_of_next_pass(self, now: float) -> float:

@@ -40,13 +40,15 @@ class SortPolicy:
         if len(self._completed) > 2 * len(streams):
             self._completed &= {stream.id for stream in streams.values()}
 
-    def begin_pass(self, stream: Stream, runs: SortedRuns) -> SortPlan | None:
-        """Record that a pass begins; return how far it may sort into `runs`, or None."""
+    def begin_pass(self, stream: Stream, runs: SortedRuns, keys_max: int) -> SortPlan | None:
+        """Record that a pass with memory for `keys_max` keys begins.
+
+        Return how far it may sort into `runs`, or None.
+        """
         if stream.id not in self._completed:
             return None
         self._completed.remove(stream.id)
         segments = ((row.end_offset, row.count) for row in stream.segments.sealed())
-        keys_max = self._limits.compaction_keys_max
         return SortPlan(runs, sortable_until(segments, keys_max, self.spare_bytes()))
 
     def spare_bytes(self) -> float:

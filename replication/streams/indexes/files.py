@@ -32,10 +32,11 @@ from cute_logger.storage.indexes.sorted_runs import SortedRuns
 from cute_logger.storage.indexes.time_blocks import Block, load_blocks, save_blocks
 from cute_logger.storage.indexes.value_tree import Origin, ValueIndex
 
+from ...model.memory import BufferScale
 from ...runtime.descriptors import descriptor_shares
 
 FILTERS_BYTES_MAX: Final = 64 << 20
-"""Maximum size of the loaded filters; the least recently used are evicted first."""
+"""Maximum size of the loaded filters at full scale; the least recently used are evicted first."""
 KEY: Final = "key"
 """Folder name of a stream's key filters, which belong to no defined index."""
 TIMES: Final = "times"
@@ -73,6 +74,8 @@ class IndexFiles:
 
     def __init__(self, root: str, disk_id: str, *, durable: bool = True) -> None:
         """Open the folder `root`; files built under another `disk_id` are not used."""
+        self.buffer_scale = BufferScale()
+        """The scale of the loaded filters, and of the buffers from which files are written."""
         self._root = root
         self._disk_id = disk_id
         self._durable = durable
@@ -210,7 +213,8 @@ class IndexFiles:
             return None
         self._loaded[ref, name] = found
         self._loaded_bytes += found.size_bytes
-        while self._loaded_bytes > FILTERS_BYTES_MAX and len(self._loaded) > 1:
+        bytes_max = self.buffer_scale.apply(FILTERS_BYTES_MAX)
+        while self._loaded_bytes > bytes_max and len(self._loaded) > 1:
             self._loaded_bytes -= self._loaded.popitem(last=False)[1].size_bytes
         return found
 

@@ -63,7 +63,7 @@ It applies only while the node is writing.
 REST_LIVE: Final = 1.0
 """Like `REST_BUILDING`, for an index that has caught up; shorter, so that it keeps up."""
 PENDING_BYTES_MAX: Final = 64 << 20
-"""Memory limit for uncommitted index entries; above it, the largest buffer is written."""
+"""Memory for uncommitted index entries at full scale; above it, the largest buffer is written."""
 RETRY_S: Final = 1.0
 """Delay before the first retry after building a secondary index fails."""
 RETRY_S_MAX: Final = 600.0
@@ -346,7 +346,7 @@ class Indexer:
     def _largest_above_limit(self, refs: Collection[IndexRef]) -> Content | None:
         """Return the unpaused index that buffers the most, if `refs` together exceed the limit."""
         size_of = self._pending_bytes.__getitem__
-        if sum(map(size_of, refs)) <= PENDING_BYTES_MAX:
+        if sum(map(size_of, refs)) <= self.files.buffer_scale.apply(PENDING_BYTES_MAX):
             return None
         able = [ref for ref in refs if not self._is_paused(ref)]
         return self._contents[max(able, key=size_of)] if able else None

@@ -38,7 +38,7 @@ from .uncommitted_entries import ExtractedEntries, UncommittedEntries
 logger = logging.getLogger("cute_logger.replication.indexes.tree_content")  # the released name
 
 PART_ENTRIES: Final = 16_000
-"""Index entries written per LMDB transaction; each entry may dirty a page."""
+"""Index entries written per LMDB transaction at full scale; each entry may dirty a page."""
 BUILDING_ENTRIES_MAX: Final = 300_000
 """Index entries (20 MB) that are buffered for one sorted run, while catching up."""
 COMMIT_S: Final = 1.0
@@ -412,9 +412,10 @@ class TreeContent:
     def _commit_step(self, end: int) -> JobStep:
         """Return a step that writes the next part of the uncommitted entries to the tree."""
         if self._committing is None:
-            parts = split_entries(self._runs, PART_ENTRIES)
+            part_entries = self._files.buffer_scale.apply(PART_ENTRIES)
+            parts = split_entries(self._runs, part_entries)
             if self._spill is not None:
-                parts = self._spill.runs.merge(parts, PART_ENTRIES)
+                parts = self._spill.runs.merge(parts, part_entries)
                 self.pending_bytes += self._spill.runs.merge_bytes
             self._committing = _PartWriter(parts, self._add_to_tree)
 
