@@ -33,7 +33,7 @@ PEER_LOADS := figures deployed paths calls peers small many
 
 .PHONY: help up test test-core test-slow test-fast test-all lint shellcheck docs site dist record-release load figures \
 	peers-installed screenshots alerts buckets slow-links slow-link-failovers hosts hours model chaos mutations languages generated-clients \
-	contract fuzz kafka takeover linearizability properties stress sweep memory-limit replacement saturation overload limits senders deployment constraints clean
+	contract fuzz kafka takeover linearizability properties stress sweep memory-limit crowds replacement saturation overload limits senders deployment constraints clean
 
 help:
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-11s %s\n", $$1, $$2 }' Makefile
@@ -141,6 +141,9 @@ hours: $(STAMP)
 
 memory-limit: $(STAMP)
 	$(MODULE) campaigns.memory $(BENCH)
+
+crowds: $(STAMP)
+	$(MODULE) campaigns.crowds $(BENCH)
 
 replacement: $(STAMP)
 	$(MODULE) campaigns.replacement $(BENCH)

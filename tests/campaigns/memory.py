@@ -22,6 +22,7 @@ from cute_logger.testing.cluster import HOST, ProcessCluster
 from support import door
 from support.processes import PATIENT
 from support.runbooks import Runbook
+from support.watchdog import Watchdog
 
 STREAMS = [f"tenant-{number}" for number in range(10)]
 KEEP_KEYS = {"dedupe.window.ms": 86_400_000, "dedupe.max.entries": 1_000_000}
@@ -33,23 +34,9 @@ DEADLINE_S = 600
 class Campaign:
     def __init__(self, cluster: ProcessCluster, limit_bytes: int, key_length: int) -> None:
         self._cluster = cluster
-        self._limit_bytes = limit_bytes
+        self.watchdog = Watchdog(cluster, limit_bytes)
         self._keys = (str(number).zfill(key_length) for number in itertools.count())
         self._acknowledged = Counter[str]()
-        self._peak_bytes = 0
-
-    async def watch(self) -> None:
-        """Kill a node whose resident memory has ever exceeded the limit; fail if any node dies."""
-        while True:
-            for node, process in self._cluster.processes.items():
-                assert process.poll() is None, f"{node} died: {self._cluster.log_of(node)[-2000:]}"
-                status = Path(f"/proc/{process.pid}/status").read_text()
-                peak_bytes = 1024 * int(re.findall(r"VmHWM:\s+(\d+)", status)[0])
-                self._peak_bytes = max(self._peak_bytes, peak_bytes)
-                if peak_bytes > self._limit_bytes:
-                    process.kill()
-                    raise AssertionError(f"{node} took {peak_bytes // MiB} MiB")
-            await asyncio.sleep(0.05)
 
     async def run(self, log: AsyncClient, rounds: int) -> None:
         for stream in STREAMS:
@@ -129,7 +116,8 @@ class Campaign:
 
     def _report(self, event: str) -> None:
         count = self._acknowledged.total()
-        print(f"{count:>10,} appends, peak {self._peak_bytes // MiB:>4} MiB: {event}", flush=True)
+        peak_bytes = max(self.watchdog.peak_bytes.values(), default=0)
+        print(f"{count:>10,} appends, peak {peak_bytes // MiB:>4} MiB: {event}", flush=True)
 
 
 async def _has_warning(log: AsyncClient) -> bool:
@@ -149,7 +137,7 @@ async def main(options: argparse.Namespace, folder: Path) -> None:
         asyncio.TaskGroup() as tasks,
     ):
         campaign = Campaign(cluster, options.mib * MiB, options.key_length)
-        watchdog = tasks.create_task(campaign.watch())
+        watchdog = tasks.create_task(campaign.watchdog.watch())
         await campaign.run(log, options.rounds)
         watchdog.cancel()
 
