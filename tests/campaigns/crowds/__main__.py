@@ -6,24 +6,27 @@ import argparse
 import asyncio
 import logging
 import resource
+import signal
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from contextlib import aclosing
 from types import ModuleType
 
-from . import crowd
+from . import crowd, rates, slow, soak, stalled
 from .behaviours import BEHAVIOURS, WAYS
+from .readers import READERS
 
 
 def _add_part(
     parts: argparse._SubParsersAction,
     module: ModuleType,
-    *,
     clients: int,
     ways: Sequence[str],
-    default_ways: Sequence[str],
+    *,
+    default_ways: Sequence[str] = (),
     security: Sequence[str] = ("plain", "tls"),
-) -> argparse.ArgumentParser:
-    """Add a part with the options that all have."""
+) -> Callable[..., object]:
+    """Add a part with the options that all have; return the function that adds further ones."""
     part = parts.add_parser(
         module.__name__.rpartition(".")[2],
         help=module.__doc__,
@@ -34,28 +37,43 @@ def _add_part(
     part.add_argument("--cute", metavar="PATH", help="the command of another build to run")
     part.add_argument("--clients", type=int, default=clients, help="number of clients")
     part.add_argument("--mib", type=int, default=1024, help="each node's memory limit")
-    part.add_argument("--ways", nargs="+", choices=ways, default=default_ways, help="what to run")
+    part.add_argument(
+        "--ways", nargs="+", choices=ways, default=default_ways or ways, help="what to run"
+    )
     part.add_argument(
         "--security", nargs="+", choices=["plain", "tls"], default=security, help="what to run"
     )
-    return part
+    return part.add_argument
 
 
 def parse(arguments: Sequence[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="crowds", description=__doc__)
-    parts = parser.add_subparsers(title="parts", required=True)
+    parts = parser.add_subparsers(title="parts; the default is the first", required=True)
 
-    part = _add_part(
-        parts, crowd, clients=500, ways=[crowd.MIXED, *WAYS], default_ways=[crowd.MIXED]
-    )
-    add = part.add_argument
+    add = _add_part(parts, crowd, 500, [crowd.MIXED, *WAYS], default_ways=[crowd.MIXED])
     add("--behaviours", nargs="+", choices=BEHAVIOURS, default=BEHAVIOURS, help="what to run")
-    add(
-        "--seconds", type=float, default=20, help="time for which clients are slow, stalled or gone"
-    )
-    add("--deadline", type=float, default=300, help="seconds in which the others must then finish")
+    add("--seconds", type=float, default=20, help="time of being slow, stalled or gone")
+    add("--deadline", type=float, default=300, help="seconds in which clients must then finish")
     add("--state", type=int, default=0, help="percentage of the limit to fill; 100 until refused")
     add("--added-mib", type=int, default=200, help="memory that a node may add")
+
+    _add_part(parts, stalled, 16, [*READERS])
+
+    protocols = ["pages", "batches", "events", "frames", "kafka", slow.READ_ITER]
+    add = _add_part(parts, slow, 60, [*READERS, slow.READ_ITER], default_ways=protocols)
+    add("--against", metavar="PATH", help="the command of the build to compare with")
+    add("--seconds", type=float, default=60, help="time of each measurement")
+
+    add = _add_part(parts, soak, 500, [*WAYS], security=["tls"])
+    add("--minutes", type=float, default=30, help="time of the load")
+    add("--state", type=int, default=80, help="percentage of the limit to fill")
+    add("--pause", type=float, default=30, help="a reader's mean seconds between two exchanges")
+    add("--write-mb-per-s", type=float, default=3, help="rate at which writers begin appends")
+
+    add = _add_part(parts, rates, 2, [*WAYS, rates.REPLICATION])
+    add("--against", metavar="PATH", required=True, help="the command of the build to compare with")
+    add("--seconds", type=float, default=1, help="time of a turn")
+    add("--turns", type=int, default=7, help="turns of each build")
 
     has_part = arguments and arguments[0] in (*parts.choices, "-h", "--help")
     return parser.parse_args(arguments if has_part else ["crowd", *arguments])
@@ -63,10 +81,13 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
 
 async def main(options: argparse.Namespace) -> int:
     """Print the part's report, and return the number of faults."""
+    # A run that is terminated also stops its nodes, and removes their data.
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, asyncio.current_task().cancel)
     count = 0
-    async for line, faults in options.run(options):
-        print(line, *(f"    FAULT: {fault}" for fault in faults), sep="\n", flush=True)
-        count += len(faults)
+    async with aclosing(options.run(options)) as report:
+        async for line, faults in report:
+            print(line, *(f"    FAULT: {fault}" for fault in faults), sep="\n", flush=True)
+            count += len(faults)
     return count
 
 

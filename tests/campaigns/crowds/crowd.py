@@ -16,7 +16,7 @@ from support.watchdog import NodeDied
 
 from .behaviours import WAYS, behave, in_background, keeps_going, link_for
 from .client import Client
-from .nodes import Nodes
+from .nodes import Nodes, count_for
 from .readers import Reader, Worker, group_of
 from .records import WrongResult
 
@@ -125,9 +125,9 @@ async def run(options: argparse.Namespace) -> AsyncIterator[tuple[str, list[str]
         for way in options.ways
         for behaviour in options.behaviours
     ]
-    has_follower = any(WAYS[way].role == "follower" for cell in cells for way in cell.ways)
+    count = count_for(WAYS[way].role for cell in cells for way in cell.ways)
     for security in options.security:
-        size = {"count": 1 + has_follower, "mib": options.mib}
+        size = {"count": count, "mib": options.mib}
         async with Nodes.running(options.cute, tls=security == "tls", **size) as nodes:
             await nodes.create_streams()
             if options.state:

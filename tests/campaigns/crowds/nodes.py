@@ -9,10 +9,12 @@ import re
 import ssl
 import subprocess
 import tempfile
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, closing
+from collections.abc import AsyncIterator, Iterable
+from contextlib import asynccontextmanager, closing, suppress
 from pathlib import Path
 from typing import Literal, Self
+
+import aiohttp
 
 from cute_logger import AsyncClient
 from cute_logger.common.units import MiB
@@ -39,6 +41,11 @@ _PATIENT = (
 """Settings under which a crowd that shares the nodes' cores causes no change of leader."""
 _KEY_STREAMS = [f"keys-{number}" for number in range(10)]
 _KEYS_IN_FLIGHT = 1_000
+
+
+def count_for(roles: Iterable[Role]) -> int:
+    """Return the smallest number of nodes that has these roles."""
+    return 2 if "follower" in roles else 1
 
 
 class Nodes:
@@ -85,13 +92,23 @@ class Nodes:
     async def find_leader(self) -> None:
         self.leader = await self.cluster.leader(DEADLINE_S)
 
+    async def ask_for_leader(self) -> None:
+        """Adopt the leader that a serving node names, without waiting for the others to agree."""
+        with suppress(aiohttp.ClientError, OSError):
+            url = f"{self.cluster.url(self.serving[0])}/readyz"
+            _, _, headers = await http("GET", url, ssl=self.cluster.trust)
+            self.leader = headers.get("Cute-Leader") or self.leader
+
     def port_for(self, role: Role, rng: random.Random) -> int:
         followers = [name for name in self.cluster.processes if name != self.leader]
         names = {"any": self.serving, "leader": [self.leader], "follower": followers}[role]
         return self.cluster.http[rng.choice(names)]
 
-    def client(self) -> AsyncClient:
+    def client(self, url: str | None = None) -> AsyncClient:
+        """Return a patient client; with `url`, one with the default settings for that address."""
         ca = self.cluster.variables.get("CUTE_CA")
+        if url is not None:
+            return AsyncClient(url, ca=ca)
         return AsyncClient(self.cluster.urls, ca=ca, timeout=DEADLINE_S)
 
     async def create_streams(

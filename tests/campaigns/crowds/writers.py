@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import re
 from functools import cache
 from typing import ClassVar
 
@@ -16,12 +17,13 @@ from .protocols import Refused, call, greet_with_frames, next_frame
 
 RECORDS = 300
 APPEND_BYTES = 3_000_000
+TAG = re.compile(rb"tag-(\d{10})-(\d{4})-")
+"""The beginning of a value, with the numbers of its append and of its record."""
 _TAG_BYTES = 20
 _PRODUCE_VERSION = 7
 
 
-def tag_of(append: int, record: int) -> str:
-    """Return the text with which a record's value begins."""
+def _tag_of(append: int, record: int) -> str:
     return f"tag-{append:010}-{record:04}-"
 
 
@@ -34,7 +36,7 @@ def _fillers() -> list[str]:
 
 def encode(route: str, append: int) -> bytes:
     """Return the request of the append with this number."""
-    texts = [tag_of(append, record) + filler for record, filler in enumerate(_fillers())]
+    texts = [_tag_of(append, record) + filler for record, filler in enumerate(_fillers())]
     if route != "kafka":
         return write_routes.encode(route, SINK, texts).data
     partitions = [  # a batch of Kafka's may have 1 MiB
