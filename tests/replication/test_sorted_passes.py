@@ -189,19 +189,23 @@ async def test_each_new_leader_makes_progress_although_no_sort_is_completed(
     await until_compacted(cluster)
 
 
+@pytest.mark.parametrize("polls_between", [True, False])
 async def test_pass_of_an_earlier_term_permits_no_sort(
-    make_cluster: MakeCluster, passes: Passes
+    make_cluster: MakeCluster, passes: Passes, polls_between: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cluster = await make_cluster(2, LIMITS)
     leader = await cluster.leader()
     await load(leader, keys=8)
     await until_compacted(cluster, keys=8)
-    for _ in range(2):
-        current = await cluster.leader()
-        await current.members.transfer_leadership(None, timeout_s=60)
-        await until(lambda old=current: not old.status.is_leader, "the transfer")
-    assert await cluster.leader() is leader
-    await leader.writes.alter_stream("t", {"cleanup.policy": "delete"}, timeout_s=60)
+    with monkeypatch.context() as patch:
+        if not polls_between:  # both transfers can take less than the period of polls
+            patch.setattr(compactor.Compactor, "poll", lambda *_, **__: None)
+        for _ in range(2):
+            current = await cluster.leader()
+            await current.members.transfer_leadership(None, timeout_s=60)
+            await until(lambda old=current: not old.status.is_leader, "the transfer")
+        assert await cluster.leader() is leader
+        await leader.writes.alter_stream("t", {"cleanup.policy": "delete"}, timeout_s=60)
     records = [Record(b"v", b"%d" % key) for key in range(KEYS)]
     for _ in range(2):
         await leader.writes.append(Append("t", encode_records(records), KEYS, 100), timeout_s=60)

@@ -280,11 +280,11 @@ class Compactor:
             self._forget_finished_failures()
         is_leading = self._core.is_leader and self._machine.applied_term == self._core.term()
         if is_leading:
+            self._sort_policy.enter_term(self._core.term())
             self._check_streams(now)
         else:
             self._queue.clear()
             self._failed_copies.clear()
-            self._sort_policy.clear()
             self._ending.clear()
         self._check_sort(is_leading=is_leading)
         if self._is_busy or is_fetching or self._fetcher.is_busy or now < self._next_at:

@@ -30,9 +30,13 @@ class SortPolicy:
         self._limits = limits
         self._completed: set[int] = set()
         """Ids of the streams whose most recent pass on this leader was completed."""
+        self._term = 0
 
-    def clear(self) -> None:
-        self._completed.clear()
+    def enter_term(self, term: int) -> None:
+        """Record the term in which this node leads, and forget the passes of earlier ones."""
+        if term != self._term:
+            self._term = term
+            self._completed.clear()
 
     def record_completion(self, stream_id: int, streams: Mapping[str, Stream]) -> None:
         """Record a completed pass, and at times forget the ids that are not among `streams`."""
