@@ -28,7 +28,7 @@ class Source(NamedTuple):
     count: int
 
 
-def _value(number: int, offset: int) -> bytes:
+def value_of(number: int, offset: int) -> bytes:
     return b"%b%04d%04d%b" % (_MARK, number, offset, _FILLER)
 
 
@@ -39,7 +39,7 @@ async def create_source(log: AsyncClient, name: str, batches: int) -> Source:
     count = batches * BATCH_RECORDS
     for first in range(0, count, BATCH_RECORDS):
         offsets = range(first, first + BATCH_RECORDS)
-        await log.produce(name, [Record(_value(number, n), key=f"key-{n:04}") for n in offsets])
+        await log.produce(name, [Record(value_of(number, n), key=f"key-{n:04}") for n in offsets])
     return Source(name, number, count)
 
 

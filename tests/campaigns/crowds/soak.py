@@ -69,8 +69,8 @@ class Soak:
         nodes.cluster.start(killed)
         await nodes.find_leader()
         nodes.serving.append(killed)
-        way = "a snapshot" if "snapshot" in nodes.cluster.log_of(killed) else "the log"
-        self._report(f"{killed} has caught up from {way}")
+        has_fetched = "fetched a snapshot" in nodes.cluster.log_of(killed)
+        self._report(f"{killed} has caught up from {'a snapshot' if has_fetched else 'the log'}")
         await asyncio.sleep(max(seconds / 6, self._began + seconds - time.monotonic()))
 
     async def _follow_leader(self) -> None:
