@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import closing
 from typing import NamedTuple
 
-from cute_logger import Throttled
+from cute_logger import ClusterUnreachable, Throttled
 from cute_logger.testing.cluster import HOST
 
 from .behaviours import in_background
@@ -28,6 +28,11 @@ class Result(NamedTuple):
     mb_per_s: float
     refused: int
     """The number of readers that were refused at least once; with `read_iter`, that raised."""
+    timed_out: int = 0
+    """The number of readers whose `read_iter` raised ClusterUnreachable."""
+
+    def __str__(self) -> str:
+        return f"{self.mb_per_s:>6.2f} {self.refused:>7} {self.timed_out:>9}"
 
 
 async def _raw(nodes: Nodes, way: type[Reader], options: argparse.Namespace) -> Result:
@@ -50,8 +55,8 @@ async def _raw(nodes: Nodes, way: type[Reader], options: argparse.Namespace) -> 
 
 
 async def _read_iter(nodes: Nodes, listener: socket.socket, options: argparse.Namespace) -> Result:
-    """Read with a Python client for each reader, which begins again after `Throttled`."""
-    tallies, throttled = [], set()
+    """Read with a Python client for each reader, which begins again after an error."""
+    tallies, throttled, timed_out = [], set(), set()
     url = nodes.cluster.url(nodes.leader).rpartition(":")[0] + f":{listener.getsockname()[1]}"
 
     async def repeat(number: int) -> None:
@@ -64,6 +69,8 @@ async def _read_iter(nodes: Nodes, listener: socket.socket, options: argparse.Na
                         tally.feed(record.value)
                 except Throttled:
                     throttled.add(number)
+                except ClusterUnreachable:
+                    timed_out.add(number)
                 else:
                     assert tally.is_complete
 
@@ -72,7 +79,7 @@ async def _read_iter(nodes: Nodes, listener: socket.socket, options: argparse.Na
     async with in_background([nodes.watchdog.watch(), relaying]), in_background(readers):
         await asyncio.sleep(options.seconds)
     size = sum(tally.received_bytes for tally in tallies)
-    return Result(size / options.seconds / 1e6, len(throttled))
+    return Result(size / options.seconds / 1e6, len(throttled), len(timed_out))
 
 
 async def _measure(cute: str | None, way: str, tls: bool, options: argparse.Namespace) -> Result:
@@ -100,17 +107,15 @@ def _faults(way: str, ours: Result, theirs: Result) -> Iterator[str]:
 
 
 async def run(options: argparse.Namespace) -> AsyncIterator[tuple[str, list[str]]]:
-    yield (
-        f"{'':<20}  MB/s refused" + ("  other: MB/s refused  ratio" if options.against else ""),
-        [],
-    )
+    columns = "  MB/s refused timed out"
+    yield f"{'':<20} {columns}" + (f" | other: {columns}  ratio" if options.against else ""), []
     for security, way in itertools.product(options.security, options.ways):
         ours = await _measure(options.cute, way, security == "tls", options)
-        line = f"{security:<5} {way:<14} {ours.mb_per_s:>5.2f} {ours.refused:>7}"
+        line = f"{security:<5} {way:<14} {ours}"
         if not options.against:
             yield line, []
             continue
         theirs = await _measure(options.against, way, security == "tls", options)
         ratio = f"{ours.mb_per_s / theirs.mb_per_s:.2f}" if theirs.mb_per_s else ""
-        line += f" {theirs.mb_per_s:>12.2f} {theirs.refused:>7} {ratio:>6}"
+        line += f" |        {theirs} {ratio:>6}"
         yield line, [*_faults(way, ours, theirs)]
