@@ -133,11 +133,39 @@ class Handshakes:
             transport.abort()
 
 
+class ServerTlsProtocol(TlsProtocol):
+    """A server's TLS protocol that shares one receive buffer with all others on its port.
+
+    Received bytes are decrypted at once, and asyncio's 256 KiB per connection is too much for
+    thousands of connections.
+    """
+
+    def __init__(
+        self, inside: asyncio.BaseProtocol, handshakes: Handshakes, shaken: asyncio.Future[None]
+    ) -> None:
+        super().__init__(
+            asyncio.get_running_loop(),
+            inside,
+            handshakes.context(),
+            shaken,
+            server_side=True,
+            ssl_shutdown_timeout=CLOSING_S,
+        )
+        self._ssl_buffer = handshakes.buffer
+        self._ssl_buffer_view = memoryview(handshakes.buffer)
+
+
 class PendingConnection(asyncio.Protocol):
     """An accepted connection before its TLS handshake; the protocol `inside` gets it afterwards."""
 
-    def __init__(self, handshakes: Handshakes, inside: asyncio.BaseProtocol) -> None:
+    def __init__(
+        self,
+        handshakes: Handshakes,
+        inside: asyncio.BaseProtocol,
+        tls: type[ServerTlsProtocol] = ServerTlsProtocol,
+    ) -> None:
         self._handshakes = handshakes
+        self._tls = tls
         self._inside = inside
         self._transport: asyncio.Transport
 
@@ -164,7 +192,7 @@ class PendingConnection(asyncio.Protocol):
         self._transport.resume_reading()
         shaken: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         shaken.add_done_callback(self._on_handshake_done)
-        wrapped = _ServerTlsProtocol(self._inside, self._handshakes, shaken)
+        wrapped = self._tls(self._inside, self._handshakes, shaken)
         self._transport.set_protocol(wrapped)
         wrapped.connection_made(self._transport)
         wrapped.get_buffer(len(data))[: len(data)] = data
@@ -173,25 +201,3 @@ class PendingConnection(asyncio.Protocol):
     def _on_handshake_done(self, done: asyncio.Future[None]) -> None:
         done.exception()  # a peer's failed handshake is not our error
         self._handshakes.end(self._transport)
-
-
-class _ServerTlsProtocol(TlsProtocol):
-    """A server's TLS protocol that shares one receive buffer with all others on its port.
-
-    Received bytes are decrypted at once, and asyncio's 256 KiB per connection is too much for
-    thousands of connections.
-    """
-
-    def __init__(
-        self, inside: asyncio.BaseProtocol, handshakes: Handshakes, shaken: asyncio.Future[None]
-    ) -> None:
-        super().__init__(
-            asyncio.get_running_loop(),
-            inside,
-            handshakes.context(),
-            shaken,
-            server_side=True,
-            ssl_shutdown_timeout=CLOSING_S,
-        )
-        self._ssl_buffer = handshakes.buffer
-        self._ssl_buffer_view = memoryview(handshakes.buffer)
