@@ -39,6 +39,7 @@ _CACHED_RECORDS_MIN: Final = 16
 """Records from which a Kafka batch's conversion is cached."""
 _THREADS_MAX: Final = 2
 """Maximum concurrent heavy jobs. Decoded records can take fifty times their size."""
+_BACKLOG_MAX: Final = 2 * _THREADS_MAX
 
 
 class Decoder:
@@ -47,16 +48,38 @@ class Decoder:
     def __init__(self, cache: Callable[[], BatchCache]) -> None:
         self._cache = cache
         self._threads = asyncio.Semaphore(_THREADS_MAX)
+        self._heavy_jobs = 0
+        """Number of jobs that run on a thread, or wait for one."""
+        self._has_room = asyncio.Event()
         self._inline_weight = 0
         """Total weight of the jobs run on the event loop since the decoder last yielded to it."""
 
     async def run(self, weight: int, job: Callable[[], T]) -> T:
         """Return the result of `job`, which must not touch state that the event loop changes."""
         if weight > INLINE_WEIGHT:
-            async with self._threads:
-                return await asyncio.to_thread(job)
+            return await self._run_on_thread(job)
         await self.pace(weight)
         return job()
+
+    async def _run_on_thread(self, job: Callable[[], T]) -> T:
+        self._heavy_jobs += 1
+        try:
+            async with self._threads:
+                return await asyncio.to_thread(job)
+        finally:
+            self._heavy_jobs -= 1
+            self._has_room.set()
+
+    @property
+    def is_backlogged(self) -> bool:
+        """Whether enough heavy jobs wait, each with its input, to keep the threads busy."""
+        return self._heavy_jobs >= _BACKLOG_MAX
+
+    async def wait_for_room(self) -> None:
+        """Wait until the decoder is not backlogged."""
+        while self.is_backlogged:
+            self._has_room.clear()
+            await self._has_room.wait()
 
     async def pace(self, weight: int) -> None:
         """Account for work about to run on the event loop; yield first if the budget is spent."""

@@ -6,12 +6,12 @@ A reader at the high watermark waits for an append instead of polling.
 from __future__ import annotations
 
 import asyncio
-from collections import defaultdict, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
 
-from ...storage.batches.batch import Batch
+from ...storage.batches.batch import Batch, size_of
 from ...storage.batches.record import StoredRecord
 from ..engine.engine import Engine
 from ..errors import (
@@ -48,6 +48,8 @@ _MATCHED_PER_STEP = 2_000
 _DESCRIBED_PER_STEP = 250
 _GIVE_WAY_TIMES = 4
 _SMALL_BYTES = 8 << 10
+_WAITING_BYTES_MAX = 128 << 10
+"""Size of the batches that a reader may hold uncounted while it waits for the decoder."""
 EXACT_BYTES_MAX = 64 << 20
 """Size of a stream up to which `lower_bound_for_time` is exact."""
 _TIME_READ_BYTES = 1 << 16
@@ -69,6 +71,10 @@ class Reads(BatchReads):
         self.searches: Searches
         self.order = GlobalOrder(self)
         self.decoder = Decoder(lambda: self._machine.cache)
+        self._decoder_queue = asyncio.Lock()
+        """The queue of readers that have let go of large batches, because the decoder was busy."""
+        self._queued_streams = Counter[int]()
+        """Number of those readers, by stream id."""
         self._core: RaftCore
         self._is_closed = False
         self._leader_poll = SharedPoll(self._is_leader_wait_over, _RETRY_S)
@@ -78,6 +84,30 @@ class Reads(BatchReads):
         self._applied_waiters: list[tuple[int, asyncio.Future[None]]] = []
         self._change_waiters: defaultdict[str, dict[asyncio.Future[None], None]]
         self._change_waiters = defaultdict(dict)
+
+    async def batches(self, stream: Stream, offset: int, bytes_max: int) -> list[Batch]:
+        """Like the base class's, for a caller that decodes the batches without counting them.
+
+        It gets large ones only when the decoder is about to take them, and waits without them.
+        """
+        queued = self._queued_streams
+        if stream.id not in queued:  # otherwise this read would probably be in vain too
+            found = await self.bundled(stream, offset, bytes_max, 0)
+            if self._may_wait_with(found):
+                return found
+            del found
+        queued[stream.id] += 1
+        try:
+            async with self._decoder_queue:
+                await self.decoder.wait_for_room()
+                check_offset(stream, offset)
+                return await self.bundled(stream, offset, bytes_max, 0)
+        finally:
+            queued -= Counter([stream.id])
+
+    def _may_wait_with(self, batches: list[Batch]) -> bool:
+        is_busy = self._queued_streams or self.decoder.is_backlogged
+        return not is_busy or size_of(batches) <= _WAITING_BYTES_MAX
 
     async def run_cpu_bound(self, job: Callable[[], T]) -> T:
         """Run a long `job` that touches no files on a separate thread, so it delays no write."""
@@ -274,10 +304,7 @@ class Reads(BatchReads):
             await self.wait_changed([stream.name], wait_ms / 1000)
             stream = self.find(name, stream.identity)
         check_offset(stream, start)
-        if bundle_end:
-            batches = await self.bundled(stream, start, bytes_max, bundle_end)
-        else:
-            batches = await self.batches(stream, start, bytes_max)
+        batches = await self.bundled(stream, start, bytes_max, bundle_end)
         return ReadResult(
             stream.identity,
             batches,
@@ -407,7 +434,9 @@ class Reads(BatchReads):
         self, name: str, offset: int, stream_id: str | None = None
     ) -> StoredRecord | None:
         """Return the record at `offset`, None if there is none. Raises what `read` raises."""
-        for batch in (await self.read(name, offset, bytes_max=1, stream_id=stream_id)).batches:
+        stream = self.find(name, stream_id)
+        check_offset(stream, offset)
+        for batch in await self.batches(stream, offset, 1):
             pick = partial(batch.records_at, [offset])
             for record in await self.decoder.run(batch_weight(batch), pick):
                 return record
@@ -422,7 +451,7 @@ class Reads(BatchReads):
             stream, start, partial(self._files.read_at_time, stream_id, timestamp_ms, start)
         )
         self._cache_batches(stream, found, swaps)
-        return offset, found
+        return offset, found if self._may_wait_with(found) else []
 
     async def barrier(self, *, timeout_s: float) -> int:
         """Wait until reads here show every write acknowledged so far.

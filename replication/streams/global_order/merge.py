@@ -109,6 +109,8 @@ class Merge:
         """`BatchCache.swaps` from before the first read; `GlobalOrder` sets it."""
         self.skip: Skip | None = None
         """Consulted before each read, if the caller sets it."""
+        self.on_read: Callable[[], None] | None = None
+        """Called after each read, if the caller sets it: `take` may read many streams."""
         self.has_skipped = False
         """True once records were skipped; the offsets are then true for no other reader."""
         self.last_index = last_index
@@ -284,6 +286,8 @@ class Merge:
         read = self._read if self._sign > 0 else self._read_below
         self._buffer_batches(source, await read(source.stream, source.offset, source.piece_bytes))
         source.piece_bytes = min(2 * source.piece_bytes, PIECE_BYTES_MAX)
+        if self.on_read is not None:
+            self.on_read()
 
     def _buffer_batches(self, source: _Source, batches: list[Batch]) -> None:
         stream, offset = source.stream, source.offset
