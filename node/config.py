@@ -230,7 +230,10 @@ class NodeConfig:
         " `body_bytes_max`.",
     )
     answers_bytes_max: int = _setting(
-        32 * MiB, size(16 * MiB, 1024 * MiB), "Memory for read responses; 429 when exceeded."
+        Default(32 * MiB),
+        size(16 * MiB, 1024 * MiB),
+        "Memory for read responses; beyond it, reads wait or get 429. Unless it is set, it grows"
+        " with `memory_limit`, up to 96 MiB from 1 GiB on.",
     )
     polls_max: int = _setting(
         1024,

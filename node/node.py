@@ -29,6 +29,7 @@ from ..storage.errors import StorageError
 from ..storage.folder.data_folder import NODE_NAME
 from .config import ConfigError, NodeConfig
 from .http.handlers.health import why_not_ready
+from .http.leader_pool import limit_tls_reads
 from .http.status import assessed_status
 from .logs import LogFiles, LoopErrors
 from .platforms import maximize_file_limit
@@ -46,6 +47,7 @@ EXIT_REFUSED: Final = 1
 EXIT_REPLICA_FAILED: Final = 70
 NEW_NAME_S: Final = 60.0
 """Maximum wait of a new node for its own host name, which may be mistyped."""
+_SIZING_S: Final = 2.0
 _LOOKUP_S: Final = 0.5
 STOP_TIMEOUT_S: Final = 60.0
 """Maximum wait for the replica to stop and write its final checkpoint.
@@ -64,6 +66,7 @@ async def run_node(config: NodeConfig, read: Callable[[], NodeConfig]) -> int:
     _install_signal_handlers(stop, changed)
     asyncio.get_running_loop().set_exception_handler(LoopErrors())
     _raise_file_limit(config.connections_max)
+    limit_tls_reads()
     manager = ServiceManager(os.environ)
     context = await _create_context(config, read, stop, manager)
     if context is None:
@@ -99,18 +102,27 @@ async def run_node(config: NodeConfig, read: Callable[[], NodeConfig]) -> int:
             "data": config.data,
         },
     )
-    returning = asyncio.ensure_future(trim_after_bursts())
+    returning = asyncio.ensure_future(trim_after_bursts(context.is_crowded))
     reloading = asyncio.create_task(_reload_on_signal(changed, log_files, context, read))
     watching = asyncio.create_task(watch_root_tokens(context))
+    sizing = asyncio.create_task(_follow_system_memory(context))
     manager.notify("READY=1")
     await stop.wait()
     manager.notify("STOPPING=1")
     returning.cancel()
     reloading.cancel()
     watching.cancel()
+    sizing.cancel()
     await _stop(context.config, context.replica, server)
     reports.cancel()
     return EXIT_DONE
+
+
+async def _follow_system_memory(context: Context) -> None:
+    """Keep the response budget in proportion to the system's memory limit, which can change."""
+    while True:
+        context.adopt_system_memory(context.live_replica().measures.system_memory_bytes)
+        await asyncio.sleep(_SIZING_S)
 
 
 async def _create_context(

@@ -261,6 +261,7 @@ def _run(config: NodeConfig, read: Callable[[], NodeConfig], notes: Sequence[str
         from cute_logger.node.preload import preload
 
         from ...replication.runtime import gc_tuning
+        from ...replication.runtime.platforms import use_one_heap
 
         preload()
 
@@ -272,6 +273,8 @@ def _run(config: NodeConfig, read: Callable[[], NodeConfig], notes: Sequence[str
     sys.setswitchinterval(0.001)
     threading.stack_size(_THREAD_STACK_BYTES)
     gc_tuning.tune_collector()
+    # What one thread frees, the others could not reuse. They take turns at the GIL in any case.
+    use_one_heap()
     with asyncio.Runner(loop_factory=new_event_loop) as runner:
         return runner.run(run_node(config, read))
 

@@ -7,8 +7,10 @@
 A stream's feed is one task, regardless of the number of subscribers: it waits once, reads once, and
 sends the same bytes to all. The more there are, the longer it pauses between rounds. A subscriber
 without credit, or with a full write buffer, leaves the feed and reads on its own until it has
-caught up. All subscribers do so for a very large batch: each copy of it counts against the response
-budget until it is sent.
+caught up. So does one for whose copy of a page the response budget has no room.
+
+The subscribers of one connection catch up in turn, so that it has one unsent page at a time. One
+that waits for room in the budget gets heartbeats.
 """
 
 from __future__ import annotations
@@ -16,6 +18,8 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Iterator
+from contextlib import suppress
+from functools import partial
 from time import perf_counter
 from typing import Final, Protocol
 
@@ -24,18 +28,19 @@ from msgspec import UNSET
 from ...common import frames
 from ...common.frames import FollowHead
 from ...common.rate_limit import rate_limited
-from ...common.units import KiB, MiB
+from ...common.units import KiB
 from ...replication.errors import ReplicationError
 from ...replication.model.types import StreamInfo
 from ..requests.activity.summary import RequestSummary, Sender
 from ..requests.admission.access import Caller
+from ..requests.budgets import SMALL_BYTES, NoRoom
 from ..requests.context import Context
 from ..requests.problems import Problem, to_problem
 from ..requests.queries import INTEGER_MAX, ReadQuery
 from ..requests.reads.freshness import stream_or_catch_up, wait_for_index, wait_started
 from ..requests.reads.pages import Page, first_offset, read_page
 from . import codec
-from .responses import page_payload, problem_frame
+from .responses import heartbeat_payload, page_payload, problem_frame
 
 logger = logging.getLogger(__name__)
 
@@ -43,10 +48,6 @@ ROUTE: Final = ("door", "FOLLOW")
 """The `route` and `method` labels of subscriptions in the request metrics."""
 PAGE_BYTES: Final = 256 * KiB
 """Number of bytes of batches to read and send per page."""
-SHARED_BYTES_MAX: Final = 5 * MiB
-"""Largest page that is copied to write buffers without counting against the response budget."""
-_BUSY_S: Final = 0.02
-"""Delay before a read is retried while the response budget is exhausted."""
 _COPIED_PER_WEIGHT: Final = 16
 PAUSE_S_EACH: Final = 0.0003
 """Pause per subscriber between two reads of a feed, so that more records share a page."""
@@ -59,6 +60,8 @@ class SubscriberConnection(Protocol):
     """The part of a connection that a subscriber needs."""
 
     sender: Sender
+    turn: asyncio.Lock
+    """The turn to read a page, among the connection's subscribers that catch up."""
 
     @property
     def is_congested(self) -> bool:
@@ -66,6 +69,15 @@ class SubscriberConnection(Protocol):
 
     def push(self, frame: bytes) -> None:
         """Queue a frame for sending; queued frames are coalesced into one write."""
+
+    def push_page(self, request_id: int, payload: bytes) -> None:
+        """Like `push`, for a PAGE."""
+
+    def has_room_for(self, size: int) -> bool:
+        """Return whether the response budget can take `size` more bytes for this client."""
+
+    async def drain(self) -> None:
+        """Wait until the connection is not congested."""
 
     def forget(self, request_id: int) -> None:
         """Unregister a subscriber that the node has ended with an error."""
@@ -160,7 +172,7 @@ class Subscriber:
         self._request_id = request_id
         self._credit = head.credit
         self._room = asyncio.Event()
-        self._drained = asyncio.Event()
+        self._has_first_page = False
         self._is_over = False
         self._task = asyncio.get_running_loop().create_task(self._begin())
 
@@ -168,13 +180,15 @@ class Subscriber:
     def has_room(self) -> bool:
         return self._credit > 0 and not self._outlet.is_congested and not self.caller.wait_s()
 
+    def fits(self, size: int) -> bool:
+        """Return whether the response budget has room for a page of `size` bytes for it."""
+        return self._outlet.has_room_for(size)
+
     def add_credit(self, credit: int) -> None:
         self._credit = min(self._credit + credit, frames.CREDIT_MAX)
         self.wake_if_has_room()
 
     def wake_if_has_room(self) -> None:
-        if not self._outlet.is_congested:
-            self._drained.set()
         if self.has_room:
             self._room.set()
 
@@ -182,7 +196,7 @@ class Subscriber:
         self._credit -= len(payload)
         self.caller.charge(len(payload))
         self.offset = end
-        self._outlet.push(frames.raw_frame(frames.PAGE, self._request_id, payload))
+        self._outlet.push_page(self._request_id, payload)
 
     def start_catch_up(self) -> None:
         """Catch up in a separate task, after the shared feed has dropped this subscriber."""
@@ -204,12 +218,14 @@ class Subscriber:
 
     def end(self) -> None:
         """End the subscription without notifying the client."""
-        if not self._is_over:
-            self._feeds.context.activity.record(self.summary)
+        if self._is_over:
+            return
+        self._feeds.context.activity.record(self.summary)
         self._is_over = True
         self._feeds.leave(self)
         if self._task is not asyncio.current_task():
             self._task.cancel()
+        del self._task  # its traceback would keep a page and the connection until the next GC
 
     async def _begin(self) -> None:
         try:
@@ -221,7 +237,7 @@ class Subscriber:
             self.stream = await stream_or_catch_up(context, head.stream, head.stream_id)
             self.stream_id = self.stream.id
             self.offset = await first_offset(context, ReadQuery(offset=head.offset), self.stream)
-            await self._send_first_page()
+            await self._send_page_in_turn()  # even an empty one: it reports where the read starts
             await self._catch_up()
         except Exception as error:
             self.fail(error)
@@ -232,12 +248,6 @@ class Subscriber:
         except Exception as error:
             self.fail(error)
 
-    async def _send_first_page(self) -> None:
-        """Send the first page, which may be empty: it reports where the read starts."""
-        page = await self._read()
-        self._feeds.context.traffic.count_response(ROUTE, 200)
-        await self._send_page(page)
-
     async def _catch_up(self) -> None:
         while True:
             while not self.has_room:
@@ -246,49 +256,50 @@ class Subscriber:
                     continue
                 self._room.clear()
                 await self._room.wait()
-            page = await self._read()
-            if page.batches:
-                await self._send_page(page)
-            else:
-                self._feeds.context.responses.give_back(page.held_bytes)
-                if page.next_offset >= page.result.high_watermark and self._feeds.join(self):
-                    return
-            del page  # do not hold it while waiting for room
+            if await self._send_page_in_turn() and self._feeds.join(self):
+                return
             await asyncio.sleep(0)
 
-    async def _read(self) -> Page:
-        """Return the next page, once the response budget has room for it."""
-        context = self._feeds.context
-        while True:
-            try:
-                page = await read_page(
-                    context,
-                    self.stream,
-                    _EVERYTHING,
-                    self.offset,
-                    bytes_max=PAGE_BYTES,
-                    as_batches=True,
-                )
-                return _limit_records(page)
-            except Problem as problem:
-                if problem.code != "throttled":
-                    raise
-            async with context.retrying:
-                await asyncio.sleep(_BUSY_S)
-
-    async def _send_page(self, page: Page) -> None:
-        """Send a page and release its share of the response budget.
-
-        For a large page, first wait until the connection's write buffer has drained.
-        """
-        context = self._feeds.context
+    async def _send_page_in_turn(self) -> bool:
+        """Like `_send_page`, but wait for room in the response budget."""
         try:
-            self.send(page_payload(context, self.stream.name, page, page.start), page.next_offset)
-            while self._outlet.is_congested and _is_large(page):
-                self._drained.clear()
-                await self._drained.wait()
+            return await self._send_page()
+        except NoRoom as refusal:
+            size = refusal.size
+        heartbeats = asyncio.get_running_loop().create_task(self._send_heartbeats())
+        try:
+            while True:
+                try:
+                    return await self._feeds.context.responses.retry_in_turn(size, self._send_page)
+                except NoRoom as refusal:
+                    size = refusal.size
         finally:
-            context.responses.give_back(page.held_bytes)
+            heartbeats.cancel()
+
+    async def _send_page(self) -> bool:
+        """Send the next page, if any; return True at the end of the stream. Raises NoRoom."""
+        context = self._feeds.context
+        read = partial(read_page, context, self.stream, _EVERYTHING, self.offset)
+        async with self._outlet.turn:
+            await self._outlet.drain()
+            page = await read(bytes_max=PAGE_BYTES, as_batches=True)
+        page.budget.release()
+        _limit_records(page)
+        if page.batches or not self._has_first_page:
+            self.send(page_payload(context, self.stream.name, page, page.start), page.next_offset)
+        if not self._has_first_page:
+            self._has_first_page = True
+            context.traffic.count_response(ROUTE, 200)
+        return not page.batches and page.next_offset >= page.result.high_watermark
+
+    async def _send_heartbeats(self) -> None:
+        context = self._feeds.context
+        with suppress(Problem, ReplicationError):  # the next read meets the same error
+            while True:
+                await asyncio.sleep(codec.BEAT_S)
+                stream = context.live_replica().reads.stream(self.stream.name, self.stream_id)
+                if not self._outlet.is_congested:
+                    self.send(heartbeat_payload(context, stream, self.offset), self.offset)
 
 
 class _Feed:
@@ -321,11 +332,15 @@ class _Feed:
         try:
             while self._subscribers:
                 await self._poll_once()
+        except NoRoom:
+            for subscriber in list(self._subscribers):
+                self._drop(subscriber)
         except Exception as error:
             for subscriber in list(self._subscribers):
                 subscriber.fail(error)
         finally:
             self._feeds.remove_feed(self)
+            del self._task  # its traceback would keep a page until the next GC
 
     async def _poll_once(self) -> None:
         context = self._context
@@ -338,41 +353,41 @@ class _Feed:
             wait_ms=int(codec.BEAT_S * 1000),
             as_batches=True,
         )
-        context.responses.give_back(page.held_bytes)
-        self._offset = _limit_records(
-            page
-        ).next_offset  # first, so that no one joins without this page
-        await self._send(page)
+        _limit_records(page)
+        self._offset = page.next_offset  # first, so that no one joins without this page
+        try:
+            await self._send(page)
+        finally:
+            page.budget.release()
         # Many subscribers get several records a page, so work is not subscribers times records.
         pause_s = min(PAUSE_S_MAX, PAUSE_S_EACH * len(self._subscribers))
         await asyncio.sleep(pause_s if pause_s >= _PAUSE_S_MIN else 0)
 
     async def _send(self, page: Page) -> None:
-        name, is_large = self.stream.name, _is_large(page)
-        shared = b"" if is_large else page_payload(self._context, name, page, page.start)
+        name = self.stream.name
+        shared = page_payload(self._context, name, page, page.start)
+        size = len(shared)
         for subscriber in list(self._subscribers):
-            if len(shared) > PAGE_BYTES:
+            if size > PAGE_BYTES:
                 decoder = self._context.live_replica().reads.decoder
-                await decoder.pace(len(shared) // _COPIED_PER_WEIGHT)
+                await decoder.pace(size // _COPIED_PER_WEIGHT)
                 if subscriber not in self._subscribers:
                     continue
-            if is_large or not subscriber.has_room:
-                self._subscribers.discard(subscriber)
-                subscriber.start_catch_up()
+            if not subscriber.has_room or (size > SMALL_BYTES and not subscriber.fits(size)):
+                self._drop(subscriber)
             elif subscriber.offset == page.start:
                 subscriber.send(shared, page.next_offset)
             elif subscriber.offset < page.next_offset:
                 payload = page_payload(self._context, name, page, subscriber.offset)
                 subscriber.send(payload, page.next_offset)
 
+    def _drop(self, subscriber: Subscriber) -> None:
+        self._subscribers.discard(subscriber)
+        subscriber.start_catch_up()
 
-def _limit_records(page: Page) -> Page:
+
+def _limit_records(page: Page) -> None:
     """End a page early if it has more records than bytes: the client of 0.3.0 skips those."""
     size = sum([batch.size for batch in page.batches])
     if page.next_offset - page.start > size < sum([batch.count for batch in page.batches]):
         page.next_offset = page.start + size
-    return page
-
-
-def _is_large(page: Page) -> bool:
-    return sum([batch.size for batch in page.batches]) > SHARED_BYTES_MAX

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from ...common import frames
-from ...replication.model.types import Receipt
+from ...replication.model.types import Receipt, StreamInfo
 from ..requests.context import Context
 from ..requests.problems import RETRY_AFTER_S, Problem, describe
 from ..requests.reads.pages import Page
@@ -77,6 +77,21 @@ def page_payload(context: Context, stream: str, page: Page, start: int) -> bytes
         _partition_count(context, stream),
     )
     return codec.encode_page(head, (batch.data for batch in page.batches))
+
+
+def heartbeat_payload(context: Context, stream: StreamInfo, offset: int) -> bytes:
+    """Return the payload of an empty PAGE for a subscriber whose next offset is `offset`."""
+    head = frames.PageHead(
+        offset,
+        offset,
+        stream.log_start_offset,
+        stream.high_watermark,
+        context.live_replica().status.lag_ms,
+        *_node_progress(context),
+        stream.id,
+        _partition_count(context, stream.name),
+    )
+    return codec.encode_page(head, ())
 
 
 def _node_progress(context: Context) -> tuple[str, str | None, int, int]:

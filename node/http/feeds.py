@@ -17,17 +17,15 @@ from typing import Final, Protocol
 
 from aiohttp.http import StreamWriter
 
-from ...common.units import KiB
 from ...replication.errors import ReplicationError
 from ..requests.admission.access import Caller
 from ..requests.admission.time_slices import PAGE_US, CpuShare, bytes_cost_us
+from ..requests.budgets import SMALL_BYTES
 from ..requests.context import Context
 from ..requests.problems import Problem
 from ..requests.queries import INTEGER_MAX
 from .shared_pages import SharedPages
 
-_UNCOUNTED_BYTES: Final = 64 * KiB
-"""Bytes that a connection's write buffer may hold without a charge to the response budget."""
 _AT_A_TIME: Final = 32
 """Number of readers that a feed writes to in one time slice."""
 _WRITE_US: Final = 30
@@ -55,9 +53,6 @@ class FeedReader:
         self.writer = writer
         self.caller = caller
         self.position = position
-        self.held_bytes = 0
-        """Bytes of the response budget to release once the client has received the pending events.
-        """
         self.left: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     def leave(self) -> None:
@@ -82,7 +77,7 @@ class Feeds:
         Returns immediately if the reader's position is behind the feed's.
         """
         feed = self._feeds.get(key)
-        if feed is None or feed.task.done():
+        if feed is None or feed.has_ended:
             feed = self._feeds[key] = _Feed(self._context, source, seat.position, heartbeat_s)
         if seat.position < feed.position:
             return
@@ -91,7 +86,7 @@ class Feeds:
             await seat.left
         finally:
             if feed.remove(seat):
-                feed.task.cancel()
+                feed.stop()
                 if self._feeds.get(key) is feed:
                     del self._feeds[key]
 
@@ -109,7 +104,16 @@ class _Feed:
         them.
         """
         self._fed: list[FeedReader] = []
-        self.task = asyncio.get_running_loop().create_task(self._run())
+        self._task: asyncio.Task[None] | None = asyncio.get_running_loop().create_task(self._run())
+
+    @property
+    def has_ended(self) -> bool:
+        return self._task is None or self._task.done()
+
+    def stop(self) -> None:
+        if self._task is not None:
+            self._task.cancel()
+        self._task = None  # its traceback would keep a page and a connection until the next GC
 
     def join(self, seat: FeedReader) -> None:
         self._seats[seat] = None
@@ -137,6 +141,7 @@ class _Feed:
                         self._context.time_slices.spend(bytes_cost_us(len(events)))
                         await self._send(events)
                         beat_at = loop.time() + self._heartbeat_s
+                    del events  # the feed may be idle for long
                     await asyncio.sleep(0)
         finally:
             for seat in self._seats:
@@ -174,22 +179,19 @@ class _Feed:
 
     async def _write(self, seat: FeedReader, events: bytes, position: int) -> None:
         """Write events to one reader without blocking; a slow reader is dropped from the feed."""
-        transport, size, responses = seat.writer.transport, len(events), self._context.responses
+        transport, size = seat.writer.transport, len(events)
         if transport is None or transport.get_write_buffer_size() or seat.caller.wait_s():
             seat.leave()
             return
+        if size > SMALL_BYTES and not self._context.responses.fits_unsent(size, size):
+            seat.leave()
+            return
         try:
-            if size > _UNCOUNTED_BYTES:
-                responses.take(size, size)
-                seat.held_bytes = size
             await seat.writer.write(events, drain=False)
-        except (Problem, ConnectionError):
+        except ConnectionError:
             seat.leave()
             return
         seat.position = position
         seat.caller.charge(size)
-        if transport.get_write_buffer_size() > _UNCOUNTED_BYTES:
+        if seat.writer.protocol.writing_paused:
             seat.leave()
-        elif seat.held_bytes:
-            responses.give_back(size)
-            seat.held_bytes = 0

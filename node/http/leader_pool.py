@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+from asyncio.sslproto import SSLProtocol
 from dataclasses import dataclass, field
 from typing import Any, Final
 
 import aiohttp
 from aiohttp.connector import Connection
 
+from ...common.units import KiB
+
 CONNECTING_MAX: Final = 32
 """The most connections that are being opened at a time."""
+_TLS_BUFFER_BYTES: Final = 32 * KiB
 
 
 @dataclass(slots=True)
@@ -62,4 +66,15 @@ class LeaderPool(aiohttp.TCPConnector):
         finally:
             leader.connecting.release()
         leader.successes += 1
+        if request.is_ssl() and connection.transport is not None:
+            # TLS would buffer half a megabyte of a large append, and never shrink that buffer.
+            connection.transport.set_write_buffer_limits(_TLS_BUFFER_BYTES)
         return connection
+
+
+def limit_tls_reads() -> None:
+    """Shrink asyncio's read buffer of each TLS connection; for a node in a process of its own.
+
+    A follower has a connection for each waiting worker, and aiohttp offers no other way to set it.
+    """
+    SSLProtocol.max_size = _TLS_BUFFER_BYTES

@@ -16,7 +16,7 @@ from ...common.units import KiB
 from ..requests.context import Context
 
 SHARED_BYTES_MAX: Final = 64 * KiB
-"""Largest shared body; a connection's write buffer may hold this much without a charge."""
+"""Largest shared body. It is sent without a check of the room in the response budget."""
 _POSITIONS_MAX: Final = 128
 
 Send: TypeAlias = Callable[..., web.Response]

@@ -4,6 +4,12 @@ from __future__ import annotations
 
 from collections import deque
 from time import perf_counter
+from typing import Final
+
+from cute_logger.common.units import KiB
+
+_KEPT_BYTES_MAX: Final = 64 * KiB
+"""Consumed bytes that the buffer may keep."""
 
 
 class ReceiveBuffer:
@@ -49,4 +55,6 @@ class ReceiveBuffer:
             _, self.arrived_at = self._arrivals.popleft()
         if not self.size:
             self._first, self._at = b"", 0
+        elif self._at > _KEPT_BYTES_MAX:  # the start of the next request must not keep this one
+            self._first, self._at = self._first[self._at :], 0
         return taken

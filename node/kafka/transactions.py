@@ -29,7 +29,8 @@ from ...replication.state.commands import WriteId
 from ...replication.state.kafka.open_transactions import REFUSED_MAX, TIMEOUT_MS
 from ...replication.state.kafka.transaction import WRITE_BYTES
 from ...replication.state.transaction_state import TransactionState
-from ..requests.context import Budget, Context
+from ..requests.budgets import Budget
+from ..requests.context import Context
 from .protocol.errors import POLICY_VIOLATION, Refusal
 
 PRODUCERS_MAX: Final = 10_000

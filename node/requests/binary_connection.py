@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from abc import ABC, abstractmethod
+from collections.abc import Sequence
 from typing import Final, cast
 
 from cute_logger.common.units import KiB
+from cute_logger.storage.filesystem import Buffer
 
 from .admission.access import ANYBODY, STRANGER
 from .admission.fitness import GRACE_S
@@ -16,7 +18,6 @@ from .slow_clients import PROGRESS_BYTES, delivered_bytes
 
 HEAD_BYTES_MAX: Final = 64 * KiB
 """Bytes by which a request may exceed `body_bytes_max`; also the limit before authentication."""
-WRITE_BUFFER_BYTES: Final = 256 * KiB
 WATCH_S: Final = 30.0
 """Interval of the watchdog, which closes a connection whose request or response made no
 progress."""
@@ -75,7 +76,6 @@ class BinaryConnection(asyncio.Protocol, ABC):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
         self._context.connections.binary[self] = None
-        self._transport.set_write_buffer_limits(WRITE_BUFFER_BYTES)
         self._watchdog = asyncio.get_running_loop().call_later(WATCH_S, self._check_progress)
 
     def connection_lost(self, exc: BaseException | None) -> None:
@@ -97,6 +97,11 @@ class BinaryConnection(asyncio.Protocol, ABC):
         """Send `data`, unless the connection has ended: asyncio would log each such write."""
         if not (self._is_closing or self._transport.is_closing()):
             self._transport.write(data)
+
+    def _write_parts(self, parts: Sequence[Buffer]) -> None:
+        """Like `_write`, for the concatenation of `parts`, which may be large."""
+        if not (self._is_closing or self._transport.is_closing()):
+            self._transport.writelines(parts)
 
     def _close_transport(self) -> None:
         """Close the connection once the client has read what was written."""

@@ -13,6 +13,7 @@ from contextlib import contextmanager
 from typing import Final, NamedTuple
 
 from cute_logger.common.tls.certificates import Certificates
+from cute_logger.common.units import MiB
 from cute_logger.replication.errors import NotReady, ReplicationError, UnknownStream
 from cute_logger.replication.model.derived_work import report
 from cute_logger.replication.model.metrics import Vitals
@@ -37,6 +38,7 @@ from .admission.time_slices import TimeSlices
 from .admission.traffic import RequestStats
 from .admission.turns import Admission
 from .admission.waiting_readers import PollKind, WaitingReaders
+from .budgets import Budget, ResponseBudget, default_room_bytes
 from .connections import Connections
 from .far_timestamps import FarTimestamps
 from .listings.scheduler import ListingScheduler
@@ -46,49 +48,11 @@ from .slow_clients import SlowUploads
 _REQUEST_ID = re.compile(r"[A-Za-z0-9._-]{1,64}", re.ASCII)
 VITALS_S: Final = 0.02
 """CPU time to compute the monitoring statistics above which `Context.vitals` caches them."""
+CROWDED_BYTES: Final = 24 * MiB
+ENCODING_MAX: Final = 2
 SPOOL_FILES_MAX: Final = 14
 RECEIVED_FILES_MAX: Final = 8
 """Limit on the temporary files of bodies as received; the others are left for conversions."""
-
-
-class Budget:
-    """A memory budget for one purpose; requests beyond it are refused, never queued."""
-
-    def __init__(
-        self,
-        what: str,
-        bytes_max: int,
-        overdraft: Callable[[str | None, int, int], int] = lambda *_: 0,
-    ) -> None:
-        self._what = what
-        self._overdraft = overdraft
-        self.bytes_max = bytes_max
-        self.taken = 0
-
-    def take(self, count: int, size: int = 0, stream: str | None = None) -> None:
-        """Reserve `count` bytes; raise Problem `throttled`, reserving nothing, if they do not fit.
-
-        `size` is the total size of the allocation that the bytes belong to. Large allocations must
-        leave room for small ones, so that slow large requests cannot starve the others.
-        """
-        if (free := self.bytes_max - self.taken - count) < size:
-            excess = max(0, min(size, self.bytes_max - size) // 4) - free
-            if excess > 0 and excess > self._overdraft(stream, size, self.bytes_max):
-                raise Problem(
-                    "throttled",
-                    f"in-flight {self._what} already hold {self.taken} bytes",
-                    limit_bytes=self.bytes_max,
-                )
-        self.taken += count
-
-    def check_room(self, size: int, stream: str | None) -> None:
-        """Raise Problem `throttled` if `size` bytes do not fit now."""
-        self.take(size, size, stream)
-        self.give_back(size)
-
-    def give_back(self, count: int) -> None:
-        self.taken -= count
-        assert self.taken >= 0
 
 
 class LongPoll(NamedTuple):
@@ -126,13 +90,16 @@ class Context:
         self.load = LoadTally()
         self.admission = Admission(self.load, clock.now)
         self.bodies = Budget("request bodies", config.bodies_bytes_max, self.admission.overdraft)
-        self.responses = Budget("responses", config.answers_bytes_max)
+        self.responses = ResponseBudget(config.answers_bytes_max, self.bodies)
         self.scans = Budget("scans", config.answers_bytes_max // 2)
         """The part of `responses` that filtered reads, searches and counts may hold."""
+        self._system_memory_bytes: int | None = None
+        self._size_response_budget()
         self.listings = ListingScheduler(self.responses)
         self.retrying = asyncio.Lock()
-        """A lock that makes streaming reads retry one at a time while the response budget is full.
-        """
+        """A lock that makes streaming reads retry one at a time while `scans` is full."""
+        self.encoding = asyncio.Semaphore(ENCODING_MAX)
+        """Turns to convert and encode a large page, whose further copies no budget counts."""
         self.in_flight = 0
         """Number of requests in flight, including waiting reads; `Write` counts them."""
         self._idle: asyncio.Future[None] | None = None
@@ -169,8 +136,21 @@ class Context:
         self.access.set_roots(roots)
         self.config = config
         self.bodies.bytes_max = config.bodies_bytes_max
-        self.responses.bytes_max = config.answers_bytes_max
-        self.scans.bytes_max = config.answers_bytes_max // 2
+        self._size_response_budget()
+
+    def adopt_system_memory(self, limit_bytes: int | None) -> None:
+        """Record the memory that the system allows; only for a node in a process of its own."""
+        self._system_memory_bytes = limit_bytes
+        self._size_response_budget()
+
+    def _size_response_budget(self) -> None:
+        given_bytes, limit_bytes = self.config.answers_bytes_max, self.config.memory_limit
+        if limit_bytes is None:
+            limit_bytes = self._system_memory_bytes
+        is_set = not isinstance(given_bytes, Default)
+        self.responses.bytes_max = given_bytes if is_set else default_room_bytes(limit_bytes)
+        self.responses.building_bytes_max = given_bytes
+        self.scans.bytes_max = given_bytes // 2
 
     @property
     def has_caught_up(self) -> bool:
@@ -199,6 +179,10 @@ class Context:
         """The body size limit of the log routes."""
         is_set = not isinstance(self.config.body_bytes_max, Default)
         return self.body_bytes_max if is_set else max(self.body_bytes_max, LOG_BYTES_MAX)
+
+    def is_crowded(self) -> bool:
+        """Return whether clients hold more memory than a few fast ones do."""
+        return self.bodies.taken + self.responses.taken > CROWDED_BYTES
 
     def live_replica(self) -> Replica:
         """Return the replica, or raise Problem `not_ready` while it recovers."""

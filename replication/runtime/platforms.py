@@ -12,6 +12,8 @@ import sys
 if sys.platform != "win32":
     import resource
 
+_M_ARENA_MAX = -8
+
 
 def file_limit() -> int:
     """Return the number of files that this process may open."""
@@ -29,6 +31,12 @@ def trim_heap() -> None:
     trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
     if trim is not None:
         trim(0)
+
+
+def use_one_heap() -> None:
+    """Have all threads allocate from one heap, where glibc would give each its own."""
+    if sys.platform == "linux" and (set_option := getattr(ctypes.CDLL(None), "mallopt", None)):
+        set_option(_M_ARENA_MAX, 1)
 
 
 def resident_bytes() -> int:

@@ -5,21 +5,25 @@ They respond with `application/octet-stream`. The client verifies its copy: all 
 
 from __future__ import annotations
 
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import aclosing
+from functools import partial
 from typing import Annotated, Final, TypeAlias
 
 import msgspec
 from aiohttp import web
 from msgspec import Meta
 
+from cute_logger.replication.api.backups import PIECE_BYTES
 from cute_logger.replication.state.envelope import RELEASED_LEVEL
 from cute_logger.storage.segments.names import SegmentName
 
+from ...requests.budgets import NoRoom
 from ...requests.nulls import Null, NullAsAbsent
 from ...requests.problems import Problem, invalid
 from ...requests.queries import Count, LevelQuery, Query, WriteQuery
 from ..request import Request, wait_for_consistency
-from ..responses import begin_stream, respond, write_timeout
+from ..responses import begin_stream, check_room, drain, respond, write_timeout
 
 BYTES: Final = "application/octet-stream"
 CHECKPOINT_S: Final = 30.0
@@ -119,12 +123,37 @@ async def get_checkpoint(request: Request, query: CheckpointQuery) -> web.Stream
     response = web.StreamResponse(headers={"Content-Type": BYTES})
     await begin_stream(request, response)
     async with aclosing(pieces):
-        async for piece in pieces:
-            async with write_timeout(request):
-                await response.write(piece)
+        while await _write_next_piece(request, pieces):
+            await drain(request)
     async with write_timeout(request):
         await response.write_eof()
     return response
+
+
+async def _write_next_piece(request: Request, pieces: AsyncIterator[bytes]) -> bool:
+    """Write a checkpoint's next piece once there is room for it; return False at its end."""
+    responses = request.context.responses
+    read = attempt = partial(_read_counted, request, PIECE_BYTES, partial(anext, pieces, b""))
+    while True:
+        try:
+            piece = await attempt()
+        except NoRoom:
+            if request.transport is None:
+                raise ConnectionResetError("the client disconnected") from None
+            attempt = partial(responses.retry_in_turn, PIECE_BYTES, read)
+        else:
+            await request.writer.write(piece, drain=False)
+            return bool(piece)
+
+
+async def _read_counted(request: Request, size: int, read: Callable[[], Awaitable[bytes]]) -> bytes:
+    """Return about `size` bytes from `read`, for the caller to write at once. Raises NoRoom."""
+    responses = request.context.responses
+    responses.take(size, size)
+    try:
+        return await read()
+    finally:
+        responses.give_back(size)
 
 
 async def renew_hold(request: Request, query: HoldQuery) -> web.Response:
@@ -150,9 +179,14 @@ async def get_segment(request: Request, query: SegmentQuery) -> web.Response:
     """
     name = SegmentName(query.base_offset, query.generation)
     backups = request.context.live_replica().backups
-    data = await backups.segment(query.stream, name, query.position, query.max_bytes)
-    if data is None:
-        raise Problem("not_found", "no such segment on this node; it may have been removed")
+
+    async def read() -> bytes:
+        data = await backups.segment(query.stream, name, query.position, query.max_bytes)
+        if data is None:
+            raise Problem("not_found", "no such segment on this node; it may have been removed")
+        return data
+
+    data = await _read_counted(request, query.max_bytes, read)
     return web.Response(body=data, content_type=BYTES)
 
 
@@ -165,10 +199,14 @@ async def get_log(request: Request, query: LogQuery) -> web.Response:
     """
     now_ms = request.context.live_replica().backups.now_ms()
     await wait_for_consistency(request, LevelQuery(consistency="linearizable"))
-    found = await request.context.live_replica().backups.log(
-        query.first, now_ms, digest=bool(query.digest)
-    )
-    return web.Response(body=found.encode(), content_type=BYTES)
+    backups = request.context.live_replica().backups
+
+    async def read() -> bytes:
+        body = (await backups.log(query.first, now_ms, digest=bool(query.digest))).encode()
+        check_room(request, len(body), PIECE_BYTES)  # one entry can be far larger
+        return body
+
+    return web.Response(body=await _read_counted(request, PIECE_BYTES, read), content_type=BYTES)
 
 
 async def note_archive(request: Request, query: WriteQuery, body: ArchiveBody) -> web.Response:

@@ -28,7 +28,7 @@ from ...requests.reads.budget import ScanBudget
 from ...requests.reads.freshness import check_lag, stream_or_catch_up
 from ..bodies import JSON
 from ..request import Request, partitions_of
-from ..responses import deliver
+from ..responses import send
 from .search import (
     ParsedTerm,
     TopicQuery,
@@ -148,7 +148,7 @@ async def count_records(request: Request, query: CountQuery) -> web.StreamRespon
         body = await replica.reads.decoder.run(weight, partial(_encode_page, page, result, step_ms))
         budget.hold(max(budget.held_bytes, len(body)))
         response = web.Response(body=body, content_type=JSON)
-        await deliver(request, response)
+        send(request, response)
     finally:
         budget.release()
     return response

@@ -21,8 +21,8 @@ from cute_logger.replication.api.decoder import headers_weight
 from cute_logger.replication.model.types import Receipt
 from cute_logger.replication.runtime.steps import in_steps, next_step
 from cute_logger.replication.streams.search.parts import size_of
-from cute_logger.storage.batches.batch import BATCH_BYTES_MAX
 
+from ...requests.budgets import capped
 from ...requests.listings.body import ListingBody
 from ...requests.nulls import Null, NullAsAbsent
 from ...requests.queries import Count, LevelQuery, StreamQuery, WriteQuery
@@ -31,7 +31,7 @@ from ...requests.reads.pages import R
 from ...requests.writes.jobs import dismiss_dead_letters, resend_dead_letter
 from ..listings import ListingEncoder, respond_with_listing
 from ..request import Request
-from ..responses import deliver_records, respond
+from ..responses import respond, send_records
 from .reads import records_for_response
 
 _STREAMS_PER_STEP: Final = 250
@@ -179,13 +179,13 @@ async def list_letters(request: Request, query: LetterQuery) -> web.Response:
     size = await replica.reads.decoder.run(
         headers_weight(records), lambda: sum(map(size_of, records))
     )
-    held_bytes = min(size, BATCH_BYTES_MAX)  # the smallest budget
-    context.responses.take(held_bytes)
+    held_bytes = capped(size)
+    context.responses.take(held_bytes, held_bytes)
     try:
         listed = [*map(describe, letters, await records_for_response(request, records))]
         next_offset = reached if reached < end else None
         page = LetterPage(stream.identity, listed, next_offset, end, calls.has_marks, may_write)
-        return await deliver_records(request, page, held_bytes)
+        return await send_records(request, page, held_bytes)
     finally:
         context.responses.give_back(held_bytes)
 

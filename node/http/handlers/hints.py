@@ -12,7 +12,7 @@ from ...requests.queries import ReadQuery, StreamQuery, field_filter
 from ...requests.reads.descending import read_page_descending
 from ...requests.reads.freshness import stream_or_catch_up
 from ..request import Request, wait_for_consistency
-from ..responses import deliver_records
+from ..responses import send_records
 
 
 class HintQuery(StreamQuery, frozen=True, kw_only=True):
@@ -55,4 +55,4 @@ async def get_hints(request: Request, query: HintQuery) -> web.Response:
         excludes=query.excludes,
     )
     body = FilterHints([h.text for h in hints if h.always], [h.text for h in hints if not h.always])
-    return await deliver_records(request, body, 0)
+    return await send_records(request, body, 0)

@@ -19,6 +19,7 @@ from cute_logger.replication.model.polls import holder_of
 from cute_logger.replication.model.types import LeasedJobs, ReturnedJobs, WorkerRequest
 from cute_logger.storage.batches.record import StoredRecord
 
+from ...requests.budgets import SMALL_BYTES, NoRoom
 from ...requests.listings.body import ListingBody
 from ...requests.names import checked_name
 from ...requests.nulls import Null, NullAsAbsent
@@ -26,10 +27,13 @@ from ...requests.problems import invalid
 from ...requests.queries import Count, StreamQuery, WriteQuery
 from ...requests.reads.freshness import find_or_catch_up, stream_or_catch_up
 from ...requests.reads.pages import R, TextRecord
-from ...requests.writes.jobs import DeadLetters, FailedJobs, Polls, WorkerCall
+from ...requests.writes.jobs import AssignedJobs, DeadLetters, FailedJobs, Polls, WorkerCall
+from ..bodies import JSON, MSGPACK
+from ..forwarded_jobs import jobs_header
 from ..listings import ListingEncoder, respond_with_listing
+from ..origin import FORWARDED
 from ..request import Request, long_poll
-from ..responses import deliver_records
+from ..responses import check_room, encode_records, send, send_encoded
 from .groups import TTL_MS_DEFAULT, TTL_MS_MAX, Member
 from .reads import records_for_response
 
@@ -186,27 +190,47 @@ async def work_jobs(request: Request, query: WriteQuery, body: WorkBody) -> web.
     with long_poll(request, kind="member") if wait_s else nullcontext():
         handed = await call.run(failed, wait_s)
     try:
-        taken, attempts = handed.taken, dict(handed.taken.jobs)
-        records: Sequence[TextRecord | StoredRecord] = await records_for_response(
-            request, [*handed.records]
-        )
-        jobs = [LeasedJob(attempts[record.offset], record) for record in records]
-        described = Jobs(
-            taken.lease if jobs else None,
-            taken.expires_in_ms,
-            jobs,
-            taken.lost,
-            taken.offset,
-            taken.term,
-            taken.index,
-            UNSET if taken.suspects is None else taken.suspects,
-            context.live_replica().jobs.take_removal_reports(group, stream) or UNSET,
-            handed.is_ahead or UNSET,
-        )
-        # Delivered here, so that its bytes count against the budget until they are sent.
-        response = await deliver_records(request, described, handed.held_bytes, may_refuse=False)
+        return await _send_jobs(request, handed)
+    except NoRoom as refusal:
+        size = refusal.size
     finally:
         context.responses.give_back(handed.held_bytes)
+    taken = handed.taken
+    del handed  # its records are no longer counted
+    await call.return_undelivered(taken)
+    raise NoRoom(size, context.responses)
+
+
+async def _send_jobs(request: Request, handed: AssignedJobs) -> web.Response:
+    """Send the response to a worker. Raises NoRoom if its jobs have outgrown their room as JSON."""
+    group, stream = request.match_info["group"], request.match_info["stream"]
+    taken, attempts = handed.taken, dict(handed.taken.jobs)
+    records: Sequence[TextRecord | StoredRecord] = await records_for_response(
+        request, [*handed.records]
+    )
+    jobs = [LeasedJob(attempts[record.offset], record) for record in records]
+    removed = request.context.live_replica().jobs.take_removal_reports(group, stream)
+    described = Jobs(
+        taken.lease if jobs else None,
+        taken.expires_in_ms,
+        jobs,
+        taken.lost,
+        taken.offset,
+        taken.term,
+        taken.index,
+        UNSET if taken.suspects is None else taken.suspects,
+        removed or UNSET,
+        handed.is_ahead or UNSET,
+    )
+    body = await encode_records(request, described, handed.held_bytes)
+    if len(body) <= SMALL_BYTES or not jobs or removed:  # no retry would get `removed`
+        return send_encoded(request, body)
+    check_room(request, len(body), handed.held_bytes)
+    offsets = [record.offset for record in records]
+    headers = jobs_header(taken.lease or 0, offsets) if FORWARDED in request.headers else {}
+    kind = MSGPACK if request.wants_msgpack else JSON
+    response = web.Response(body=body, headers=headers, content_type=kind)
+    send(request, response)
     return response
 
 

@@ -28,7 +28,7 @@ from cute_logger.replication.model.group_metadata import (
 )
 from cute_logger.replication.model.partitions import base_stream_name
 
-from ...requests.context import Budget
+from ...requests.budgets import Budget
 from ...requests.problems import Problem
 from ..protocol.errors import (
     FENCED_INSTANCE_ID,

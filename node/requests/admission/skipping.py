@@ -35,7 +35,7 @@ class Skipper(asyncio.BufferedProtocol):
         self.left -= nbytes
         if not self.left:
             self._transport.set_protocol(self._original)
-            self.ended.set()
+            self._end()
 
     def pause_writing(self) -> None:
         self._original.pause_writing()
@@ -45,4 +45,8 @@ class Skipper(asyncio.BufferedProtocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._original.connection_lost(exc)
+        self._end()
+
+    def _end(self) -> None:
+        del self._transport, self._original  # TLS keeps this object, which would close a cycle
         self.ended.set()

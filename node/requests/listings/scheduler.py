@@ -33,7 +33,8 @@ class Budget(Protocol):
     """The node's memory budget for responses."""
 
     bytes_max: int
-    taken: int
+
+    def count_unsent(self, change: int) -> None: ...
 
 
 class Delivery:
@@ -135,7 +136,7 @@ class ListingScheduler:
 
     def _update_charge(self) -> None:
         charged_bytes = min(_compressed_bytes(self._bodies()), self._bytes_max)
-        self._responses.taken += charged_bytes - self._charged_bytes
+        self._responses.count_unsent(charged_bytes - self._charged_bytes)
         self._charged_bytes = charged_bytes
 
 

@@ -29,9 +29,13 @@ SHORT_STEPS: Final = 8
 
 
 class PageBudget:
-    """The memory of an unfiltered page. Its owner calls `release` once it is sent."""
+    """The memory of an unfiltered page. Its owner calls `release` once it is written.
 
-    def __init__(self, context: Context) -> None:
+    A page that `is_small` is expected to give a small response, even if its batch is large.
+    """
+
+    def __init__(self, context: Context, is_small: bool = False) -> None:
+        self._is_small = is_small
         self.held_bytes = 0
         self.mismatches: set[TypeMismatch] = set()
         """The terms that missed values because of their type; a page's scans all report here."""
@@ -40,8 +44,9 @@ class PageBudget:
     def hold(self, size: int) -> None:
         """Set the bytes that the page holds. Raises Problem `throttled`."""
         # Cap a page at the smallest budget, or the largest batch could never be read.
-        if (more := min(size, BATCH_BYTES_MAX) - self.held_bytes) > 0:
-            self._context.responses.take(more, more)
+        size = min(size, BATCH_BYTES_MAX)
+        if (more := size - self.held_bytes) > 0:
+            self._context.responses.take(more, size, is_small=self._is_small)
         else:
             self._context.responses.give_back(-more)
         self.held_bytes += more

@@ -22,12 +22,14 @@ from cute_logger.storage.batches.batch import Batch
 from cute_logger.storage.filesystem import Buffer
 
 from ..admission.access import Caller
+from ..budgets import SMALL_BYTES
 from ..context import Context
 from ..queries import ReadQuery
 from .budget import PageBudget
 from .freshness import catch_up_before_refusing
 from .pages import (
     Page,
+    expected_page_bytes,
     first_offset,
     offset_at,
     read_matches,
@@ -74,7 +76,8 @@ async def _page_descending(
     result = await replica.reads.read(
         info.name, info.high_watermark, bytes_max=1, stream_id=info.id
     )
-    page = Page(result, [], start, start, PageBudget(context))
+    is_small = expected_page_bytes(info, query, query.max_bytes) <= SMALL_BYTES
+    page = Page(result, [], start, start, PageBudget(context, is_small))
     try:
         await _fill_page(context, info, page, query)
     except BaseException as error:

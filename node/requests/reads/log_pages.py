@@ -79,13 +79,30 @@ class Range(NamedTuple):
 
 
 class Piece(NamedTuple):
-    """The records that a page takes from one `Part`: a batch's records in one Raft entry."""
+    """The records that a page takes from one `Part`: a batch's records in one Raft entry.
 
-    part: Part
+    It does not refer to the batch, which may be far larger.
+    """
+
+    stream: Stream
+    entry: int
+    """Raft index of the entry."""
+    number: int
+    """Number of the batch within the entry."""
+    base_offset: int
+    timestamp: int
+    """The batch's append time, in ms since the epoch."""
     records: list[StoredRecord]
     """The matching records in offset order; empty if they are returned undecoded in `body`."""
     body: Buffer | None = None
     """The decompressed body of a whole batch, for clients that decode records themselves."""
+
+
+def _piece_of(part: Part, records: list[StoredRecord], body: Buffer | None = None) -> Piece:
+    batch = part.batch
+    return Piece(
+        part.stream, part.index, part.number, batch.base_offset, batch.timestamp, records, body
+    )
 
 
 @dataclass(slots=True)
@@ -238,6 +255,8 @@ class _PageBuilder:
         self._decoded: dict[int, tuple[Batch, list[StoredRecord], int]] = {}
         """The most recently decoded batch with its matches and its size, by stream id."""
         self._decoded_bytes = 0
+        self._part_bytes = 0
+        """Size of the latest part's batch, which the merge may have let go of."""
         self._share = CpuShare()
         self._began, self._is_late = 0.0, False
         self._worked_us = 0
@@ -263,7 +282,11 @@ class _PageBuilder:
         if (times := self._query.filter.times) is not None:
             skip = self._context.live_replica().reads.searches.time_skip(times, self._scan)
             merge.skip = skip.skip_backward if is_down else skip.skip_forward
-        done = await self._fill(merge, last)
+        merge.on_read = partial(self._hold, merge)
+        try:
+            done = await self._fill(merge, last)
+        finally:
+            merge.on_read = None  # a cycle would keep the batches until the next GC
         # `within` is client input, and the remembered merge is shared by all readers.
         if page.within is None and wanted.within is None:
             order.remember(merge, done, is_down=is_down)
@@ -293,6 +316,7 @@ class _PageBuilder:
             part = await merge.take()
             if part is None:
                 break
+            self._part_bytes = part.batch.size
             if part.index != entry:
                 if is_full and entry is not None:
                     return entry
@@ -339,7 +363,7 @@ class _PageBuilder:
             )
             self._scanned_bytes += BATCH_HEADER_SIZE + len(body)
             if batch.count:
-                page.pieces.append(Piece(part, [], body))
+                page.pieces.append(_piece_of(part, [], body))
                 page.count += batch.count
                 self._taken_bytes += BATCH_HEADER_SIZE + len(body)
             return
@@ -352,7 +376,7 @@ class _PageBuilder:
             self._is_late = perf_counter() - self._began >= pages.SEARCH_S
         self._worked_us += _RECORD_US * len(records) + _KIB_US * taken // KiB
         if records:
-            page.pieces.append(Piece(part, records))
+            page.pieces.append(_piece_of(part, records))
             page.count += len(records)
             self._taken_bytes += taken + RECORD_BYTES * len(records)
 
@@ -404,9 +428,12 @@ class _PageBuilder:
 
         Raises Problem `throttled`.
         """
-        held = self._taken_bytes + self._decoded_bytes + merge.held_bytes
-        if held - self._page.budget.held_bytes > UNCOUNTED_BYTES:
-            self._page.budget.hold(held)
+        self._hold(merge)
         if self._worked_us > SLICE_US:
             await self._context.time_slices.take(self._share, self._worked_us)
             self._worked_us = 0
+
+    def _hold(self, merge: Merge) -> None:
+        held = self._taken_bytes + self._decoded_bytes + max(merge.held_bytes, self._part_bytes)
+        if held - self._page.budget.held_bytes > UNCOUNTED_BYTES:
+            self._page.budget.hold(held)

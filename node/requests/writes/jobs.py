@@ -39,6 +39,7 @@ from cute_logger.replication.streams.search.parts import size_of
 from cute_logger.storage.batches.record import Record, StoredRecord, encode_records, record_size
 
 from ..admission.access import Caller
+from ..budgets import TURN_S_MAX, NoRoom, capped
 from ..context import Context
 from ..names import checked_name
 from ..problems import Problem, invalid
@@ -149,6 +150,17 @@ class WorkerCall:
         work, lost = replace(self._work, returned=returned), list[int]()
         if self._may_take_ahead(work) and self._may_expire_undelivered():
             work = replace(work, is_ahead=True)
+        try:
+            return await self._take(work, lost, deadline)
+        except NoRoom as refusal:
+            size = refusal.size
+        if deadline - asyncio.get_running_loop().time() < TURN_S_MAX:
+            raise NoRoom(size, self._context.responses)
+        again = partial(self._take, without_report(work), lost, deadline)
+        return await self._context.responses.retry(size, again)
+
+    async def _take(self, work: WorkerRequest, lost: list[int], deadline: float) -> AssignedJobs:
+        """Apply the reports in `work`, and take jobs; add the offsets of lost ones to `lost`."""
         while True:
             left_s = max(0.0, deadline - asyncio.get_running_loop().time())
             taken = await self._replica.jobs.report_and_take(
@@ -244,11 +256,13 @@ class WorkerCall:
             records = [record for record in records if record.offset in found]
             stuck += await self._reject_bad_times(lease, timeless)
         surplus = offsets[count:]
-        try:
-            self._context.responses.take(held_bytes)
-        except Problem:
+        held_bytes = capped(held_bytes)
+        if records and not self._context.responses.fits(held_bytes, held_bytes):
+            del records, inspect  # they are not counted
             await self._report_jobs(lease, gone, [*found, *surplus], stuck)
-            raise
+            raise NoRoom(held_bytes, self._context.responses)
+        if records:
+            self._context.responses.take(held_bytes, held_bytes)
         if gone or surplus or stuck:
             try:
                 await self._report_jobs(lease, gone, surplus, stuck)
@@ -256,6 +270,10 @@ class WorkerCall:
                 self._context.responses.give_back(held_bytes)
                 raise
         return AssignedJobs(replace(taken, jobs=jobs), records, held_bytes)
+
+    async def return_undelivered(self, taken: TakenJobs) -> None:
+        """Release jobs that were assigned, but cannot be sent; their attempt does not count."""
+        await self._report_jobs(taken.lease or 0, [], [offset for offset, _ in taken.jobs], [])
 
     async def _reject_bad_times(self, lease: int, offsets: list[int]) -> list[int]:
         """Make dead letters of records whose `cute-not-before` is not a valid time.

@@ -249,13 +249,17 @@ class Write(msgspec.Struct, kw_only=True, eq=False):
         context = self.context
         context.in_flight -= self._is_in_flight
         self._is_in_flight = False
+        self.release_body()
+        if context.stopping:
+            context.wake_if_idle()
+
+    def release_body(self) -> None:
+        """Give back the turn and the body's bytes. Later calls do nothing."""
         if self._turn is not None:
             self._turn.finish()
         if self.held_bytes:
-            context.bodies.give_back(self.held_bytes)
+            self.context.bodies.give_back(self.held_bytes)
             self.held_bytes = 0
-        if context.stopping:
-            context.wake_if_idle()
 
     def count_if_overload(self, error: Exception) -> None:
         """Count an error that is due to a full budget or queue, and not to a quota."""

@@ -15,6 +15,7 @@ import asyncio
 import re
 from collections.abc import Hashable, Iterator
 from contextlib import suppress
+from functools import partial
 from typing import Final
 
 import msgspec
@@ -134,7 +135,7 @@ class LogEvents(StreamingRead):
         query = msgspec.structs.replace(self._query, limit=min(self._records_left, PAGE_RECORDS))
         wanted = Range(self.position, self._end, self._within)
         try:
-            page = await read_log_page(context, caller, query, wanted)
+            page = await self._read_in_turn(partial(read_log_page, context, caller, query, wanted))
         except Problem as problem:
             if problem.code != "throttled":
                 raise
@@ -162,7 +163,7 @@ class LogEvents(StreamingRead):
         )
 
     def _encode_records(self, page: LogPage) -> Iterator[bytes]:
-        indexes = [piece.part.index for piece in page.pieces]
+        indexes = [piece.entry for piece in page.pieces]
         indexes.append(-1 if page.within is None else page.within.entry)
         for piece, following in zip(page.pieces, indexes[1:], strict=True):
             for number, record in enumerate(text_records(piece), 1):
@@ -190,12 +191,10 @@ class LogEvents(StreamingRead):
     async def events(self, position: int, end: int) -> tuple[bytes, int] | None:
         context, caller, wanted = self._context, self.request.caller, Range(position, end)
         page = await read_log_page(context, caller, self._query, wanted)
-        page.budget.release()
-        events = (
-            await self._encode_page(self._encode_records(page), page)
-            if page.within is None
-            else None
-        )
-        if events is None or await find_gaps(context, caller, self._query, wanted):
-            return None
-        return events, page.next
+        try:
+            if page.within is not None or await find_gaps(context, caller, self._query, wanted):
+                return None
+            events = await self._encode_page(self._encode_records(page), page)
+        finally:
+            page.budget.release()
+        return None if events is None else (events, page.next)

@@ -102,13 +102,13 @@ class LogPage(msgspec.Struct, Generic[R]):
 
 
 def text_records(piece: Piece, *, is_down: bool = False) -> Iterator[TextLogRecord]:
-    origin = piece.part.stream.name, piece.part.stream.identity, piece.part.index
+    origin = piece.stream.name, piece.stream.identity, piece.entry
     for record in reversed(piece.records) if is_down else piece.records:
         yield TextLogRecord(*astuple(as_text(record)), *origin)  # type: ignore[call-arg]  # mypy cannot count them
 
 
 def packed_records(piece: Piece, *, is_down: bool = False) -> Iterator[PackedLogRecord]:
-    stream, index = piece.part.stream, piece.part.index
+    stream, index = piece.stream, piece.entry
     for record in reversed(piece.records) if is_down else piece.records:
         fields = astuple(as_packed(record))
         yield PackedLogRecord(*fields, stream=stream.name, id=stream.identity, index=index)
@@ -119,12 +119,10 @@ def encode_log_page(page: LogPage[Any], pieces: Sequence[Piece]) -> bytes:
     numbers: dict[int, int] = {}
     names: list[tuple[str, str]] = []
     parts: list[tuple[int, int, int, int, int, object]] = []
-    for part, records, body in pieces:
-        stream, batch = part.stream, part.batch
+    for stream, entry, batch_number, base, timestamp, records, body in pieces:
         number = numbers.setdefault(stream.id, len(numbers))
         if number == len(names):
             names.append((stream.name, stream.identity))
-        base = batch.base_offset
         rows: object
         if body is not None:
             rows = msgspec.Raw(body)
@@ -133,6 +131,6 @@ def encode_log_page(page: LogPage[Any], pieces: Sequence[Piece]) -> bytes:
                 (each.key, each.value, each.headers or None, each.timestamp, each.offset - base)
                 for each in records
             ]
-        parts.append((number, part.index, part.number, base, batch.timestamp, rows))
+        parts.append((number, entry, batch_number, base, timestamp, rows))
     fields = msgspec.structs.asdict(page) | {"names": names, "parts": parts, "records": UNSET}
     return msgspec.msgpack.encode({name: at for name, at in fields.items() if at is not UNSET})

@@ -36,7 +36,7 @@ from cute_logger.replication.streams.global_order.order import appended_after
 
 from ...bodies import JSON, MSGPACK
 from ...request import Request, long_poll, wait_for_consistency
-from ...responses import accepted_types, deliver, deliver_records
+from ...responses import accepted_types, check_room, encoding_turn, send, send_records
 from ..events import streaming_media_type
 from ..records import SLICE_RECORDS
 from .events import follow_log, with_last_event_id, with_resumed_time
@@ -79,19 +79,20 @@ async def read_log(request: Request, query: LogQuery) -> web.StreamResponse:
             described.trimmed = await _trimmed_streams(request, query, wanted) or UNSET
             described.emptied = _emptied_streams(request, query, wanted) or UNSET
         check_lag(query, described.lag_ms)
-        # Delivered here, so that its bytes count against the budget until they are sent.
-        if as_bodies:
+        held_bytes = page.budget.held_bytes
+        async with encoding_turn(request, held_bytes):
+            if not as_bodies:
+                with context.track_read_errors(query.streams):
+                    described.records = await _convert_records(request, query, page)
+                return await send_records(request, described, held_bytes)
             encode = partial(encode_log_page, described, page.pieces)
             body = await context.live_replica().reads.decoder.run(page.scanned_bytes // 4, encode)
+            check_room(request, len(body), held_bytes)
             response = web.Response(body=body, content_type=LOG)
-            await deliver(request, response)
-        else:
-            with context.track_read_errors(query.streams):
-                described.records = await _convert_records(request, query, page)
-            response = await deliver_records(request, described, page.budget.held_bytes)
+            send(request, response)
+            return response
     finally:
         page.budget.release()
-    return response
 
 
 def requested_patterns(request: Request) -> list[str]:

@@ -16,7 +16,6 @@ from kafka.record.memory_records import MemoryRecords
 
 from cute_logger.client.async_client import AsyncClient
 from cute_logger.common.units import KiB, MiB
-from cute_logger.node.http import responses
 from cute_logger.storage.batches import batch as batch_module
 from cute_logger.storage.batches.batch import build_batch
 from cute_logger.storage.batches.kafka_batch import kafka_slice
@@ -220,20 +219,14 @@ async def test_jobs_decompress_large_batches_off_the_loop_and_only_as_needed(nod
     assert [is_on_loop for _, is_on_loop in unpacked] == [False, False]  # the offer, the hand-out
 
 
-async def test_escaped_json_counts_against_the_budget_and_is_sent_in_slices(node, monkeypatch):
+async def test_escaped_json_needs_room_for_its_whole_size(node):
     await node.create("s", **{"compression.type": "zstd"})
     await append(node, "s", [{"value": b"\1" * 900 * KiB}])
-    held, write = [], responses.web.StreamResponse.write
-
-    async def counted(self: Any, data: bytes) -> None:
-        held.append((len(data), node.context.responses.taken))
-        await write(self, data)
-
-    monkeypatch.setattr(responses.web.StreamResponse, "write", counted)
+    node.context.responses.take(taken := node.context.responses.bytes_max - 5 * MiB)
+    await node.refused("GET", RECORDS, "throttled")
+    node.context.responses.give_back(taken)
     body = await get(node, RECORDS)
     assert msgspec.json.decode(body)["records"][0]["value"] == "\1" * 900 * KiB
-    assert sum(size for size, _ in held) == len(body)
-    assert all(size <= MiB and taken >= len(body) for size, taken in held)
 
 
 # ---- the client

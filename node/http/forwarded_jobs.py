@@ -1,0 +1,76 @@
+"""The leader's responses to workers, on their way through a follower.
+
+The follower learns their size only after the leader has assigned the jobs. If it has no room for
+them, it leaves the body unread and gives them back, so that the refusal costs no attempt. For that
+the leader names the jobs in a header: their lease, and each offset's distance from the one before.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import accumulate, pairwise
+from typing import Final
+
+import aiohttp
+import msgspec
+
+from ..requests.budgets import LARGE_BYTES, SMALL_BYTES, ResponseBudget, capped
+from .bodies import JSON
+from .origin import continuation_header
+from .request import Outgoing, Request
+
+_JOBS: Final = "Cute-Jobs"
+_JOBS_CHARS_MAX: Final = 3_000
+"""Length of that header which a proxy before the leader still accepts."""
+
+
+def jobs_header(lease: int, offsets: Sequence[int]) -> dict[str, str]:
+    """Return the header that lets a follower give back the jobs at the ascending `offsets`."""
+    distances = [offset - before for before, offset in pairwise([0, *offsets])]
+    text = ",".join(map(str, [lease, *distances]))
+    return {_JOBS: text} if len(text) <= _JOBS_CHARS_MAX else {}
+
+
+class UnwantedJobs(Exception):
+    """The follower has dropped a response of `size` bytes, with the jobs that `header` names."""
+
+    def __init__(self, size: int, header: str) -> None:
+        super().__init__(f"no room for jobs of {size} bytes")
+        self.size = size
+        self._header = header
+
+    def return_request(self, request: Request) -> Outgoing:
+        """Return the request that gives the jobs back, whatever is left of the token's quota."""
+        lease, *distances = map(int, self._header.split(","))
+        returned = {"lease": lease, "offsets": list(accumulate(distances))}
+        headers = {"Content-Type": JSON, **continuation_header(request)}
+        body = msgspec.json.encode({"returned": [returned]})
+        return Outgoing("POST", request.rel_url.raw_path, headers, body)
+
+
+class JobsReply:
+    """The memory of one response to a worker. Its owner calls `release` before it is written."""
+
+    def __init__(self, budget: ResponseBudget) -> None:
+        self._budget = budget
+        self._held_bytes = 0
+
+    async def read(self, reply: aiohttp.ClientResponse) -> bytes:
+        """Return the body. Raises UnwantedJobs, and aiohttp's errors.
+
+        Without the header, as from a leader before 0.15.0, it is read even beyond the budget.
+        """
+        size = capped(reply.content_length or 0)
+        if size > SMALL_BYTES:
+            # A refusal costs two entries, so it does not leave the room to reads that have waited.
+            has_room = self._budget.fits_unsent(size, min(size, LARGE_BYTES))
+            if not has_room and _JOBS in reply.headers:
+                raise UnwantedJobs(size, reply.headers[_JOBS])
+            self._budget.count_unsent(size)
+            self._held_bytes = size
+        # `reply.read` would keep the body for as long as anything refers to the response.
+        return await reply.content.read()
+
+    def release(self) -> None:
+        self._budget.count_unsent(-self._held_bytes)
+        self._held_bytes = 0

@@ -1,0 +1,213 @@
+"""The node's memory budgets for clients. node/DESIGN.md has the reasons."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import ExitStack
+from math import inf
+from typing import Final, TypeVar
+
+from cute_logger.common.units import GiB, KiB, MiB
+from cute_logger.replication.runtime import clock
+from cute_logger.storage.batches.batch import BATCH_BYTES_MAX
+
+from .problems import Problem
+
+T = TypeVar("T")
+
+ROOM_BYTES_MIN: Final = 32 * MiB
+ROOM_BYTES_MAX: Final = 96 * MiB
+"""The range of the response budget's default size. It has the maximum from a limit of 1 GiB on."""
+SMALL_BYTES: Final = 64 * KiB
+"""Largest response for which clients that do not read cannot use up the room."""
+LARGE_BYTES: Final = 512 * KiB
+"""Size above which a response leaves the room to those that have waited for it."""
+WAIT_S: Final = 1.0
+"""Time that a read waits to be first in the queue for room, and then for the room."""
+TURN_S_MAX: Final = 2 * WAIT_S
+_READ_S: Final = 0.1
+"""Time after which the next in the queue proceeds, although the read before it has not ended."""
+_POLL_S: Final = 0.01
+
+
+class Budget:
+    """A memory budget for one purpose; requests beyond it are refused, never queued."""
+
+    def __init__(
+        self,
+        what: str,
+        bytes_max: int,
+        overdraft: Callable[[str | None, int, int], int] = lambda *_: 0,
+    ) -> None:
+        self._what = what
+        self._overdraft = overdraft
+        self.bytes_max = bytes_max
+        self.taken = 0
+
+    def take(self, count: int, size: int = 0, stream: str | None = None) -> None:
+        """Reserve `count` bytes; raise Problem `throttled`, reserving nothing, if they do not fit.
+
+        `size` is the total size of the allocation that the bytes belong to. Large allocations must
+        leave room for small ones, so that slow large requests cannot starve the others.
+        """
+        if (free := self.bytes_max - self.taken - count) < size:
+            excess = self._left_by(size) - free
+            if excess > 0 and excess > self._overdraft(stream, size, self.bytes_max):
+                raise Problem(
+                    "throttled",
+                    f"in-flight {self._what} already hold {self.taken} bytes",
+                    limit_bytes=self.bytes_max,
+                )
+        self.taken += count
+
+    def _left_by(self, size: int) -> int:
+        """Return the room that an allocation of `size` bytes has to leave for smaller ones."""
+        return max(0, min(size, self.bytes_max - size) // 4)
+
+    def check_room(self, size: int, stream: str | None = None) -> None:
+        """Raise Problem `throttled` if `size` bytes do not fit now."""
+        self.take(size, size, stream)
+        self.give_back(size)
+
+    def give_back(self, count: int) -> None:
+        self.taken -= count
+        assert self.taken >= 0
+
+    def count_unsent(self, change: int) -> None:
+        """Count a change of the bytes that wait for clients, even beyond the limit."""
+        self.taken += change
+
+
+class NoRoom(Problem):
+    """The refusal of a response that needs `size` bytes of the response budget."""
+
+    def __init__(self, size: int, budget: Budget) -> None:
+        detail = f"in-flight responses already hold {budget.taken} bytes"
+        super().__init__("throttled", detail, limit_bytes=budget.bytes_max)
+        self.size = size
+
+
+class ResponseBudget(Budget):
+    """The memory of responses, from the reading of their records until the kernel has their bytes.
+
+    A read takes room while it builds its response, and gives it back once it has written that.
+    From then on its `MeteredTransport` counts what is unsent.
+    """
+
+    def __init__(self, bytes_max: int, bodies: Budget) -> None:
+        """The room beyond `building_bytes_max` is also that of `bodies`, which come first."""
+        super().__init__("responses", bytes_max)
+        self._bodies = bodies
+        self.building_bytes_max = bytes_max
+        """Limit on the part of `taken` that reads hold. More would only wait for the processor."""
+        self.unsent_bytes = 0
+        """The part of `taken` that waits for clients."""
+        self._drained_at = -inf
+        self._wanted_bytes = 0
+        """Room that the first large read in the queue waits for."""
+        self._large_queue = asyncio.Lock()
+        self._other_queue = asyncio.Lock()
+
+    def fits(self, count: int, size: int, *, is_small: bool = False) -> bool:
+        """Return whether a read may take `count` more bytes, to build a response with `size`.
+
+        With `is_small`, the response itself is expected to be small.
+        """
+        free = self.building_bytes_max - (self.taken - self.unsent_bytes)
+        has_room = self._leaves_room(free - count, size, is_small)
+        return has_room and self.fits_unsent(count, size, is_small=is_small)
+
+    def fits_unsent(self, count: int, size: int, *, is_small: bool = False) -> bool:
+        """Return whether there is room for `count` more bytes of a response of `size` bytes."""
+        room = max(self.bytes_max - self._bodies.taken, self.building_bytes_max)
+        free = room - self.taken
+        if is_small or size <= SMALL_BYTES:
+            free += max(0, self.unsent_bytes - room * 3 // 4)
+        return self._leaves_room(free - count, size, is_small)
+
+    def fits_behind(self, transport: asyncio.WriteTransport | None, size: int) -> bool:
+        """Return whether there is room to write `size` bytes after a transport's unsent ones."""
+        unsent_bytes = 0 if transport is None else transport.get_write_buffer_size()
+        return self.fits_unsent(size, size + unsent_bytes)
+
+    def _leaves_room(self, free: int, size: int, is_small: bool) -> bool:
+        """Return whether `free` bytes suffice for smaller reads, and for one that has waited."""
+        wanted = self._wanted_bytes if size > LARGE_BYTES and not is_small else 0
+        return free >= self._left_by(size) + wanted
+
+    def take(
+        self, count: int, size: int = 0, stream: str | None = None, *, is_small: bool = False
+    ) -> None:
+        """Reserve `count` bytes of a response of `size` bytes, or raise NoRoom."""
+        is_ample = self.taken + count + size + self._wanted_bytes <= self.building_bytes_max
+        if not (is_ample or self.fits(count, size, is_small=is_small)):
+            raise NoRoom(max(count, size), self)
+        self.taken += count
+
+    def count_unsent(self, change: int) -> None:
+        super().count_unsent(change)
+        self.unsent_bytes += change
+        if change < 0:
+            self._drained_at = clock.now()
+
+    async def retry(self, size: int, read: Callable[[], Awaitable[T]]) -> T:
+        """Repeat a request's `read`, for whose `size` bytes there was no room. Raises NoRoom.
+
+        Only a large one waits, and only while room is being freed.
+        """
+        deadline = clock.now() + WAIT_S
+        while size > LARGE_BYTES and self._is_moving and clock.now() < deadline:
+            try:
+                return await self.retry_in_turn(size, read)
+            except NoRoom as refusal:  # it may need more than it knew
+                size = refusal.size
+        raise NoRoom(size, self)
+
+    @property
+    def _is_moving(self) -> bool:
+        """Whether responses are being built or received, so that there may be room soon."""
+        return self.taken > self.unsent_bytes or clock.now() < self._drained_at + WAIT_S
+
+    async def retry_in_turn(self, size: int, read: Callable[[], Awaitable[T]]) -> T:
+        """Run `read` once it is first in the queue, and there is room for `size` bytes.
+
+        Raises NoRoom after a wait of up to `TURN_S_MAX`. A caller that repeats the call joins the
+        end of the queue, and so has no advantage over a client that repeats its request.
+        """
+        queue = self._large_queue if size > LARGE_BYTES else self._other_queue
+        with ExitStack() as turn:
+            try:
+                async with asyncio.timeout(WAIT_S):
+                    await queue.acquire()
+            except TimeoutError:
+                raise NoRoom(size, self) from None
+            turn.callback(queue.release)
+            await self._wait_for_room(size)
+            turn.callback(asyncio.get_running_loop().call_later(_READ_S, turn.close).cancel)
+            return await read()
+
+    async def _wait_for_room(self, size: int) -> None:
+        """Wait until `size` bytes fit. Raises NoRoom after `WAIT_S`."""
+        deadline, wanted = clock.now() + WAIT_S, size if size > LARGE_BYTES else 0
+        while not self.fits(size, size):
+            if clock.now() >= deadline:
+                raise NoRoom(size, self)
+            self._wanted_bytes += wanted
+            try:
+                await asyncio.sleep(_POLL_S)
+            finally:
+                self._wanted_bytes -= wanted
+
+
+def capped(size: int) -> int:
+    """Return the bytes to reserve for `size`: the largest batch must fit the smallest budget."""
+    return size if size < BATCH_BYTES_MAX else BATCH_BYTES_MAX
+
+
+def default_room_bytes(memory_limit_bytes: int | None) -> int:
+    """Return the response budget's size for a memory limit: None if unknown, and 0 for none."""
+    if memory_limit_bytes is None:
+        return ROOM_BYTES_MIN
+    share = ROOM_BYTES_MAX * (memory_limit_bytes or GiB) // GiB
+    return max(ROOM_BYTES_MIN, min(share, ROOM_BYTES_MAX))
