@@ -33,7 +33,7 @@ PEER_LOADS := figures deployed paths calls peers small many
 
 .PHONY: help up test test-core test-slow test-fast test-all lint shellcheck docs site dist record-release load figures \
 	peers-installed screenshots alerts buckets slow-links slow-link-failovers hosts hours model chaos mutations languages generated-clients \
-	contract fuzz kafka takeover linearizability properties stress sweep memory-limit replacement saturation overload limits senders deployment constraints clean
+	contract fuzz kafka takeover job-endings linearizability properties stress sweep memory-limit replacement saturation overload limits senders deployment constraints clean
 
 help:
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-11s %s\n", $$1, $$2 }' Makefile
@@ -190,6 +190,9 @@ generated-clients: $(STAMP)
 
 takeover: $(STAMP)
 	$(MODULE) campaigns.takeover $(BENCH)
+
+job-endings: $(STAMP)
+	$(MODULE) campaigns.job_endings $(BENCH)
 
 linearizability: $(STAMP)
 	$(MODULE) campaigns.linearizability $(BENCH)
