@@ -234,6 +234,9 @@ class SyncWorker(_SyncLoop[Job]):
     def _always_prefetch(self) -> None:
         self._worker._always_prefetches = True
 
+    def _expect_jobs_of(self, seconds: float) -> None:
+        self._worker._suspects.expect_jobs_of(seconds)
+
     def _let_expire(self, job: Job) -> None:
         with suppress(ClientUnusable):  # a closed client renews nothing
             self._thread.call_later(0, partial(self._worker._let_expire, job))
