@@ -51,6 +51,9 @@ class Jobs(Protocol):
     def _always_prefetch(self) -> None:
         """Take every job as prefetched, so that its first lost lease costs no attempt."""
 
+    def _expect_jobs_of(self, seconds: float) -> None:
+        """Let a last attempt wait for running jobs of this length."""
+
     def _let_expire(self, job: Job) -> None:
         """Stop renewing the lease of `job`, and report no outcome."""
 
@@ -100,6 +103,7 @@ class Runner:
         """Run jobs until the worker stops; then raise the first error, if there was one."""
         if self._thread_count > 1 and self._limit_s < inf:
             self._jobs._always_prefetch()
+            self._jobs._expect_jobs_of(self._limit_s)
         with handling_stop_signals(self._on_signal):
             try:
                 self._start_threads()

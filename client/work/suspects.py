@@ -4,6 +4,11 @@ crash this worker too.
 One lost lease is weak evidence, since a deployment or a lost response causes one too. So in a
 process with several workers, a job's first rerun is never its last attempt. Where it would be, the
 job is *excused*: it runs like any prefetched job, beside others and without counting as begun.
+
+A last attempt runs alone, so it waits for the worker's running jobs, and the worker begins no
+others. Two rules end that wait early. A busy worker *offers* the job to the others once, in case
+one of them is idle, and keeps it if it comes back. A worker with an *outlier*, a running job that
+may never end, offers it every time, and runs other jobs between these offers.
 """
 
 from __future__ import annotations
@@ -12,6 +17,7 @@ import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator, Set
 from contextlib import contextmanager
+from math import inf
 from time import monotonic
 
 from ..record import Record
@@ -26,6 +32,12 @@ configured.
 """
 ENTERING_S = 0.5
 """Time for which a job that was handed to a loop counts as running before the loop enters it."""
+OFFER_S = 1.0
+"""Time for which a worker fetches no jobs after it has given a last attempt back. It is also the
+wait before the first offer, and the time that an outlier's worker runs other jobs between offers.
+"""
+OFFERED_MAX = 2_000
+"""Number of offered jobs that a worker remembers; it holds fewer than that at a time."""
 
 
 class SuspectQueue:
@@ -39,12 +51,14 @@ class SuspectQueue:
     def __init__(
         self,
         attempts: int | None,
+        ttl_s: float,
         wanted: Callable[[], int],
         held: Callable[[], Set[Job]],
         ended: deque[tuple[Job, Report]],
         report_begun: Callable[[list[Job]], Awaitable[list[Job]]],
         claim_first_rerun: Callable[[Record], Awaitable[bool]],
         hand_out: Callable[[list[Job]], None],
+        give_back: Callable[[list[Job]], None],
         turns: Turns,
     ) -> None:
         """`attempts` is the number after which a record becomes a dead letter. `wanted` counts the
@@ -53,6 +67,8 @@ class SuspectQueue:
         `claim_first_rerun` records a rerun, and returns whether it is the job's first.
         """
         self.waiting: deque[Job] = deque()
+        self.set_aside: deque[Job] = deque()
+        """Last attempts that cannot run here, held so that a poll gets the jobs behind them."""
         self.is_active = False
         """True until every queued job is released and any job on its final attempt has ended.
 
@@ -65,7 +81,13 @@ class SuspectQueue:
         self._report_started = report_begun
         self._claim_first_rerun = claim_first_rerun
         self._hand_out = hand_out
+        self._give_back = give_back
         self._turns = turns
+        self._outlier_s = ttl_s
+        """Age from which a running job is an outlier."""
+        self._offered: deque[tuple[str, int | None]] = deque(maxlen=OFFERED_MAX)
+        """Stream and offset of the last attempts that this worker has offered to the others."""
+        self._next_offer_at = 0.0
         self._has_asked = False
         """True while the first of `waiting` waits for the cluster's response or for its turn."""
         self._moved = asyncio.Event()
@@ -76,9 +98,15 @@ class SuspectQueue:
         self.wake()
 
     def give_up(self) -> list[Job]:
-        """Dequeue the waiting jobs, except one that is about to begin: its wait is bounded."""
-        count = len(self.waiting) - self._has_asked
+        """Dequeue the waiting jobs, except a first one that a loop wants: its wait is bounded."""
+        keeps_first = self._has_asked or self._has_blocked_last_try()
+        count = len(self.waiting) - keeps_first
         return [self.waiting.pop() for _ in range(count)][::-1]
+
+    def expect_jobs_of(self, seconds: float) -> None:
+        """Note that a job may run for this long, and still end. Any thread."""
+        if 2 * seconds > self._outlier_s:
+            self._outlier_s = 2 * seconds
 
     def wake(self) -> None:
         """Wake `run` after a change: a loop waits, a job has ended, or time has passed."""
@@ -89,15 +117,40 @@ class SuspectQueue:
         while True:
             await self._wait_until(lambda: self.is_active)
             while self.waiting:
-                await self._wait_until(lambda: not self.waiting or self._may_begin(self.waiting[0]))
+                await self._wait_until(self._has_next_step)
                 if not self.waiting:
                     break
-                if self._needs_claim(self.waiting[0]):
+                if self._has_blocked_last_try():
+                    await self._pass_on()
+                elif self._needs_claim(self.waiting[0]):
                     await self._claim(self.waiting[0])
                 elif jobs := await self._take_turn():
                     await self._start_jobs(jobs)
             self.is_active = False
             then()
+
+    def _has_next_step(self) -> bool:
+        if not self.waiting:
+            return True
+        if not self._has_blocked_last_try():
+            return self._wanted() > 0
+        first = self.waiting[0]
+        is_offer_due = (
+            monotonic() >= first.taken_at + OFFER_S and _place(first) not in self._offered
+        )
+        return is_offer_due or self._has_outlier()
+
+    async def _pass_on(self) -> None:
+        """Let other workers have the last attempt that is first in the queue."""
+        if monotonic() < self._next_offer_at and self._has_outlier():
+            self.set_aside.append(self.waiting.popleft())
+            return
+        jobs = [*self.waiting]
+        self.waiting.clear()
+        self._offered.extend(map(_place, filter(self._is_last_try, jobs)))
+        self._give_back(jobs)
+        await asyncio.sleep(OFFER_S)  # or this worker's next poll would get them again
+        self._next_offer_at = monotonic() + OFFER_S
 
     def shares_process(self) -> bool:
         """Return whether another worker's crash may make a job of this one a dead letter."""
@@ -130,12 +183,20 @@ class SuspectQueue:
         self._turns.begin(turn, jobs)
         return jobs
 
-    def _may_begin(self, job: Job) -> bool:
-        if self._wanted() == 0:
+    def _has_blocked_last_try(self) -> bool:
+        """Return whether a loop wants the first job, but that has to wait for running ones."""
+        if not (self.waiting and self._wanted()):
             return False
-        if self._needs_claim(job) or not self._is_last_try(job):
-            return True
-        return not any(map(_is_running, self._held() - self._unreported_jobs()))
+        first = self.waiting[0]
+        needs_solitude = self._is_last_try(first) and not self._needs_claim(first)
+        return needs_solitude and bool(self._running_jobs())
+
+    def _has_outlier(self) -> bool:
+        began_by = monotonic() - self._outlier_s
+        return any((job.admitted_at or inf) < began_by for job in self._running_jobs())
+
+    def _running_jobs(self) -> list[Job]:
+        return [*filter(_is_running, self._held() - self._unreported_jobs())]
 
     def _unreported_jobs(self) -> set[Job]:
         """Return the jobs that have ended, and will be reported with the next request."""
@@ -199,6 +260,10 @@ class SuspectQueue:
         while not holds():
             self._moved.clear()
             await self._moved.wait()
+
+
+def _place(job: Job) -> tuple[str, int | None]:
+    return job._stream, job.record.offset
 
 
 def _is_running(job: Job) -> bool:

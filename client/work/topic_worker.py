@@ -136,13 +136,13 @@ class TopicWorker(Worker):
     async def _list_positions(self) -> dict[str, GroupPosition]:
         """Return the positions, and note a throttled request, which the retries would hide."""
         try:
-            return await self._topic.positions(retries=False)
+            return await self._topic.positions(retries=False, may_reuse=True)
         except Throttled:
             self._throttled_at = monotonic()
         except CuteError as failure:
             if not failure.retryable:
                 raise
-        return await self._topic.positions()
+        return await self._topic.positions(may_reuse=True)
 
     def _listing_pause_s(self) -> float:
         if monotonic() < self._throttled_at + THROTTLED_S:
@@ -237,7 +237,7 @@ class TopicWorker(Worker):
         has_other_job = bool(self._ready) or self._served_at.get(self._stream) != first_served_at
         if has_other_job and self._ahead == 1 and not self._free_slots():
             for polled in responses.values():  # the long poll was quicker
-                self._give_back(polled)
+                self._give_back(polled.jobs)
             return
         self._may_be_more = any(len(each.jobs) == share for each in responses.values())
         await self._accept_round(names, responses)
@@ -272,15 +272,9 @@ class TopicWorker(Worker):
         polled = await self._poll(self._stream, 1)
         if self._free_slots():
             await self._accept(polled)
-        elif polled.jobs:  # the loops have got jobs of other partitions meanwhile
-            self._give_back(polled)
+        else:  # the loops have got jobs of other partitions meanwhile
+            self._give_back(polled.jobs)
         return bool(polled.jobs)
-
-    def _give_back(self, polled: Polled) -> None:
-        """Release jobs for which no loop is free, so that an idle worker can run them."""
-        self._starting.difference_update(polled.jobs)
-        self._return_jobs(polled.jobs)
-        self._has_reports.set()
 
     async def _accept(self, polled: Polled) -> None:
         for job in polled.jobs:

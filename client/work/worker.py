@@ -126,12 +126,14 @@ class Worker:
         self._turns = Turns(lambda: [*self._held, *(job for job, _ in [*self._ended])])
         self._suspects = SuspectQueue(
             attempts,
+            ttl_s,
             lambda: 0 if self._ready else self._fetching,
             lambda: self._held.keys(),
             self._ended,
             self._report_started,
             self._claim_first_rerun,
             self._deliver_jobs,
+            self._give_back,
             self._turns,
         )
         self._ahead = 1
@@ -296,6 +298,8 @@ class Worker:
                 self._finish_job(job, job._failure_report(cause))
 
     def _finish_job(self, job: Job, report: Report) -> None:
+        if job.admitted_at is not None:
+            self._suspects.expect_jobs_of(monotonic() - job.admitted_at)
         if job not in self._held:
             return  # `transact` has reported it
         if report.kind == "failed":
@@ -451,8 +455,7 @@ class Worker:
             return
         if not polled.was_shared and self._suspects.shares_process():
             # They may count as begun, and be blamed for the new worker: fetch them again.
-            self._return_jobs(jobs)
-            self._has_reports.set()
+            self._give_back(jobs)
         elif polled.must_queue:
             self._suspects.add(jobs)
         elif polled.is_ahead:
@@ -506,8 +509,8 @@ class Worker:
             now, waiting = monotonic(), [*self._ready, *self._suspects.waiting]
             if waiting and waiting[0].taken_at < now - IDLE_S:
                 self._ahead, self._may_be_more = 1, False
-                self._return_jobs(_drain_deque(self._ready) + self._suspects.give_up())
-                self._has_reports.set()
+                self._give_back(_drain_deque(self._ready) + self._suspects.give_up())
+            self._give_back(_drain_deque(self._suspects.set_aside))
             with suppress(IndexError):
                 if self._cancelled[0][2] < now - IDLE_S:
                     self._fail_cancelled()
@@ -583,6 +586,13 @@ class Worker:
 
     def _return_jobs(self, jobs: list[Job]) -> None:
         self._ended.extend((job, job.said("returned")) for job in jobs)
+
+    def _give_back(self, jobs: list[Job]) -> None:
+        """Release jobs that no loop has begun, so that other workers can run them."""
+        if jobs:
+            self._starting.difference_update(jobs)
+            self._return_jobs(jobs)
+            self._has_reports.set()
 
     async def _send_pending(self, *, keeps: bool = False) -> bool:
         """Send the pending reports. Return False after a failure: they then stay pending."""
