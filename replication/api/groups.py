@@ -127,14 +127,19 @@ class Groups:
         *,
         has_group: Callable[[str], object] | None = None,
         has_stream: Callable[[str], object] | None = None,
+        topic: str | None = None,
     ) -> AsyncIterator[list[GroupInfo]]:
         """Yield all groups, or a partition's, by name, a step at a time. Raises NotReady.
 
         The predicates select groups and positions by name. A partition's groups are those of one
-        moment, on which a trim relies.
+        moment, on which a trim relies. With `topic`, no stream outside it is visited.
         """
         self._reads.check_synced()
-        if partition is None:
+        if topic is not None:
+            table = self._machine.groups.position_table
+            names = filter(has_stream, partitions_of(self._machine.streams, topic))
+            readers = {name: table.groups_in(name) for name in names}
+        elif partition is None:
             await self.on_patterns.refresh()
             readers = await self._all_readers(has_stream)
         else:
