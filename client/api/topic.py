@@ -8,14 +8,18 @@ One listing of the group's positions shows which of the others have records.
 from __future__ import annotations
 
 from dataclasses import replace
+from math import inf
+from time import monotonic
+from typing import Any, NamedTuple
 
 from ..arguments import checked_choice
-from ..errors import UnknownGroup
-from ..models.groups import GroupPosition, group_from
+from ..errors import InvalidRequest, UnknownGroup
+from ..models.groups import GroupInfo, GroupPosition, group_from, groups_from
 from ..models.streams import stream_info_from
 from ..protocol import wire
 from ..transport.call import Call
 from ..transport.freshness import Freshness
+from ..transport.retry import Attempts
 from .groups import GroupCalls
 
 WATCHED_MAX = 32
@@ -26,6 +30,16 @@ LISTED_PER_S = 1_000
 """Rate at which positions are listed while some partitions are not watched."""
 LISTING_S_MIN = 0.25
 """Shortest interval between such listings."""
+REUSE_S = 15.0
+"""Longest use of a listing without a lag. Only a new one shows a trim of jobs that were not due."""
+REFUSED_S = 60.0
+"""Time without filters after a node has refused them, as those before 0.11.0 do."""
+
+
+class _Listing(NamedTuple):
+    group: GroupInfo
+    total: int | None
+    """Number of positions that a listing with a limit has chosen from."""
 
 
 def covers_topic(partition: str | None) -> bool:
@@ -48,6 +62,10 @@ class Topic:
         self.group = group
         self.partitions = [name]
         """Names of the known partitions, in order."""
+        self._listed: dict[str, GroupPosition] = {}
+        self._idle_listed_at = -inf
+        """Time of the last listing, if it showed no lag."""
+        self._refused_at = -inf
 
     @property
     def watched(self) -> list[str]:
@@ -76,18 +94,68 @@ class Topic:
             self.partitions = [*info.partitions]
 
     async def positions(
-        self, consistency: str = "local", timeout: float | None = None, *, retries: bool = True
+        self,
+        consistency: str = "local",
+        timeout: float | None = None,
+        *,
+        retries: bool = True,
+        may_reuse: bool = False,
     ) -> dict[str, GroupPosition]:
-        """Return the group's positions by stream, also those outside the topic.
+        """Return the group's positions by stream, which may include some outside the topic.
 
-        Without `retries`, raise the first refusal of a node.
+        Without `retries`, raise the first refusal of a node. With `may_reuse`, return a recent
+        listing again if no partition had a lag then, and none has one now.
         """
-        path = wire.build_path("v1", "groups", self.group)
-        call = Call.read(path, self._log._consistency_params(consistency), self._freshness)
+        attempts = self._log._new_attempts(timeout)
+        query = self._log._consistency_params(consistency)
+        call = Call.read(wire.build_path("v1", "groups"), query, self._freshness)
         if not retries:
             call = replace(call, is_sent_once=True)
+        is_reusable = may_reuse and monotonic() < self._idle_listed_at + REUSE_S
+        if is_reusable and await self._is_idle(call, attempts):
+            return self._listed
+        self._idle_listed_at = -inf
+        listed = self._listed = await self._list(call, attempts)
+        if not any(position.lag for position in listed.values()):
+            self._idle_listed_at = monotonic()
+        return listed
+
+    async def _is_idle(self, call: Call, attempts: Attempts) -> bool:
+        """Return whether each partition has a position, and none a lag; this lists only one."""
+        listing = await self._list_filtered(call, attempts, limit=1)  # the largest lag
+        if listing is None or listing.total != len(self.partitions):
+            return False
+        return not any(position.lag for position in listing.group.streams)
+
+    async def _list(self, call: Call, attempts: Attempts) -> dict[str, GroupPosition]:
+        if (listing := await self._list_filtered(call, attempts)) is not None:
+            return _by_stream(listing.group)
+        # Only the group's own route waits for a new group, and reports a missing permission.
+        call = replace(call, path=wire.build_path("v1", "groups", self.group))
         try:
-            group = await self._log._caller.call(call, self._log._new_attempts(timeout), group_from)
+            return _by_stream(await self._log._caller.call(call, attempts, group_from))
         except UnknownGroup:
             return {}
-        return {position.stream: position for position in group.streams}
+
+    async def _list_filtered(
+        self, call: Call, attempts: Attempts, **options: int
+    ) -> _Listing | None:
+        """List the group in this topic alone. Return None if that shows no position."""
+        if monotonic() < self._refused_at + REFUSED_S:
+            return None
+        query = {**call.query, "groups": self.group, "streams": self.name, **options}
+        try:
+            return await self._log._caller.call(replace(call, query=query), attempts, self._decode)
+        except InvalidRequest:
+            self._refused_at = monotonic()
+            return None
+
+    def _decode(self, shape: Any) -> _Listing | None:
+        for group in groups_from(shape):
+            if group.name == self.group:
+                return _Listing(group, shape.get("total"))
+        return None
+
+
+def _by_stream(group: GroupInfo) -> dict[str, GroupPosition]:
+    return {position.stream: position for position in group.streams}
