@@ -1,7 +1,8 @@
 """The leader's queue of streams that are due for compaction.
 
 Streams take turns. Urgency only orders those that become due together, and a stream that has had
-its turn goes to the end, whether its pass succeeded or not.
+its turn goes to the end, whether its pass succeeded or not. Waiting for a turn is no stall as long
+as other streams' passes complete.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from itertools import islice
+from math import inf
 
 from cute_logger.common.health.model import StalledWork
 from cute_logger.common.units import approx_duration
@@ -17,7 +19,7 @@ from ...state.stream import Stream
 from .schedule import Pass, pass_for_stream
 
 OVERDUE_S = 3600.0
-"""Time that a stream may wait for a pass, or exceed `max.compaction.lag.ms`, without a report."""
+"""Time that a stream may see no progress, or exceed `max.compaction.lag.ms`, without a report."""
 GRACE_S = 600.0
 """Time that a leader gets to compact a late stream, whose setting may just have been lowered."""
 
@@ -35,6 +37,8 @@ class DueStream:
     """The reason that no pass may cover all of the stream."""
     error: str | None = None
     """The error of a failed pass, until another one succeeds."""
+    has_unfinished_turn: bool = False
+    """True if its last pass ended incomplete, so that the others' progress excuses no wait."""
 
     def stall_reason(self, now: float, active_at: float) -> str | None:
         if cause := self.obstacle or self.error:
@@ -52,6 +56,8 @@ class PassQueue:
     def __init__(self, find_stream: Callable[[str], Stream | None]) -> None:
         self._find_stream = find_stream
         self._due: dict[int, DueStream] = {}
+        self._progress_at = -inf
+        """Time at which a pass of any stream last completed."""
 
     def clear(self) -> None:
         self._due.clear()
@@ -101,12 +107,21 @@ class PassQueue:
 
     def end_turn(self, stream_id: int) -> None:
         """Move a stream after those that have become due during its pass."""
-        if stream_id in self._due:
-            self._due[stream_id] = self._due.pop(stream_id)
+        if (due := self._due.pop(stream_id, None)) is not None:
+            self._due[stream_id] = due
+            due.waiting_since = self._waiting_since(due)
+            due.has_unfinished_turn = True  # until `record_progress`
+
+    def _waiting_since(self, due: DueStream) -> float:
+        if due.has_unfinished_turn:
+            return due.waiting_since
+        return max(due.waiting_since, self._progress_at)
 
     def record_progress(self, stream_id: int, now: float) -> None:
+        self._progress_at = now
         if (due := self._due.get(stream_id)) is not None:
             due.waiting_since = now
+            due.has_unfinished_turn = False
             due.error = None
 
     def record_error(self, stream_id: int, error: str) -> None:
@@ -120,6 +135,6 @@ class PassQueue:
     def stalled(self, now: float, running: dict[int, float]) -> Iterator[StalledWork]:
         """Yield the stalled streams; `running` has the time of each pass's last step, by id."""
         for due in self._due.values():
-            reason = due.stall_reason(now, running.get(due.stream_id, due.waiting_since))
+            reason = due.stall_reason(now, running.get(due.stream_id, self._waiting_since(due)))
             if reason is not None and self._stream_of(due) is not None:
                 yield StalledWork("compaction", due.name, reason)
