@@ -99,8 +99,8 @@ class SuspectQueue:
 
     def give_up(self) -> list[Job]:
         """Dequeue the waiting jobs, except a first one that a loop wants: its wait is bounded."""
-        keeps_first = self._has_asked or self._has_blocked_last_try()
-        count = len(self.waiting) - keeps_first
+        keeps_last_try = self._has_blocked_last_try() and uptime_s() < self.waiting[0].ends_at
+        count = len(self.waiting) - (self._has_asked or keeps_last_try)
         return [self.waiting.pop() for _ in range(count)][::-1]
 
     def expect_jobs_of(self, seconds: float) -> None:
