@@ -691,8 +691,9 @@ class Worker:
         """
         now = uptime_s()
         waiting = {*self._ready, *self._suspects.waiting, *self._starting}
+        returned = {job for job, _ in [*self._ended]}
         for job in [job for job in self._held if not job.is_begun and now >= job.ends_at]:
-            if job in waiting:
+            if job in waiting or job in returned:
                 continue
             del self._held[job]
             if not job.is_noted:

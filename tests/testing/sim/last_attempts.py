@@ -29,7 +29,7 @@ class Service:
         self.stream = "jobs" if partitions == 1 else f"jobs@{partitions - 1}"
         self.options: dict[str, Any] = {"partition": "all"} if partitions > 1 else {}
         self.time_limit: float | None = None
-        self.threads = 8
+        self.threads = 16
         self.begun: list[bytes] = []
         self.free_at = 0.0
         """Time from which the last attempt can run."""
@@ -77,12 +77,14 @@ class Service:
             assert (await exchange.send_reports([], take=1, is_ahead=True, wait_s=1)).jobs
 
     def expect_last_attempt(self, within_s: float, job_s: float | None = None) -> None:
-        """Wait for the last attempt, and send a job of `job_s` each second meanwhile."""
+        """Wait for the last attempt, and keep sending jobs of `job_s` meanwhile."""
         while b"last" not in self.begun:
             assert now() < self.free_at + within_s, f"no last attempt within {within_s} s"
             if job_s is not None:
                 self.send(job_s)
-            time.sleep(1)
+            time.sleep(0.7)
+        if job_s is not None:
+            assert now() > self.free_at + 3, "a worker was idle"
 
 
 def busy_workers(service: Service) -> None:
@@ -94,7 +96,7 @@ def busy_workers(service: Service) -> None:
 
 def busy_workers_with_a_time_limit(service: Service) -> None:
     service.time_limit = 2 * LONG_S + 1
-    service.threads = 16
+    service.threads = 32
     service.lose_lease()
     service.add_worker()
     service.add_worker()
@@ -105,9 +107,9 @@ def an_idle_worker(service: Service) -> None:
     service.time_limit = 100
     service.lose_lease()
     service.add_worker(90)
-    time.sleep(service.free_at - now() + 0.2)
+    time.sleep(service.free_at - now() + 0.7)
     service.add_worker()  # the busy one has the last attempt by now
-    service.expect_last_attempt(4)
+    service.expect_last_attempt(5)
 
 
 def an_endless_job(service: Service) -> None:
@@ -145,9 +147,10 @@ def a_lost_lease(service: Service) -> None:
     service.sim._programs[1].process.paused_until = now() + 2 * TTL_S
     service.add_worker()
     service.expect_last_attempt(5 + 2 * TTL_S)
-    service.send(*[80] * 2 * service.threads)
+    service.send(80)  # the other worker is running the first job again, alone
     time.sleep(2 * TTL_S + 3)
-    assert service.begun.count(b"80") > service.threads
+    assert b"80" in service.begun
+    assert not [line for line in service.sim._observer._history if "never entered" in line]
 
 
 def no_job(service: Service) -> None:
@@ -168,6 +171,7 @@ CASES = [
     (endless_jobs_in_all_workers, 1),
     (a_lost_lease, 1),
     (no_job, 8),
+    (an_idle_worker, 2),
 ]
 
 

@@ -18,6 +18,7 @@ CASES = [
     "endless jobs in all workers",
     "a lost lease",
     "no job",
+    "an idle worker on a topic",
 ]
 
 
