@@ -47,6 +47,9 @@ from __future__ import annotations
 import copyreg
 from collections.abc import Callable, Mapping, Sequence
 
+EXIST_OK_HINT = "; to use the stream as it is, pass exist_ok=True"
+"""The end of the message with which `create_stream` raises StreamExists."""
+
 
 class CuteError(Exception):
     """Base of the client's exceptions. They can be pickled, and so passed between processes."""

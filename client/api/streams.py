@@ -17,7 +17,7 @@ from ..arguments import (
     checked_min_index,
     checked_stream,
 )
-from ..errors import Refused, StreamExists, UnknownStream
+from ..errors import EXIST_OK_HINT, Refused, StreamExists, UnknownStream
 from ..loggers import get_logger
 from ..models.streams import StreamInfo, log_start_from, stream_info_from
 from ..partitions import EXPECTED_MAX, Partitioner, partition_of
@@ -47,22 +47,40 @@ class StreamCalls(Calls):
         config: Mapping[str, int | str | bool] | None = None,
         *,
         partitions: int | None = None,
+        exist_ok: bool = False,
         timeout: float | None = None,
     ) -> StreamInfo:
         """Create a stream, or return the existing one if its settings agree with `config`.
 
         A setting agrees if the stream has that value now or had it at creation. One that `config`
-        leaves out counts with its default, so `create_stream(name)` fails for a compacted stream;
-        `produce(…, create=True)` accepts any stream. `partitions` (1,000 at most) is the number of
-        partitions that Kafka clients distribute among consumers. Raises StreamExists, whose
-        `differs` has the settings that disagree.
+        leaves out counts with its default, so `create_stream(name)` fails for a compacted stream.
+        `partitions` (1,000 at most) is the number of partitions that Kafka clients distribute among
+        consumers; if given, it must be the current number. Raises StreamExists, whose `differs` has
+        the settings that disagree.
+
+        With `exist_ok`, any existing stream is returned unchanged, and a disagreement is logged as
+        a warning. Use it in a program that depends on no setting.
         """
         shape: dict[str, object] = {"config": checked_config({} if config is None else config)}
         if partitions is not None:
             shape["partitions"] = checked_count("partitions", partitions, least=1)
         body = wire.json_body(shape)
         call = Call("PUT", _stream_path(name), body=body, writes=True, hedge="write")
-        return await self._caller.call(call, self._new_attempts(timeout), stream_info_from)
+        deadline = self._new_attempts(timeout).deadline
+        while True:
+            try:
+                return await self._caller.call(call, Attempts(deadline), stream_info_from)
+            except StreamExists as refusal:
+                if not exist_ok:
+                    refusal.args = (refusal.detail + EXIST_OK_HINT,)
+                    raise
+                difference = refusal.detail
+            # A follower may still have an earlier stream of this name.
+            describe = self._metadata_call(_stream_path(name), self._caller.session.token)
+            with suppress(UnknownStream):  # deleted since the refusal, so create it
+                info = await self._caller.call(describe, Attempts(deadline), stream_info_from)
+                _log.warning("using the existing stream as it is: %s", difference)
+                return info
 
     async def _create_for_append(
         self, name: str, deadline: float, settings: Mapping[str, str] | None = None

@@ -351,17 +351,19 @@ def _run_command(arguments: Sequence[str] | None) -> int:
 
 def _error_text(error: Exception) -> str:
     """Return the message for a failure; for an OSError without its errno."""
-    from ...client.transport.trust import CA_HINT  # `_error_hint` has the advice for commands
+    from ...client.errors import EXIST_OK_HINT
+    from ...client.transport.trust import CA_HINT
 
     if isinstance(error, OSError) and type(error).__str__ is OSError.__str__ and error.strerror:
         return ": ".join(str(part) for part in (error.filename, error.strerror) if part is not None)
-    return str(error).replace(CA_HINT, "")
+    # These hints are for Python; `_error_hint` has the advice for commands.
+    return str(error).replace(CA_HINT, "").removesuffix(EXIST_OK_HINT)
 
 
 def _error_hint(error: Exception) -> str | None:
     """Return a hint for an unreachable cluster, a missing token or stream, or a gap."""
     from ...client.api.record_filter import NEEDS_0_8_NODES, NEEDS_0_9_NODES, NEEDS_NEWER_NODES
-    from ...client.errors import ClusterUnreachable, Unauthenticated, UnknownStream
+    from ...client.errors import ClusterUnreachable, StreamExists, Unauthenticated, UnknownStream
     from ...client.transport.proxies import is_from_proxy
 
     for hint in (
@@ -377,6 +379,8 @@ def _error_hint(error: Exception) -> str | None:
         return "pass a proxy's password in the URL: --server https://USER:PASSWORD@HOST"
     if isinstance(error, Unauthenticated):
         return "pass a token with --token-file FILE or CUTE_TOKEN"
+    if isinstance(error, StreamExists) and error.differs:
+        return "`cute stream create --update` changes the settings that it names, and no others"
     if isinstance(error, UnknownStream) and error.replaced_by is None and "stream" in error.facts:
         if str(error.facts["stream"]).startswith("_"):
             return "a system stream exists once the cluster has written its first record"

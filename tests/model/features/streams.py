@@ -50,6 +50,18 @@ async def create_stream(run: Run) -> None:
         await run.create(run.random.choice(free), config, run.random.choice([1, 1, 1, 3]))
 
 
+@operation(is_retried=True)
+async def create_existing_stream(run: Run) -> None:
+    """With `exist_ok`, any settings and number of partitions return the stream unchanged."""
+    topic, config = (await run.partition(_is_mutable)).topic, _settings(run.random)
+    count = run.random.choice([None, 1, 2, 5])
+    run.note(f"{topic} {config} in {count}")
+    before = await run.log.stream(topic, after=await run.applied_index())
+    found = await run.log.create_stream(topic, config, partitions=count, exist_ok=True)
+    expect("the existing stream", (found.id, found.config), (before.id, before.config))
+    expect("its partitions", len(found.partitions or [topic]), len(run.model.topic(topic)))
+
+
 @operation()
 async def delete_stream(run: Run) -> None:
     """Delete a topic, and usually recreate it immediately."""
