@@ -104,7 +104,7 @@ class StreamRestorer:
     def __init__(
         self, client: AsyncClient, saved: SavedStream, target: str, config: StreamConfig
     ) -> None:
-        """`config` has the settings that the stream `target` gets."""
+        """`config` has the settings of the stream `target`, which exists."""
         self._client = client
         self._label = saved.label
         self._target = target
@@ -118,13 +118,11 @@ class StreamRestorer:
         self._relaxed: dict[str, int | str] = {}
         """The settings that the records seen so far need, where the backup's would refuse them."""
 
-    async def create(self) -> list[str]:
-        """Create the stream and its indexes, unless an earlier run did; return its partitions.
+    async def prepare(self) -> list[str]:
+        """Create the stream's indexes, unless an earlier run did; return its partitions.
 
-        Raises StreamExists, and Occupied if it has records that no run of this restore appended.
+        Raises StreamOccupied if it has records that no run of this restore appended.
         """
-        count = len(self._partitions) if len(self._partitions) > 1 else None
-        await self._client.create_stream(self._target, self._config, partitions=count)
         for target in self._partitions:  # first: another stream gets no index
             there = await self._client.stream(target)
             if there.high_watermark and not await self._has_batch(target, 0):
@@ -135,7 +133,7 @@ class StreamRestorer:
         return [*self._partitions]
 
     async def restore(self) -> list[RestoredPartition]:
-        """Fill the stream, after `create`.
+        """Fill the stream, after `prepare`.
 
         Raises StorageError, and what the client raises: LeaseLost if a consumer is already active.
         """

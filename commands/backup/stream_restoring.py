@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from typing import NamedTuple
 
 from cute_logger.client import AsyncClient, InvalidRequest, LeaseLost, StreamExists
+from cute_logger.client.errors import EXIST_OK_HINT
 from cute_logger.client.internal import groups_on_patterns
 from cute_logger.replication import levels
 from cute_logger.replication.model.patterns import compile_patterns, is_global_order
@@ -15,6 +16,7 @@ from cute_logger.replication.state import settings as policy
 from .catalog import BadBackup, time_text
 from .expiry import COPY_MS, SOON_MS, exceeded_limits, imminent_limits
 from .restore_stream import RestoredPartition, RestoreError, StreamOccupied, StreamRestorer
+from .stream_creation import TargetCreator
 from .stream_planning import StreamPlan
 from .stream_source import SavedStream
 
@@ -76,7 +78,8 @@ async def _restore(
                 f" missing: they were appended after {when}"
             )
     try:
-        names = await restorer.create()
+        await TargetCreator(client, saved, target, config).create(warn)
+        names = await restorer.prepare()
         repeating = await _pattern_positions(client, names)
         for group, position in repeating:  # now: they may be running
             warn(
@@ -101,8 +104,9 @@ async def _restore(
         reason = f"{error}: stop the consumers of {target}, then rerun this command"
         raise RestoreError(reason) from error
     except (StreamOccupied, StreamExists) as error:
+        reason = str(error).removesuffix(EXIST_OK_HINT)
         raise RestoreError(
-            f"{error}\n--as NAME restores the backup's records as another stream. Or save the new"
+            f"{reason}\n--as NAME restores the backup's records as another stream. Or save the new"
             f" ones with `cute export`, delete {target}, and restore with --until {when}"
             " (docs/runbooks/wrong-deletion.md)"
         ) from error

@@ -11,12 +11,18 @@ from unittest import mock
 import pytest
 
 from cute_logger.client import AsyncClient, Record
+from cute_logger.client.internal import count_open_letters
 from cute_logger.commands.backup import restore_stream
-from cute_logger.commands.backup.restore_stream import BATCH_BYTES, split_into_batches
+from cute_logger.commands.backup.restore_stream import (
+    BATCH_BYTES,
+    BATCH_RECORDS,
+    split_into_batches,
+)
 from cute_logger.storage.batches.record import StoredRecord
 from support.archives import following, until_archived
 from support.command import cute, cute_here
 from support.dead_letters import fail_jobs, states
+from support.waiting import until
 
 from ...node.conftest import Node, leading, node_config
 
@@ -144,6 +150,30 @@ async def test_dead_letters_keep_their_marks_at_their_new_offsets(
     assert await states(client) == {0: "resent", 1: "open", 2: "dismissed"}
 
 
+async def test_marks_in_later_batches_stay_with_their_letters(
+    client: AsyncClient, backup, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await fail_jobs(client, *"abc")
+    await client.dismiss("dead", [2])
+    await backup("create")
+    await client.delete_stream("dead")
+    monkeypatch.setattr(restore_stream, "BATCH_RECORDS", 2)
+    await backup("restore-stream", "dead")
+    assert await states(client) == {0: "open", 1: "open", 2: "dismissed"}
+
+
+async def test_restored_letters_without_any_mark_are_counted_as_open(
+    client: AsyncClient, backup
+) -> None:
+    await fail_jobs(client, *"ab")
+    before = await count_open_letters(client)
+    await backup("create")
+    await client.delete_stream("dead")
+    assert await count_open_letters(client) != before
+    await backup("restore-stream", "dead")
+    assert await count_open_letters(client) == before
+
+
 async def test_restore_between_backups_warns_of_missing_marks(
     client: AsyncClient, backup, tmp_path: Path
 ) -> None:
@@ -175,6 +205,62 @@ def test_restore_batches_fit_the_body_limit() -> None:
     records = [StoredRecord(at, 0, None, b"", {"h": "x" * size}) for at, size in enumerate(sizes)]
     found = [[record.offset for record in batch] for batch in split_into_batches(records)]
     assert found == [[0, 1, 2], [3], [4]]
+
+
+def test_restore_batches_fit_the_record_limit() -> None:
+    records = [StoredRecord(at, 0, None, b"", {}) for at in range(BATCH_RECORDS + 1)]
+    assert [len(batch) for batch in split_into_batches(records)] == [BATCH_RECORDS, 1]
+
+
+async def test_as_many_other_records_do_not_pass_for_a_finished_restore(
+    node: Node, client: AsyncClient, backup, tmp_path: Path
+) -> None:
+    await client.produce("orders", "old", create=True)
+    await backup("create")
+    await client.delete_stream("orders")
+    await client.produce("orders", "new", create=True)
+    words = ("backup", "restore-stream", str(tmp_path / "backups"), "orders")
+    done = await cute_here(*words, CUTE_SERVER=node.config.http_url)
+    assert (done.code, "with other records" in done.stderr) == (1, True)
+
+
+async def test_lease_is_renewed_during_a_restore_and_released_after_its_failure(
+    client: AsyncClient, backup, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A consumer that got the lease meanwhile would process the records again."""
+    await client.produce("orders", "a", create=True)
+    await client.commit_offset("billing", "orders", 1)
+    await backup("create")
+    await client.delete_stream("orders")
+    lease, acquired = AsyncClient.lease, []
+
+    async def note_lease(restoring: AsyncClient, *names: str, member: str, ttl_ms: int):
+        acquired.append(names)
+        return await lease(restoring, *names, member=member, ttl_ms=300_000)
+
+    async def fail_after_renewals(*_: Any, **__: Any) -> None:
+        await until(lambda: acquired.count(("billing", "orders")) >= 3)
+        raise OSError("broken off")
+
+    monkeypatch.setattr(restore_stream, "LEASE_S", 0.03)
+    with (
+        mock.patch.multiple(AsyncClient, lease=note_lease, produce=fail_after_renewals),
+        pytest.raises(AssertionError, match="broken off"),
+    ):
+        await backup("restore-stream", "orders")
+    await client.lease("billing", "orders")
+
+
+@pytest.mark.parametrize(("policy", "key"), [("delete", None), ("compact", "k")])
+async def test_settings_that_accept_the_records_are_never_relaxed(
+    client: AsyncClient, backup, policy: str, key: str | None
+) -> None:
+    await client.create_stream("orders", {"cleanup.policy": policy})
+    await client.produce("orders", "a", key=key)
+    await backup("create")
+    await client.delete_stream("orders")
+    with mock.patch.object(AsyncClient, "alter_stream", side_effect=OSError("altered")):
+        assert (await backup("restore-stream", "orders"))["records"] == 1
 
 
 async def test_restore_does_not_touch_a_stream_with_other_records(
@@ -300,6 +386,33 @@ async def test_interrupted_restore_resumes(
     assert (await backup("restore-stream", "orders"))["groups"][0]["offset"] == 4
     assert await client.committed_offset("billing", "orders") == 4
     assert (await client.stream("orders")).high_watermark == 5
+
+
+def interrupted_at(value: bytes) -> Any:
+    """Return a patch by which a restore fails before it appends the batch that has `value`."""
+    convert = restore_stream._to_client_record
+
+    def convert_or_fail(record: StoredRecord) -> Record:
+        if record.value == value:
+            raise OSError("broken off")
+        return convert(record)
+
+    return mock.patch.object(restore_stream, "_to_client_record", convert_or_fail)
+
+
+@pytest.mark.parametrize("missing", [b"c", b"e"])
+async def test_interrupted_restore_without_a_group_resumes(
+    client: AsyncClient, backup, monkeypatch: pytest.MonkeyPatch, missing: bytes
+) -> None:
+    """If a group lacks its offset, a rerun sends all records in any case."""
+    await client.produce("orders", [*"abcde"], create=True)
+    await backup("create")
+    await client.delete_stream("orders")
+    monkeypatch.setattr(restore_stream, "BATCH_RECORDS", 2)
+    with interrupted_at(missing), pytest.raises(AssertionError, match="broken off"):
+        await backup("restore-stream", "orders")
+    assert (await backup("restore-stream", "orders"))["records"] == 5
+    assert b"".join(record.value for record in await client.read("orders")) == b"abcde"
 
 
 REFUSING = {

@@ -13,6 +13,7 @@ import time
 from collections.abc import Mapping
 from pathlib import Path
 
+from cute_logger.client import StreamExists
 from support.archives import until_archived
 from support.command import cute
 
@@ -146,8 +147,10 @@ async def restore_deleted_stream(run: Run) -> None:
     """Delete a topic and restore it; offsets restart at 0, and groups and jobs shift to match."""
     topic, location = await _known_topic(run), str(run.folder / f"step-{len(run.steps)}")
     expected = {topic: _saved_topic(run, topic)}
-    limit = (await run.log.stream(topic)).config["max.message.bytes"]
+    config = (await run.log.stream(topic)).config
+    limit = config["max.message.bytes"]
     await run.log.alter_stream(topic, {"max.message.bytes": 1})  # refuses the older records
+    was_accepted = await _is_accepted(run, topic, config)
     await run.cute("backup", "create", location)
     until = await _moment()
     await delete(run, topic)
@@ -156,7 +159,16 @@ async def restore_deleted_stream(run: Run) -> None:
     elif not await _restore(run, [topic, until], expected):
         return
     expect("the restored limit", (await run.log.stream(topic)).config["max.message.bytes"], 1)
+    expect("the first limit is accepted", await _is_accepted(run, topic, config), was_accepted)
     await run.log.alter_stream(topic, {"max.message.bytes": limit})
+
+
+async def _is_accepted(run: Run, topic: str, config: Mapping[str, int | str | bool]) -> bool:
+    try:
+        await run.log.create_stream(topic, config)
+    except StreamExists:
+        return False
+    return True
 
 
 @operation(weight=0.3)
