@@ -30,6 +30,7 @@ from ..transport.endpoints import Endpoints, ReadFrom
 from ..transport.freshness import NO_SESSION
 from ..transport.retry import Attempts
 from ..transport.trust import load_ca_context
+from ..transport.urls import with_listed_tls
 from .partial_results import PartialResults
 
 DEFAULT_TIMEOUT_S = 30.0
@@ -43,12 +44,20 @@ def nodes_and_trust(
 ) -> tuple[list[str], SSLContext | None]:
     """Return the nodes' addresses and the TLS context for a client's arguments.
 
-    CUTE_CA belongs to the cluster in CUTE_SERVER, so it does not apply to explicit `urls`.
+    CUTE_CA belongs to the cluster in CUTE_SERVER, so it does not apply to explicit `urls`, unless
+    one is a bare address that `Client()` reaches by TLS: CUTE_TOKEN must not go there in the clear.
     """
+    listed = environ.get("CUTE_SERVER") or DEFAULT_SERVERS
+    listed_ca = environ.get("CUTE_CA") or None
     if urls is None:
-        urls = environ.get("CUTE_SERVER") or DEFAULT_SERVERS
+        urls = listed
         if ca is None:
-            ca = environ.get("CUTE_CA") or None
+            ca = listed_ca
+    elif ca is None:
+        scheme = "http" if listed_ca is None else "https"
+        urls = checked_items("urls", urls, str)
+        if secured := with_listed_tls(urls, listed, scheme):
+            urls, ca = secured, listed_ca
     trust = ca if ca is None or isinstance(ca, SSLContext) else load_ca_context(ca)
     return checked_items("urls", urls, str), trust
 
