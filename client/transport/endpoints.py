@@ -289,6 +289,11 @@ class Endpoints:
             endpoint.unfit = unfit
             endpoint.knows_no_leader |= unfit == "no_leader"
 
+    def why_unfit(self, url: str) -> str | None:
+        """Return the reason that the node at `url` last gave for clients to leave it, or None."""
+        endpoint = self.by_url.get(url)
+        return None if endpoint is None else endpoint.unfit
+
     def set_cut_off(self, urls: Collection[str]) -> None:
         """Note which learners receive nothing, although this client reaches the leader."""
         for endpoint in self.by_url.values():

@@ -88,6 +88,8 @@ DISCOVERY_S = 0.25
 """Longest wait of a client's first read for the probes that find the nodes for `read_from`."""
 DISCOVERY_MARGIN_S = 0.05
 """Wait for the other nodes' first probes, besides twice the time that the first response took."""
+SEARCH_S = 1.0
+"""Longest wait of a client's first read at an unfit node for the probes that find a better one."""
 ASKED_MAX = 8
 """Maximum number of nodes that are probed at once."""
 RESPONSE_S = 5.0
@@ -193,6 +195,8 @@ class LeaderWatch:
         self._session = session
         self.needs_discovery = endpoints.read_from is not None
         """True while a read should call `discover` first."""
+        self._search_ends_at: float | None = None
+        """End of the client's only wait in `find_fitter`; None before that wait."""
         self._lifetime = lifetime
         self._endpoints = endpoints
         self._ask = ask
@@ -257,6 +261,28 @@ class LeaderWatch:
         while self._asking and monotonic() < deadline:
             await asyncio.wait(self._asking.values(), timeout=deadline - monotonic())
         self.needs_discovery = False
+
+    def may_find_fitter(self, unfit: str) -> bool:
+        """Return whether a read that the node `unfit` has served should call `find_fitter`."""
+        is_over = self._search_ends_at is not None and monotonic() >= self._search_ends_at
+        return not (is_over or selection.fitter_than(self._endpoints, unfit))
+
+    async def find_fitter(self, unfit: str, timeout_s: float) -> None:
+        """Wait for the probes by which a new client finds a better node than `unfit`.
+
+        The reads that wait at the same time share one period of `SEARCH_S`; later ones do not wait.
+        """
+        if self._search_ends_at is None:
+            self._search_ends_at = monotonic() + SEARCH_S
+            self._start_probe(unfit, RESPONSE_S)  # its view starts the probes of the members
+            self._probe_due_nodes(monotonic())
+        deadline = min(self._search_ends_at, monotonic() + timeout_s)
+        while self._asking and self.may_find_fitter(unfit) and monotonic() < deadline:
+            await asyncio.wait(
+                self._asking.values(),
+                timeout=deadline - monotonic(),
+                return_when=asyncio.FIRST_COMPLETED,
+            )
 
     async def wait_for_probe(self, node: str, timeout_s: float) -> None:
         """Wait briefly for the running probe of `node`, if there is one."""

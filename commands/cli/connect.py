@@ -31,6 +31,13 @@ COMPLETION_S = 1.0
 SKIP_GAPS_HINT = "use --skip-gaps to continue with the remaining records"
 STOP_CONSUMERS_HINT = "stop the group's consumers, commit again, and then restart them"
 
+_UNFIT_STATES = {
+    "not_a_member": "is not a member of the cluster",
+    "stalled": "has a stalled disk",
+    "no_leader": "has no leader",
+    "lagging": "lags behind the other nodes",
+}
+
 P = ParamSpec("P")
 T = TypeVar("T")
 C = TypeVar("C", bound="Calls")
@@ -193,6 +200,17 @@ def create_client(kind: Callable[..., C], server: str | None) -> C:
     return client
 
 
+def _warn_of_unfit_node(warned: set[str], node: str, reason: str) -> None:
+    """Say that a result comes from an unfit node, unless that node is in `warned`."""
+    if node not in warned:
+        warned.add(node)
+        state = _UNFIT_STATES.get(reason, f"is not ready ({escape_controls(reason)})")
+        click.echo(
+            f"warning: the data may be old: {node} {state}, and no better node has responded",
+            err=True,
+        )
+
+
 @asynccontextmanager
 async def responding_client(kind: Callable[..., C], server: str | None) -> AsyncIterator[C]:
     """Yield a client of class `kind` once a node has responded to it.
@@ -200,11 +218,13 @@ async def responding_client(kind: Callable[..., C], server: str | None) -> Async
     Raises ClusterUnreachable if none responds within 5 s, click.UsageError for an invalid URL.
     """
     from ...client.errors import OffsetTrimmed, Unavailable
+    from ...client.internal import caller_of
 
     context = click.get_current_context()
     if context.meta.get("strict") and context.params.get("skip_gaps"):
         raise click.UsageError("--strict and --skip-gaps exclude each other")
     async with create_client(kind, server) as client:
+        caller_of(client).on_unfit_read = partial(_warn_of_unfit_node, set())
         with suppress(Unavailable):  # a node responded; it may become available during retries
             await client.cluster(timeout=FIRST_CONTACT_S)
         try:
