@@ -14,22 +14,29 @@ from time import monotonic
 from typing import Final
 
 REPEAT_S: Final = 5.0
-"""Shortest time between two warnings that share a `WarningLimit`."""
+"""Shortest time between two warnings that share a `WarningLimit`, by default."""
+OUTAGE_REPEAT_S: Final = 60.0
+"""Shortest time between a tail's warnings about one outage."""
 _this_thread: Final = threading.local()
 
 
 class WarningLimit:
-    """A rate limit for a warning that every partition of a topic would log."""
+    """A rate limit for a warning that every retry, or every partition of a topic, would log."""
 
-    def __init__(self) -> None:
+    def __init__(self, period_s: float | None = None) -> None:
+        self._period_s = period_s
         self._next_at = -inf
 
     def take(self) -> bool:
         """Return whether the warning may be logged now, and count it if so."""
         if monotonic() < self._next_at:
             return False
-        self._next_at = monotonic() + REPEAT_S
+        self._next_at = monotonic() + (self._period_s or REPEAT_S)
         return True
+
+    def reset(self) -> None:
+        """Let the next warning pass, since its cause is a new one."""
+        self._next_at = -inf
 
 
 def get_logger(name: str) -> logging.Logger:

@@ -11,7 +11,7 @@ from typing import TypeAlias, get_args
 
 from ..arguments import checked_choice, checked_patterns
 from ..errors import Gap, Refused
-from ..loggers import get_logger
+from ..loggers import OUTAGE_REPEAT_S, WarningLimit, get_logger
 from ..models.log import LogGap, LogPage
 from ..tail.tail import LAG_MS_MAX, OnGap
 from ..transport.retry import Backoff, is_retryable
@@ -53,11 +53,13 @@ class LogPages:
         Raises Gap, and every refusal that is not worth retrying.
         """
         backoff, failures = Backoff(), 0
+        warnings = WarningLimit(OUTAGE_REPEAT_S)
         while True:
             try:
                 async with aclosing(self._read(self._options)) as pages:
                     async for page in pages:
                         failures = 0
+                        warnings.reset()
                         if not page.records and page.lag_ms > LAG_MS_MAX:
                             leave_node()
                         yield self._advance(page)
@@ -66,12 +68,13 @@ class LogPages:
             except Refused as failure:
                 if not is_retryable(failure):
                     raise
-                _log.warning(
-                    "tail of %s in global order failed, retrying: %s",
-                    checked_patterns(self._options.streams),
-                    failure.detail,
-                    extra={"error": failure.detail},
-                )
+                if warnings.take():
+                    _log.warning(
+                        "tail of %s in global order failed, retrying: %s",
+                        checked_patterns(self._options.streams),
+                        failure.detail,
+                        extra={"error": failure.detail},
+                    )
                 await asyncio.sleep(backoff.pause_s(failures))
                 failures += 1
 

@@ -14,7 +14,7 @@ from ..errors import (
     OffsetTrimmed,
     Refused,
 )
-from ..loggers import WarningLimit, get_logger
+from ..loggers import OUTAGE_REPEAT_S, WarningLimit, get_logger
 from ..models.streams import Page
 from ..transport.retry import Backoff, is_retryable
 from .pushed_pages import PushedPages
@@ -52,8 +52,9 @@ class Tail:
         self._check_start = check_start
         self._backoff = Backoff()
         self._consistency = "local"
+        self._outage_warnings = WarningLimit(OUTAGE_REPEAT_S)
         self.retry_warnings: WarningLimit | None = None
-        """A limit shared with other tails; without one, every retry is logged."""
+        """A further limit on those warnings, shared with other tails."""
         self.on_skip: Callable[[int], None] | None = None
         """A function that is called with the end of each skipped gap."""
 
@@ -79,6 +80,7 @@ class Tail:
                     failures += 1
                     continue
                 failures = 0
+                self._outage_warnings.reset()
                 if self._check_start is not None:
                     await self._check_start(page)
                     self._check_start = None
@@ -108,7 +110,8 @@ class Tail:
         except Refused as failure:
             if not is_retryable(failure):
                 raise
-            if self.retry_warnings is None or self.retry_warnings.take():
+            is_due = self._outage_warnings.take()
+            if is_due and (self.retry_warnings is None or self.retry_warnings.take()):
                 _log.warning(
                     "tail of stream %s failed, retrying: %s",
                     self._source.stream,

@@ -3,11 +3,15 @@ from __future__ import annotations
 import asyncio
 from contextlib import aclosing
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 from aiohttp import web
 
-from cute_logger.client import AsyncClient, Gap, Record, UnknownStream
+from cute_logger.client import AsyncClient, ClusterUnreachable, Gap, Record, UnknownStream
+from cute_logger.client.tail import tail
+from cute_logger.client.tail.pushed_pages import PushedPages
+from cute_logger.client.transport.caller import ClusterCaller
 from support.scripted_node import ScriptedNode, problem
 
 
@@ -72,6 +76,38 @@ async def test_a_503_does_not_end_a_tail(node: ScriptedNode) -> None:
     node.reads = [lambda: problem(503, "not_ready")] * 3
     async with AsyncClient([node.url]) as log:
         assert [r.value for r in await take(log, 1, 0)] == [b"a"]
+
+
+@pytest.mark.parametrize(("period_s", "each_outage"), [(60.0, 1), (1e-9, 2)])
+async def test_tail_warns_once_in_each_period_of_an_outage(
+    node: ScriptedNode, caplog, monkeypatch, period_s: float, each_outage: int
+) -> None:
+    monkeypatch.setattr(tail, "OUTAGE_REPEAT_S", period_s)
+    failures = iter([True, True, False, True, True, False])
+    read_page = PushedPages.page
+
+    async def fail_or_read(*args):
+        if next(failures):
+            raise ClusterUnreachable("no node is reachable")
+        return await read_page(*args)
+
+    monkeypatch.setattr(PushedPages, "page", fail_or_read)
+    async with AsyncClient([node.url]) as log, aclosing(log.tail("s", 0)) as records:
+        for outages in (1, 2):
+            node.values.append(b"a")
+            await anext(records)
+            assert caplog.text.count("failed, retrying") == outages * each_outage
+
+
+async def test_tail_of_the_global_order_warns_once_in_an_outage(
+    node: ScriptedNode, caplog, monkeypatch
+) -> None:
+    failures = [ClusterUnreachable("no node is reachable")] * 3 + [UnknownStream("the end")]
+    monkeypatch.setattr(ClusterCaller, "call", AsyncMock(side_effect=failures))
+    async with AsyncClient([node.url]) as log:
+        with pytest.raises(UnknownStream):
+            await anext(log.tail_log("*"))
+    assert caplog.text.count("failed, retrying") == 1
 
 
 async def test_tail_reports_removed_records(node: ScriptedNode) -> None:
