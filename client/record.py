@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime
 from functools import cache
 from typing import TYPE_CHECKING, Any, NoReturn, TypeAlias, TypeVar, overload
@@ -208,6 +208,8 @@ def build_records(
     is_bare = key is None and headers is None and timestamp is None
     if is_bare and type(value) is bytes and json is UNSET:
         return [Record(value, None, NO_HEADERS)]
+    if isinstance(value, Iterator):
+        raise TypeError(f"value: expected bytes or str, got {type(value).__name__}; pass a list")
     if isinstance(value, Data) or not isinstance(value, Sequence):
         return [build_record(value, json=json, key=key, headers=headers, timestamp=timestamp)]
     check_one_source("a value", value, json)
