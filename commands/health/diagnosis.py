@@ -12,7 +12,12 @@ from dataclasses import asdict, replace
 from cute_logger.client.errors import ClusterUnreachable, CuteError, Forbidden, Unauthenticated
 from cute_logger.client.models.cluster import ClusterInfo, NodeInfo
 from cute_logger.client.models.groups import GroupInfo
-from cute_logger.common.health.availability import fenced_finding, foreign_node_findings, how_to_add
+from cute_logger.common.health.availability import (
+    fenced_finding,
+    foreign_node_findings,
+    how_to_add,
+    removal_reason,
+)
 from cute_logger.common.health.groups import gap_note
 from cute_logger.common.health.model import ConnectionFault, Finding
 from cute_logger.common.health.status import certificates_of, member_of, node_finding
@@ -211,6 +216,8 @@ def _is_outsider(view: ClusterInfo, info: ClusterInfo) -> bool:
 
 
 def _outsider_finding(url: str, view: ClusterInfo, info: ClusterInfo) -> Finding:
+    if view.cluster_id == info.cluster_id and (removed := removal_reason(view)):
+        return Finding("not_a_member", removed, "no-leader", view.node, url)
     members = ", ".join(node.id for node in info.nodes)
     why = ": their `cluster` settings differ" if view.is_bootstrapping else ""
     reason = f"{view.node} is not a member of the cluster of {members}{why}; {how_to_add(view)}"

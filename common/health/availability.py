@@ -119,6 +119,13 @@ def how_to_add(status: ClusterInfo) -> str:
     return f"to add it, run `cute cluster add {status.node} {address}` at a member"
 
 
+def removal_reason(status: ClusterInfo) -> str | None:
+    """Return the advice for a node that has a cluster's data but is no member of it; else None."""
+    if status.cluster_id is None or status.is_member is not False:
+        return None
+    return f"{status.node} was removed from its cluster: stop it"
+
+
 def _no_leader_findings(
     status: ClusterInfo, views: Sequence[ClusterInfo], spare: int
 ) -> Iterator[Finding]:
@@ -139,7 +146,8 @@ def _no_leader_findings(
         yield Finding("not_founded", reason, "first-start", is_down=True)
         return
     if status.is_member is False and not missing:
-        yield Finding("no_leader", not_a_member, "no-leader", is_down=True)
+        reason = removal_reason(status) or not_a_member
+        yield Finding("no_leader", reason, "no-leader", is_down=True)
         return
     awaited = {node for view in views for node in view.waits_for}
     there |= {node.id for node in status.nodes if node.connected and node.links_ms} - awaited

@@ -53,7 +53,7 @@ KINDS: Final = {
     ),
     "not_a_member": Kind(
         "attention or note",
-        "first-start",
+        "first-start no-leader",
         "Doctor reaches a node that is not a member. It is a note unless that node is trying to"
         " bootstrap.",
     ),
