@@ -82,6 +82,13 @@ def test_client_needs_no_server_dependencies() -> None:
     )
 
 
+def test_missing_cryptography_is_blamed_on_certs_alone() -> None:
+    from cute_logger.commands.cli import missing_dependency_message
+
+    message = missing_dependency_message(ModuleNotFoundError(name="cryptography"))
+    assert message.startswith("`cute certs` needs cryptography: install")
+
+
 def test_creating_a_client_imports_no_slow_modules() -> None:
     """Importing aiohttp takes as long as all other imports together, and crc32c a fifth of that."""
     script = (

@@ -33,4 +33,5 @@ def missing_dependency_message(error: ModuleNotFoundError) -> str:
         raise error
     if error.name in sys.stdlib_module_names:
         return f"this Python lacks the standard module {error.name}"
-    return f"nodes and their tools need {error.name}: install the package with its extra node"
+    user = "`cute certs` needs" if error.name == "cryptography" else "nodes and their tools need"
+    return f"{user} {error.name}: install the package with its extra node"

@@ -6,7 +6,7 @@ import asyncio
 import sys
 from contextlib import suppress
 from dataclasses import asdict
-from typing import Final
+from typing import Final, NoReturn
 
 import click
 
@@ -25,10 +25,20 @@ from .connect import async_command, json_option, responding_client, server_optio
 from .failback import fail_back
 from .health.views import fetch_views, single_cluster_client
 from .option_types import seconds_type
-from .output import Size, Span, human_readable, print_json, print_result, print_table
+from .output import (
+    Size,
+    Span,
+    escape_controls,
+    human_readable,
+    print_json,
+    print_result,
+    print_table,
+)
 
 RESPONSE_S: Final = 1.0
 """Longest wait of `status` for a node that the queried node cannot reach."""
+FAULT_PERIOD_S = 2.0
+"""Interval at which `add` looks for the cause of a missing connection."""
 FIRST_REPORT_S: Final = 3.0
 """Longest wait of `add`, at a terminal, for a new learner to report its memory limit."""
 LATE_MS: Final = 1_000
@@ -185,6 +195,7 @@ async def add(
     A node stays a learner if it has so little memory that its vote would cause refusals.
     """
     async with single_cluster_client(server) as client:
+        reporting = asyncio.create_task(_print_connection_faults(client, node))
         try:
             member = await client.add_member(node, raft, role, timeout=timeout)
         except (NoLeader, OutcomeUnknown):  # the latter if the last attempt was cut short
@@ -194,9 +205,24 @@ async def add(
                 err=True,
             )
             raise
+        finally:
+            reporting.cancel()
         with suppress(CuteError):  # the change has succeeded
             await _print_notes_after_add(client, node)
     print_result(asdict(member), f"{member.id} is a {member.role}", as_json=as_json)
+
+
+async def _print_connection_faults(client: ClusterCalls, node: str) -> NoReturn:
+    """Say why the leader has no connection to `node`, whenever the kind of fault changes."""
+    printed_kind = None
+    while True:
+        await asyncio.sleep(FAULT_PERIOD_S)
+        with suppress(CuteError):  # the change reports its own failure
+            member = member_of(await client.cluster(), node)
+            fault = None if member is None or member.connected else member.connection_fault
+            if fault is not None and fault.kind != printed_kind:
+                printed_kind = fault.kind
+                click.echo(f"waiting for {node}: {escape_controls(fault.detail)}", err=True)
 
 
 async def _print_notes_after_add(client: ClusterCalls, node: str) -> None:

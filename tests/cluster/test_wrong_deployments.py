@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 from collections.abc import Iterator
 from pathlib import Path
@@ -10,10 +11,10 @@ import pytest
 
 from cute_logger.testing.cluster import ProcessCluster
 from support.certificates import certified
-from support.command import cute_here
+from support.command import cute_here, start_cute
 from support.doctor import ignoring_latency
 from support.processes import http
-from support.waiting import until
+from support.waiting import DEADLINE_S, until
 
 from .test_doctor import finds
 
@@ -70,6 +71,33 @@ async def test_node_that_waits_to_be_added_is_a_note(pair: Deployment) -> None:
     pair.start()
     said = await pair.doctor_says("n2 is not a member of the cluster of n1")
     assert said.startswith("fine")
+
+
+async def test_removed_node_is_told_to_stop(pair: Deployment) -> None:
+    pair.start()
+    leader = await pair.leader()
+    (removed,) = pair.http.keys() - {leader}
+    assert (await cute_here("cluster", "remove", removed, "--server", pair.url(leader))).code == 0
+    advice = f"{removed} was removed from its cluster: stop it"
+    said = await pair.doctor_says(advice)
+    assert not re.search("cluster add|first-start", said)
+    await until(lambda: advice in pair.log_of(removed), "the advice in the node's log")
+
+
+async def test_adding_a_node_by_its_http_port_says_why_it_waits(pair: Deployment) -> None:
+    pair.initial_members = ["n1"]
+    pair.start()
+    await pair.doctor_says("n2 is not a member of the cluster of n1")
+    words = "cluster", "add", "n2", f"127.0.0.1:{pair.http['n2']}", "--timeout=600"
+    adding = await start_cute(*words, "--server", pair.url("n1"))
+    try:
+        async with asyncio.timeout(DEADLINE_S):
+            while b"it is an HTTP port" not in (line := await adding.stderr.readline()):
+                assert line, "the command has ended"
+        assert line.startswith(b"waiting for n2: ")
+    finally:
+        adding.kill()
+        await adding.wait()
 
 
 async def test_follower_reports_that_it_cannot_forward(pair: Deployment) -> None:

@@ -24,6 +24,7 @@ class FieldExtractor:
     def __init__(self, key_field: str | None, time_field: str | None, *, is_rows: bool) -> None:
         self._key_field = key_field
         self._time_field = time_field
+        self._is_rows = is_rows
         self._unit = "row" if is_rows else "line"
         self._noted: set[str] = set()
 
@@ -31,9 +32,7 @@ class FieldExtractor:
         """Return a record whose value is `line`, unchanged. Raises click.ClickException."""
         place = f"{self._unit} {number}"
         if (fields := raw_fields(line)) is None:
-            hint = (
-                "; use --rows for CSV, arrays and multi-line JSON" if self._unit == "line" else ""
-            )
+            hint = "" if self._is_rows else "; use --rows for CSV, arrays and multi-line JSON"
             raise click.ClickException(f"{place} is not a JSON object{hint}")
         try:
             return Record(
@@ -45,7 +44,7 @@ class FieldExtractor:
     def _extract_key(self, fields: Mapping[str, msgspec.Raw], place: str) -> bytes | None:
         if self._key_field is None:
             return None
-        key = field_text(fields, self._key_field)
+        key = self._text_of(fields, self._key_field)
         if not key:
             self._warn_once(
                 "key", f"{self._key_field} is empty in {place}: such records have no key"
@@ -55,7 +54,7 @@ class FieldExtractor:
     def _extract_time(self, fields: Mapping[str, msgspec.Raw]) -> int | None:
         if self._time_field is None:
             return None
-        text = _with_iso_date(field_text(fields, self._time_field))
+        text = _with_iso_date(self._text_of(fields, self._time_field))
         ms = field_ms(text, LocalTimeMode.ALL)
         is_number = text.strip().replace(".", "", 1).isdigit()
         if is_number and looks_like_seconds(int(float(text))):
@@ -63,6 +62,14 @@ class FieldExtractor:
         elif not (is_number or "zone" in self._noted or timestamp_us(text) or has_zone(text)):
             self._warn_once("zone", f"times without a zone are local: {text} is {moment_text(ms)}")
         return ms
+
+    def _text_of(self, fields: Mapping[str, msgspec.Raw], name: str) -> str:
+        """Return a field's text. A row's only such column may differ in case and outer spaces."""
+        if self._is_rows and name not in fields:
+            folded = name.strip().casefold()
+            matches = [each for each in fields if each.strip().casefold() == folded]
+            name = matches[0] if len(matches) == 1 else name
+        return field_text(fields, name)
 
     def _warn_once(self, kind: str, text: str) -> None:
         if kind not in self._noted:

@@ -54,6 +54,18 @@ def test_line_without_the_key_or_time_field_is_refused(line: bytes, reason: str)
         FieldExtractor("id", "at", is_rows=False).record_of(line, 3)
 
 
+@pytest.mark.parametrize("columns", ['"ID": "c7"', '"id ": "c7"', '"Id": "x", "id": "c7"'])
+def test_only_column_that_differs_in_case_or_spaces_is_taken(columns: str) -> None:
+    row = f'{{{columns}, " At": {NOON}}}'.encode()
+    record = FieldExtractor("id", "at", is_rows=True).record_of(row, 1)
+    assert record == Record(row, b"c7", timestamp=NOON)
+
+
+def test_two_columns_that_differ_only_in_case_are_refused() -> None:
+    with pytest.raises(click.ClickException, match="unknown field 'id'"):
+        FieldExtractor("id", None, is_rows=True).record_of(b'{"ID": 1, "Id": 2}', 1)
+
+
 async def test_import_hint_suggests_key_and_time_fields(url: str) -> None:
     saved = b"id;at\r\nc7;2026-01-31 13:00\r\n;\r\n"
     async with AsyncClient(url) as log:
