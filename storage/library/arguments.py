@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Mapping
+from datetime import date
 from typing import Any
 
 import msgspec
@@ -98,6 +99,15 @@ def to_timestamp(timestamp: Any, name: str) -> int:
             " omit it, or pass int(time.time() * 1000)"
         )
     return int(timestamp)
+
+
+def check_not_moment(timestamp: Any) -> None:
+    """Raise TypeError for a date or a text, where a number of milliseconds is expected."""
+    if isinstance(timestamp, date | str):
+        raise TypeError(
+            f"timestamp: expected milliseconds since the epoch, got {timestamp!r};"
+            " for a datetime, pass int(moment.timestamp() * 1000)"
+        )
 
 
 def to_offset(offset: Any, name: str) -> int:

@@ -92,8 +92,14 @@ class Log(UnguardedLog):
     """
 
     def __init__(
-        self, folder: str, config: LogConfig, files: FileSystem, idle: IdleSegments
+        self,
+        folder: str,
+        config: LogConfig = _DEFAULT_CONFIG,
+        files: FileSystem = OS_FILES,
+        idle: IdleSegments | None = None,
     ) -> None:
+        if idle is None:  # `open` always passes it
+            raise TypeError(f"to open or create a log, call Log.open({folder!r})")
         self._guard = Guard(files, folder)
         super().__init__(folder, config, self._guard.files, idle)
         self._guard.segments = self._segments
@@ -429,7 +435,6 @@ class Log(UnguardedLog):
     read = _reading(UnguardedLog.read)
     read_verified = _reading(UnguardedLog.read_verified)
     read_bundle = _reading(UnguardedLog.read_bundle)
-    find_timestamp = _reading(UnguardedLog.find_timestamp)
     segment_range = _reading(UnguardedLog.segment_range)
     check = _reading(UnguardedLog.check)
     distrust = _reading(UnguardedLog.distrust)
@@ -566,6 +571,14 @@ class Log(UnguardedLog):
         """Return the base offset of the segment that holds `offset`, or the log end offset."""
         at_end = offset >= self.log_end_offset
         return self.log_end_offset if at_end else self.segment_range(offset).start
+
+    @_reading
+    @_same_docstring
+    def find_timestamp(
+        self, timestamp: int, start: int | None = None, *, is_exact: bool = True
+    ) -> int:
+        arguments.check_not_moment(timestamp)
+        return super().find_timestamp(timestamp, start, is_exact=is_exact)
 
     @_reading
     def segment_end(self, offset: int) -> int:

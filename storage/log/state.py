@@ -35,6 +35,7 @@ class LogConfig:
 
     def __post_init__(self) -> None:
         check_segment_bytes_max(self.segment_bytes_max)
+        _refuse_text("index_interval_bytes", self.index_interval_bytes)
         if self.index_interval_bytes < 1:
             raise ValueError(
                 f"index_interval_bytes: expected at least 1, got {self.index_interval_bytes}"
@@ -43,10 +44,16 @@ class LogConfig:
 
 def check_segment_bytes_max(segment_bytes_max: int) -> None:
     """Raise ValueError for a size that the offset index's 32-bit positions cannot express."""
+    _refuse_text("segment_bytes_max", segment_bytes_max)
     if not 1 <= segment_bytes_max <= POSITION_MAX:
         raise ValueError(
             f"segment_bytes_max: expected 1 to {POSITION_MAX}, got {segment_bytes_max}"
         )
+
+
+def _refuse_text(name: str, size: object) -> None:
+    if isinstance(size, str):
+        raise TypeError(f"{name}: expected bytes as an int, such as 64 * 1024 * 1024, got {size!r}")
 
 
 class _PackedState(msgspec.Struct, array_like=True, forbid_unknown_fields=True):

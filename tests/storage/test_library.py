@@ -6,6 +6,7 @@ import fcntl
 import os
 import time
 import uuid
+from datetime import UTC, datetime
 from pathlib import Path
 from types import MappingProxyType
 from unittest.mock import Mock
@@ -463,3 +464,16 @@ def test_scan_of_single_records_agrees_with_the_batches(tmp_path: Path) -> None:
             file.write(b"8")
         with pytest.raises(Damaged, match="checksum"):
             values(log)
+
+
+def test_wrong_calls_name_the_right_ones(tmp_path: Path) -> None:
+    with pytest.raises(TypeError, match=r"call Log\.open\('folder'\)"):
+        Log("folder")
+    for name in ("segment_bytes_max", "index_interval_bytes"):
+        with pytest.raises(TypeError, match=f"{name}: expected bytes as an int"):
+            LogConfig(**{name: "64MiB"})
+    with Log.open(tmp_path) as log:
+        log.append_records(["a"], timestamp=5)
+        with pytest.raises(TypeError, match=r"pass int\(moment\.timestamp\(\) \* 1000\)"):
+            log.find_timestamp(datetime.now(UTC))
+        assert [log.find_timestamp(each) for each in (4.5, 5, 6)] == [0, 0, 1]
