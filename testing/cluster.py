@@ -19,6 +19,7 @@ from collections.abc import (
     AsyncIterator,
     Awaitable,
     Callable,
+    Hashable,
     Iterable,
     Iterator,
     Mapping,
@@ -541,6 +542,8 @@ class CuteCluster:
             node.delay_links({peer: delays_s[name] + delays_s[peer] for peer in NAMES})
 
     def _node(self, node: str) -> LocalNode:
+        if not isinstance(node, Hashable):
+            raise TypeError(f"expected one node's name, got {node!r}: make a call for each node")
         if node not in self._nodes:
             raise ValueError(f"unknown node {node!r}: expected one of {', '.join(self._nodes)}")
         return self._nodes[node]

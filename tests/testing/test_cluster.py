@@ -176,6 +176,11 @@ def test_unknown_node_name_is_a_value_error(cluster: CuteCluster) -> None:
         cluster.partition("n4")
 
 
+def test_list_of_nodes_is_told_to_name_one(cluster: CuteCluster) -> None:
+    with pytest.raises(TypeError, match="make a call for each node"):
+        cluster.kill(cluster.followers)
+
+
 SCRIPT = """
 import sys, time
 from pathlib import Path
