@@ -33,3 +33,6 @@ export function inWords(name, value) {
   if (name.endsWith(".ms")) return span(value);
   return name.endsWith(".bytes") ? size(value) : count(value);
 }
+
+/** Format a stream's `count`, which includes the records that compaction has removed. */
+export const recordCount = (stream) => (stream.count && isCompacted(stream.config) ? "at most " : "") + count(stream.count);

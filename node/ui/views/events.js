@@ -134,6 +134,7 @@ export function titleOf(event) {
 }
 
 function Facts({ of: { at, runbook, ...facts } }) {
+  if (facts.reason) delete facts.waits_for; // the reason repeats it
   const told = Object.entries(facts).map((fact) => said(...fact));
   return html`<small>
     ${told.map(([name, text], number) => html`${number ? " · " : " "}${name} <b>${text}</b>`)}

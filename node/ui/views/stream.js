@@ -7,7 +7,7 @@ import { ForAdmins, ForWriters } from "../live.js";
 import { Ago, Empty, Growth, Immutable, Loaded } from "../parts.js";
 import { useStreams } from "../rates.js";
 import { link } from "../router.js";
-import { inWords, kept } from "../settings.js";
+import { inWords, kept, recordCount } from "../settings.js";
 import { usePolled } from "../store.js";
 import { numbered, partitionsOf, topicOf, totalsOf } from "../topics.js";
 import { html, useEffect, useState } from "../vendor/preact.js";
@@ -86,7 +86,7 @@ function StreamPage({ stream, offset, query }) {
       <//>
     </div>
     <dl class="strip">
-      <${Fact} name="Records">${count(stream.count)}<//>
+      <${Fact} name="Records">${recordCount(stream)}<//>
       <${Fact} name="Size">${size(stream.bytes)}<//>
       <${Fact} name="Growth"><${Growth} perSecond=${stream.perSecond} /><//>
       <${Fact} name="Newest"><${Ago} at=${stream.last_timestamp} /><//>

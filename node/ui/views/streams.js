@@ -7,7 +7,7 @@ import { ForWriters } from "../live.js";
 import { Ago, Empty, Find, Growth, Immutable, Loaded, Long, Table } from "../parts.js";
 import { getStreams, useStreams } from "../rates.js";
 import { link } from "../router.js";
-import { kept } from "../settings.js";
+import { kept, recordCount } from "../settings.js";
 import { html, useState } from "../vendor/preact.js";
 import { CreateStream } from "./stream_dialogs.js";
 
@@ -67,7 +67,7 @@ export const StreamTable = ({ label, streams }) =>
     ${streams.map(
       (stream) => html`<tr key=${stream.id}>
         <${Name} stream=${stream} />
-        <td class="number">${count(stream.count)}</td>
+        <td class="number">${recordCount(stream)}</td>
         <td class="number">${size(stream.bytes)}</td>
         <td class="number"><${Growth} perSecond=${stream.perSecond} /></td>
         <td class="wide"><${Spark} values=${stream.rates} label="Growth" /></td>
@@ -94,7 +94,7 @@ export function Busiest() {
         ${busiest.map(
           (stream) => html`<tr key=${stream.id}>
             <${Name} stream=${stream} />
-            <td class="number">${count(stream.count)}</td>
+            <td class="number">${recordCount(stream)}</td>
             <td class="number">${size(stream.bytes)}</td>
             <td class="number"><${Growth} perSecond=${stream.perSecond} /></td>
           </tr>`,

@@ -82,6 +82,32 @@ async def test_every_view_shows_every_kind_of_stream(url: str, visit) -> None:
     assert len(seen) > 35
 
 
+async def test_count_of_a_compacted_stream_is_an_upper_bound(url: str, visit) -> None:
+    tab = await signed_in(visit, f"{url}/#/streams")
+    row = tab.get_by_role("row").filter(has=tab.get_by_role("link", name="compacted", exact=True))
+    await row.get_by_text("at most 3").wait_for()
+    assert await tab.get_by_role("cell").filter(has_text="at most").count() == 1
+    await row.get_by_role("link", name="compacted", exact=True).click()
+    await tab.locator(".strip").get_by_text("at most 3").wait_for()
+
+
+async def test_event_gives_its_reason_once(url: str, visit) -> None:
+    tab = await signed_in(visit, url)
+    facts = {"waits_for": {"n2": "refuses this node"}, "reason": "n2 refuses this node"}
+    text = await tab.evaluate(
+        """async (line) => {
+          const main = document.querySelector("script[type=module][src]").src;
+          const { Lines } = await import(new URL("views/events.js", main));
+          const { html, render } = await import(new URL("vendor/preact.js", main));
+          const box = document.createElement("div");
+          render(html`<${Lines} lines=${[line]} />`, box);
+          return box.textContent;
+        }""",
+        {"at": 0, "nodes": ["n1"], "level": "warning", "event": "no leader", "facts": facts},
+    )
+    assert text.count("refuses this node") == 1
+
+
 async def test_list_is_fetched_whole_only_from_an_old_node(url: str, visit) -> None:
     tab = await signed_in(visit, f"{url}/#/tokens")
     requested: list[str] = []
