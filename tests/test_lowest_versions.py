@@ -22,6 +22,7 @@ from packaging.version import Version
 
 from support.package_indexes import pip_settings
 from support.ports import free_ports
+from support.skips import require_programs
 
 pytestmark = [pytest.mark.slow]
 if sys.version_info < (3, 12):  # only the oldest Python has wheels of every lower bound
@@ -40,7 +41,11 @@ DEVELOPMENT_EXTRAS = {
     "test",
     "test-core",
 }
-NO_WHEELS = {"pysyncobj", "lmdb", "lz4"} if sys.version_info >= (3, 15) else {"pysyncobj"}
+NO_WHEELS = {"pysyncobj"}
+VERSION = "3.11" if sys.version_info < (3, 12) else "3.14"
+"""The Python under test: the oldest one, or else the newest that has wheels of all dependencies."""
+IS_OWN_PYTHON = sys.version.startswith(f"{VERSION}.")
+PYTHON = sys.executable if IS_OWN_PYTHON else f"python{VERSION}"
 
 
 def run(*command: str | Path, **options: object) -> str:
@@ -53,10 +58,11 @@ def requirements() -> list[Requirement]:
     """Return the requirements of a user's installation."""
     extras = PROJECT["optional-dependencies"]
     texts = [text for name in extras.keys() - DEVELOPMENT_EXTRAS for text in extras[name]]
+    markers = {"python_version": VERSION}
     return [
         each
         for each in map(Requirement, PROJECT["dependencies"] + texts)
-        if each.name != PROJECT["name"] and (each.marker is None or each.marker.evaluate())
+        if each.name != PROJECT["name"] and (each.marker is None or each.marker.evaluate(markers))
     ]
 
 
@@ -78,11 +84,12 @@ def copy_image_context(target: Path) -> None:
 
 @pytest.fixture(scope="module")
 def environment(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    require_programs(PYTHON)
     folder = tmp_path_factory.mktemp("lowest")
     copy_image_context(folder / "context")
     options, variables = pip_settings()
     uv = pytest.importorskip("uv").find_uv_bin()
-    run(uv, "venv", "--no-project", "--python", sys.executable, folder / "venv")
+    run(uv, "venv", "--no-project", "--python", PYTHON, folder / "venv")
     run(
         *(uv, "pip", "install", "--python", folder / "venv/bin/python", *options),
         *(f"--only-binary={each.name}" for each in requirements() if each.name not in NO_WHEELS),

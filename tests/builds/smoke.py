@@ -10,17 +10,19 @@ import io
 import json
 import subprocess
 import sys
+import time
 import urllib.request
 from pathlib import Path
 
 import click
 
-from cute_logger import Client
+from cute_logger import Client, Record
 from cute_logger.node.cli import main
 from cute_logger.storage.batches.compression import cramjam, decompress_snappy
 from cute_logger.storage.indexes.segment_filter import SegmentFilter, load_filter
 
 CUTE = Path(sys.executable).with_name("cute")
+DEADLINE_S = 120
 PROGRAM = """
 from aiokafka import AIOKafkaProducer
 
@@ -80,6 +82,26 @@ def use_client(url: str) -> None:
         assert next(log.tail("s", 2)).value == b"zstd" * 1000
 
 
+def use_compaction(http_port: int, raft_port: int) -> None:
+    """Take checkpoints while a slow compaction is pending, which compares decoded named tuples."""
+    address = f"127.0.0.1:{http_port}"
+    command = [CUTE, "node", "--id=n1", "--data=compacting", f"--http={address}"]
+    command += [f"--cluster=n1=127.0.0.1:{raft_port}", "--checkpoint-period=1s"]
+    command += ["--compaction-period=100ms", "--compaction-bytes-per-s=64KiB"]
+    with subprocess.Popen(command) as node, Client(address, timeout=DEADLINE_S) as log:
+        try:
+            log.create_stream("s", {"cleanup.policy": "compact", "segment.bytes": "16KiB"})
+            log.produce("s", [Record("x" * 1000, str(number % 150)) for number in range(200)])
+            deadline = time.monotonic() + DEADLINE_S
+            while log.read("s", 0, limit=1)[0].offset == 0:
+                assert time.monotonic() < deadline, "nothing was compacted"
+                log.produce("s", "a change for the next checkpoint", key="other")
+                time.sleep(0.2)
+        finally:
+            node.terminate()
+    assert node.returncode == 0
+
+
 def use_pages(url: str) -> None:
     for path, text in (
         ("/", "page/main.js"),
@@ -135,4 +157,5 @@ if __name__ == "__main__":
                 use(url)
         finally:
             up.terminate()
+    use_compaction(int(sys.argv[1]), int(sys.argv[2]))
     use_simulator()

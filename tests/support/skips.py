@@ -27,7 +27,7 @@ EXCUSES: Final = {
     "this journalctl .*|the disk has more free space .*": "the case cannot arise on this machine",
 }
 """The skips that CI accepts: regular expressions for the whole reason, each with its excuse."""
-FROM_MICROMAMBA: Final = ("helm", "kubectl")
+FROM_MICROMAMBA: Final = ("helm", "kubectl", "python3.14")
 """Programs that `.ci/run` installs with micromamba. All others come from apt-get."""
 
 
