@@ -24,7 +24,7 @@ def send_mail(record: Record) -> None:
 
 def main() -> None:
     with Client() as log:
-        log.create_stream("orders")
+        log.create_stream("orders", exist_ok=True)
         with log.work("orders", group="mails", ttl=TTL_S) as jobs:
             for job in jobs:
                 with job:  # the job is done only when this block ends

@@ -40,7 +40,7 @@ def add_order(db: sqlite3.Connection, record: Record) -> None:
 def project(log: Client, db: sqlite3.Connection) -> None:
     """Wait for the group's lease, and add orders until it is lost."""
     with log.consume("orders", group="totals") as orders:
-        check_stream(db, log.create_stream("orders").id)
+        check_stream(db, log.create_stream("orders", exist_ok=True).id)
         # A new or restored database is behind the group.
         start = next_offset(db)
         committed = log.committed_offset("totals", "orders") or 0
@@ -60,7 +60,7 @@ def project(log: Client, db: sqlite3.Connection) -> None:
 def main() -> None:
     with Client() as log, closing(sqlite3.connect("shop.db", timeout=60)) as db:
         db.executescript(SCHEMA)
-        log.create_stream("orders")
+        log.create_stream("orders", exist_ok=True)
         while True:
             with suppress(LeaseLost):
                 project(log, db)

@@ -33,7 +33,7 @@ class Order(BaseModel):
 @asynccontextmanager
 async def lifespan(app: FastAPI) -> AsyncIterator[None]:
     async with AsyncClient(read_from="followers", timeout=TIMEOUT_S) as log:
-        await log.create_stream("orders", timeout=START_TIMEOUT_S)
+        await log.create_stream("orders", exist_ok=True, timeout=START_TIMEOUT_S)
         app.state.log = log
         yield
 
