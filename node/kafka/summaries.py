@@ -51,6 +51,7 @@ _NUMBERS_BY_CODE: Final = {
     "forbidden": [
         errors.TOPIC_AUTHORIZATION_FAILED,
         errors.GROUP_AUTHORIZATION_FAILED,
+        errors.CLUSTER_AUTHORIZATION_FAILED,
         errors.TRANSACTIONAL_ID_AUTHORIZATION_FAILED,
     ],
     "lease_lost": [

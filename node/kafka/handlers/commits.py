@@ -18,6 +18,7 @@ from ..protocol.errors import (
     FENCED_LEADER_EPOCH,
     NONE,
     OFFSET_OUT_OF_RANGE,
+    TOPIC_AUTHORIZATION_FAILED,
     UNKNOWN_LEADER_EPOCH,
     group_refusal_of,
 )
@@ -98,7 +99,7 @@ class _CommitRequest:
             stream = partition_name(topic, partition["index"])
             entry["error"] = _check_divergent_epoch(call, stream, partition["leader_epoch"])
         elif isinstance(outcome, Exception):
-            entry["error"] = group_refusal_of(outcome).number
+            entry["error"] = group_refusal_of(outcome, TOPIC_AUTHORIZATION_FAILED).number
         call.commits.remove()
         self.finish_part()
 

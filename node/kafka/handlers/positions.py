@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator
 from typing import Final
 
 from cute_logger.replication.model.partitions import partition_name, split_partition
@@ -18,6 +18,7 @@ from ..protocol.errors import (
     NONE,
     OFFSET_METADATA_TOO_LARGE,
     STALE_MEMBER_EPOCH,
+    TOPIC_AUTHORIZATION_FAILED,
     UNSTABLE_OFFSET_COMMIT,
     Refusal,
     group_refusal_of,
@@ -121,11 +122,14 @@ async def _topic_offsets(
     count = 0
     for topic, indexes in named.items():
         streams = {partition_name(topic, index): index for index in indexes}
-        is_readable = not refused and call.broker.topics.is_name(topic)
-        known = await _readable_offsets(call, group, streams, held) if is_readable else {}
+        error = refused
+        if not refused and not call.caller.may("read", stream=topic):
+            error = TOPIC_AUTHORIZATION_FAILED
+        is_readable = not error and call.broker.topics.is_name(topic)
+        known = await _known_offsets(call, group, [*streams], held) if is_readable else {}
         partitions = [
             # aiokafka reads only this error: without it, nothing seems committed.
-            {"index": index, "error": refused} | known.get(stream, {})
+            {"index": index, "error": error} | known.get(stream, {})
             for stream, index in streams.items()
             if stream in known or not is_listing
         ]
@@ -156,12 +160,11 @@ def _check_epoch(call: Call, name: str, member: str, epoch: int) -> None:
         raise Refusal(STALE_MEMBER_EPOCH, f"member epoch {epoch} is out of date")
 
 
-async def _readable_offsets(
-    call: Call, group: str, streams: Iterable[str], held: set[str]
+async def _known_offsets(
+    call: Call, group: str, streams: list[str], held: set[str]
 ) -> dict[str, Values]:
-    """Return the group's committed and unstable offsets that the caller may read, by stream."""
-    readable = [stream for stream in streams if call.caller.may("read", stream=stream)]
-    positions = await call.broker.context.live_replica().groups.positions_in(group, readable)
+    """Return the group's committed and unstable offsets in `streams`, by stream."""
+    positions = await call.broker.context.live_replica().groups.positions_in(group, streams)
     offsets: dict[str, Values] = {
         each.stream: {
             "offset": each.negative_offset or each.offset,
@@ -171,7 +174,7 @@ async def _readable_offsets(
         for each in positions
         if each.offset is not None or each.negative_offset
     }
-    for stream in held.intersection(readable):
+    for stream in held.intersection(streams):
         offsets[stream] = {"error": UNSTABLE_OFFSET_COMMIT}
     return offsets
 

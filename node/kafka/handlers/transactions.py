@@ -17,6 +17,7 @@ from ...requests.names import PRODUCER_CHARS_MAX
 from ..calls import Call
 from ..late_requests import Channel
 from ..protocol.errors import (
+    CLUSTER_AUTHORIZATION_FAILED,
     COORDINATOR_LOAD_IN_PROGRESS,
     GROUP_AUTHORIZATION_FAILED,
     ILLEGAL_GENERATION,
@@ -86,6 +87,8 @@ async def init_producer_id(call: Call) -> Values:
         number = _error_code(call, error)
         if name is None and number == NOT_COORDINATOR:  # it has no coordinator to look for
             number = COORDINATOR_LOAD_IN_PROGRESS
+        if name is None and number == TRANSACTIONAL_ID_AUTHORIZATION_FAILED:  # it lacks the role
+            number = CLUSTER_AUTHORIZATION_FAILED
         return {"error": number}
     return {"producer_id": holder[0], "producer_epoch": holder[1]}
 

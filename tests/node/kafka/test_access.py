@@ -13,6 +13,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import confluent_kafka
 import pytest
 from aiokafka import AIOKafkaProducer, TopicPartition
 from aiokafka.errors import GroupAuthorizationFailedError, TopicAuthorizationFailedError
@@ -20,10 +21,12 @@ from kafka import KafkaProducer
 
 from cute_logger import AsyncClient
 from cute_logger.node.kafka.calls import Call
+from cute_logger.node.kafka.protocol.errors import UNKNOWN_TOPIC_ID
 from cute_logger.node.kafka.protocol.fields import KINDS, Array, Structure
 from cute_logger.node.requests.admission import access
 from support.consumer_protocol import Member
 from support.kafka import BY_NAME, KafkaEnd, batch, kafka, of, one
+from support.teams import NARROW, OTHER_TEAM, create_narrow_tokens, create_teams, pair_listings
 
 pytestmark = pytest.mark.slow
 
@@ -63,8 +66,34 @@ ROLES = {
 FOR_ALL = {"FindCoordinator", "ListGroups", "ListTransactions", "DescribeCluster"}
 """Requests that any token may send; their responses contain only what the token may see."""
 FOR_STRANGERS = {"ApiVersions", "SaslHandshake", "SaslAuthenticate"}
-FORBIDDEN = {29, 30, 53}
-"""Kafka's error codes for a forbidden topic, group and transactional id."""
+TOPIC, GROUP, CLUSTER, TRANSACTIONAL_ID = 29, 30, 31, 53
+FORBIDDEN = {TOPIC, GROUP, CLUSTER, TRANSACTIONAL_ID}
+"""Kafka's error codes for a missing right."""
+REFUSALS = {
+    "Metadata": {"stream": TOPIC},
+    "Fetch": {"stream": TOPIC},
+    "ListOffsets": {"stream": TOPIC},
+    "OffsetForLeaderEpoch": {"stream": TOPIC},
+    "OffsetFetch": {"stream": TOPIC, "group": GROUP},
+    "DescribeGroups": {"group": GROUP},
+    "ConsumerGroupDescribe": {"group": GROUP},
+    "DescribeConfigs": {"stream": TOPIC},
+    "DescribeProducers": {"stream": TOPIC},
+    "Produce": {"stream": TOPIC},
+    "OffsetCommit": {"stream": TOPIC, "group": GROUP},
+    "JoinGroup": {"group": GROUP},
+    "Heartbeat": {"group": GROUP},
+    "SyncGroup": {"group": GROUP},
+    "LeaveGroup": {"group": GROUP},
+    "ConsumerGroupHeartbeat": {"stream": TOPIC, "group": GROUP},
+    "InitProducerId": {"group": TRANSACTIONAL_ID},
+    "AddPartitionsToTxn": {"group": TRANSACTIONAL_ID},
+    "AddOffsetsToTxn": {"group": TRANSACTIONAL_ID},
+    "TxnOffsetCommit": {"stream": GROUP, "group": TRANSACTIONAL_ID},
+    "EndTxn": {"group": TRANSACTIONAL_ID},
+    "CreateTopics": {"stream": TOPIC},
+}
+"""The error of each request that needs no administrator, by the kind of name that a token lacks."""
 BELOW = {"write": "read", "admin": "write"}
 VALUES = {
     "group": "billing",
@@ -142,6 +171,150 @@ async def tokens(guarded: Any) -> dict[str, str]:
 
 def test_access_table_covers_every_request() -> None:
     assert ROLES.keys() | FOR_ALL | FOR_STRANGERS == BY_NAME.keys()
+    assert REFUSALS.keys() == {name for name, role in ROLES.items() if role != "admin"}
+
+
+def sample(name: str, **changes: Any) -> dict[str, Any]:
+    """Return the fields of a request that is valid enough to reach all checks of rights."""
+    fields = some(BY_NAME[name].request)
+    if name == "ConsumerGroupHeartbeat":
+        fields |= {"owned": [], "assignor": None, "pattern": None, "instance": None}
+    if name == "Produce":
+        fields["transactional_id"] = None
+    if name == "OffsetCommit":
+        fields |= {"generation": -1, "member": "", "instance": None}
+    return fields | changes
+
+
+async def refusals(end: KafkaEnd, name: str, **changes: Any) -> set[int]:
+    """Send a sample request, and return the errors that report a missing right."""
+    return FORBIDDEN & set(errors(await end.ask(name, NEWEST.get(name), **sample(name, **changes))))
+
+
+@pytest.mark.parametrize("role", ["read", "write"])
+async def test_request_needs_each_of_its_rights_and_no_other(
+    guarded: Any, tokens: dict[str, str], role: str
+) -> None:
+    async with AsyncClient([guarded.config.http_url], token=ROOT) as log:
+        narrow = await create_narrow_tokens(log, role)
+    for name in (name for name in ROLES if ROLES[name] == role):
+        for kind, token in narrow.items():
+            expected = {REFUSALS[name].get(NARROW[kind].lacks)} - {None}
+            async with known(guarded, token) as end:
+                assert await refusals(end, name) == expected, (name, kind)
+
+
+async def test_each_part_of_a_transaction_needs_its_right(
+    guarded: Any, tokens: dict[str, str]
+) -> None:
+    async with AsyncClient([guarded.config.http_url], token=ROOT) as log:
+        narrow = await create_narrow_tokens(log, "write")
+        async with known(guarded, tokens["write"]) as end:
+
+            async def begin() -> dict[str, int]:
+                fields = sample("InitProducerId", producer_id=-1, transaction_ms=60_000)
+                registered = await end.ask("InitProducerId", **fields)
+                producer = {name: registered[name] for name in ("producer_id", "producer_epoch")}
+                assert not await refusals(end, "AddPartitionsToTxn", **producer)
+                return producer
+
+            # Clients survive only the group's error, so it stands for the topic's too.
+            for change in {"group": "others"}, {"topics": of("others", offset=1, metadata="")}:
+                commit = await begin() | {"generation": -1, "member": ""} | change
+                assert await refusals(end, "TxnOffsetCommit", **commit) == {GROUP}
+
+            producer = await begin()
+            records = [batch(b"foreign", producer=(*producer.values(), 0), is_transactional=True)]
+            foreign = {"transactional_id": "billing", "topics": of("orders", records=records)}
+            for token, error in (narrow["no-group"], TRANSACTIONAL_ID), (tokens["read"], TOPIC):
+                async with known(guarded, token) as other:
+                    assert await refusals(other, "Produce", **foreign) == {error}
+            # Neither refusal may abort the owner's transaction.
+            ended = await end.ask("EndTxn", **sample("EndTxn", **producer, commits=True))
+            assert ended["error"] == 0
+        assert await log.read("orders") == []
+        assert (await log.groups()) == []
+
+
+async def test_topic_id_does_not_reveal_a_forbidden_name(
+    guarded: Any, tokens: dict[str, str]
+) -> None:
+    async with known(guarded, ROOT) as end:
+        listed = await end.ask("Metadata", **sample("Metadata", topics=None))
+    ids = {topic["name"]: topic["id"] for topic in listed["topics"]}
+    topics = [{"id": ids[name], "name": None} for name in ("orders", "others")]
+    async with known(guarded, tokens["read"]) as end:
+        described = await end.ask("Metadata", **sample("Metadata", topics=topics))
+    found = [(topic["name"], topic["error"]) for topic in described["topics"]]
+    assert found == [("orders", 0), (None, UNKNOWN_TOPIC_ID)]
+
+
+async def test_topics_are_created_only_with_the_rights_for_them(
+    guarded: Any, tokens: dict[str, str]
+) -> None:
+    for role, name in ("read", "ordered"), ("write", "another"):
+        topics = [{"id": uuid.UUID(int=0), "name": name}]
+        async with known(guarded, tokens[role]) as end:
+            await end.ask("Metadata", **sample("Metadata", topics=topics, may_create=True))
+    topic = {"name": "ordered", "partition_count": 1, "replica_count": 1, "assignments": []}
+    for role, settings in ("read", []), ("write", [{"name": "immutable", "value": "true"}]):
+        async with known(guarded, tokens[role]) as end:
+            topics = [topic | {"settings": settings}]
+            assert await refusals(end, "CreateTopics", topics=topics) == {TOPIC}
+    async with AsyncClient([guarded.config.http_url], token=ROOT) as log:
+        assert not {"ordered", "another"} & {stream.name for stream in await log.streams()}
+
+
+async def test_tokens_that_ask_together_get_their_own_listings(
+    guarded: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with AsyncClient([guarded.config.http_url], token=ROOT) as log:
+        teams = await create_teams(log, "read")
+    async with known(guarded, ROOT) as end:
+        for team in teams:
+            member = Member(end.ask, f"{team}-live", "a", topics=["red-orders", "blue-orders"])
+            assert await member.heartbeat() == 0
+            await end.ask("InitProducerId", transactional_id=f"{team}-till", transaction_ms=9000)
+    pair_listings(guarded, monkeypatch)
+
+    async def listing(token: str, name: str, fields: dict[str, Any]) -> dict[str, Any]:
+        async with known(guarded, token) as end:
+            return await end.ask(name, **sample(name, **fields))
+
+    live = {"groups": [f"{team}-live" for team in teams]}
+    offsets = [{"group": f"{team}-app", "epoch": -1, "topics": None} for team in teams]
+    for name, fields, own in (
+        ("Metadata", {"topics": None}, "orders"),
+        ("ListGroups", {"states": [], "types": []}, "app"),
+        (
+            "ListTransactions",
+            {"states": [], "producer_ids": [], "pattern": None, "duration_ms": -1},
+            "till",
+        ),
+        ("OffsetFetch", {"groups": offsets}, "orders"),
+        ("ConsumerGroupDescribe", live, "orders"),
+        ("DescribeGroups", live, "orders"),
+    ):
+        responses = await asyncio.gather(*(listing(each, name, fields) for each in teams.values()))
+        for team, response in zip(teams, responses, strict=True):
+            text = json.dumps(response, default=readable)
+            assert f"{team}-{own}" in text, name
+            assert f"{OTHER_TEAM[team]}-{own}" not in text, name
+
+
+def readable(value: object) -> str:
+    return str(bytes(value) if isinstance(value, memoryview) else value)
+
+
+async def test_subscription_by_pattern_is_not_cached_across_tokens(guarded: Any) -> None:
+    async with AsyncClient([guarded.config.http_url], token=ROOT) as log:
+        teams = await create_teams(log, "write")
+    for team, token in teams.items():
+        async with known(guarded, token) as end:
+            member = Member(end.ask, f"{team}-live", "a", pattern=".*-orders")
+            assert await member.heartbeat() == 0
+            (topic,) = (await end.ask("Metadata", **sample("Metadata", topics=None)))["topics"]
+            assert member.owned == {(topic["id"], 0)}
 
 
 async def test_every_request_is_authorized_for_every_token(
@@ -317,6 +490,57 @@ async def test_administrative_requests_are_audited(guarded: Any, tokens: dict[st
     ]
     assert notes[-3]["body"]["names"] == ["made"]
     assert notes[-1]["body"] == {"created": ["ordered"]}
+
+
+@pytest.mark.parametrize("version", [1, 7, 9])
+async def test_offset_in_a_forbidden_topic_does_not_look_uncommitted(
+    guarded: Any, tokens: dict[str, str], version: int
+) -> None:
+    async with AsyncClient([guarded.config.http_url], token=ROOT) as log:
+        for stream in ("orders", "others"):
+            await log.commit_offset("billing", stream, 0)
+    names = ("orders", "ordered", "others", "missing", "_audit")
+    wanted = {"group": "billing", "topics": [{"name": name, "partitions": [0]} for name in names]}
+    async with known(guarded, tokens["read"]) as end:
+        fields = wanted | {"groups": [wanted | {"epoch": -1}], "only_stable": False}
+        response = await end.ask("OffsetFetch", version, **fields)
+    group = response["groups"][0] if version >= 8 else response
+    partitions = [one([topic]) for topic in group["topics"]]
+    assert not group.get("error")
+    found = [(each["offset"], each["error"]) for each in partitions]
+    assert found == [(0, 0), (-1, 0), (-1, TOPIC), (-1, TOPIC), (-1, TOPIC)]
+
+
+async def test_producer_without_a_transactional_id_is_told_that_it_lacks_the_role(
+    guarded: Any, tokens: dict[str, str]
+) -> None:
+    async with known(guarded, tokens["read"]) as end:
+        assert await refusals(end, "InitProducerId", transactional_id=None) == {CLUSTER}
+    counted = guarded.context.activity.refusals.visible_to(access.ANYBODY)
+    assert ("", "forbidden", 1) in counted
+    async with known(guarded, tokens["write elsewhere"]) as end:
+        assert not await refusals(end, "InitProducerId", transactional_id=None)
+
+
+async def test_librdkafka_names_the_missing_right(guarded: Any, tokens: dict[str, str]) -> None:
+    settings = {
+        "bootstrap.servers": ":".join(map(str, guarded.config.http)),
+        "security.protocol": "SASL_PLAINTEXT",
+        "sasl.mechanism": "PLAIN",
+        "sasl.username": "anybody",
+        "sasl.password": tokens["write"],
+        "group.id": "billing",
+    }
+
+    def use_a_forbidden_topic() -> None:
+        partitions = [confluent_kafka.TopicPartition("others", 0, 0)]
+        with closing(confluent_kafka.Consumer(settings)) as own:
+            with pytest.raises(confluent_kafka.KafkaException, match="TOPIC_AUTHORIZATION_FAILED"):
+                own.commit(offsets=partitions, asynchronous=False)
+            (fetched,) = own.committed(partitions, timeout=60)
+            assert fetched.error.code() == TOPIC
+
+    await asyncio.to_thread(use_a_forbidden_topic)
 
 
 async def test_producer_continues_after_an_authorization_error(
