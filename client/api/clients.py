@@ -1,10 +1,11 @@
-"""The request of `cute clients`; it needs the role `admin`."""
+"""The requests for reports of clients; they need the role `admin`."""
 
 from __future__ import annotations
 
 from functools import partial
 
 from ...common.client_report import CLIENTS_PATH, ClientReport
+from ..errors import Refused
 from ..models.decoding import convert_response
 from ..protocol import wire
 from ..transport.call import Call
@@ -25,3 +26,12 @@ class ClientReportCalls(TokenCalls):
         call = Call("GET", CLIENTS_PATH, query, wait_s=_WAIT_S, is_costly=True)
         decode = partial(convert_response, ClientReport)
         return await self._caller.call(call, self._new_attempts(timeout), decode)
+
+    async def check_token_name(self, name: str) -> None:
+        """Raise InvalidRequest if `name` is a token's secret. Nodes before 0.15 do not tell."""
+        call = Call("QUERY", CLIENTS_PATH, {"token": name, "limit": 1})  # proxies log URLs
+        try:
+            await self._caller.call(call, self._new_attempts(None), lambda body: None)
+        except Refused as refusal:
+            if refusal.facts.get("reason") == "secret":
+                raise

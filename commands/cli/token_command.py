@@ -9,6 +9,7 @@ from dataclasses import asdict
 
 import click
 
+from ...client.api.clients import ClientReportCalls
 from ...client.api.tokens import TokenCalls
 from ...client.errors import CuteError
 from ...common.moments import moment_text
@@ -109,11 +110,12 @@ async def create(
         bytes_per_s=bytes_max,
         requests_per_s=requests_per_s,
     )
-    async with responding_client(TokenCalls, server) as client:
+    async with responding_client(ClientReportCalls, server) as client:
         if is_dry:
-            return _print_differences(
-                name, await token_differences(client, request), as_json=as_json
-            )
+            differences = await token_differences(client, request)
+            if differences is None:
+                await client.check_token_name(name)
+            return _print_differences(name, differences, as_json=as_json)
         if if_missing:
             secret = await declare_token(client, request)
         else:
@@ -191,7 +193,10 @@ async def ls(server: str | None, as_json: bool) -> None:
 @json_option
 @async_command
 async def revoke(name: str, server: str | None, as_json: bool) -> None:
-    """Revoke the token NAME. All nodes refuse its clients within a second."""
+    """Revoke the token NAME. All nodes refuse its clients within a second.
+
+    If NAME is a token's secret, the command fails and prints that token's name.
+    """
     async with responding_client(TokenCalls, server) as client:
         await client.revoke_token(name)
     print_result({"name": name, "revoked": True}, f"{name} revoked", as_json=as_json)

@@ -5,15 +5,19 @@ from __future__ import annotations
 import contextlib
 import time
 from collections.abc import Awaitable, Callable, Container
+from functools import partial
 from typing import Final
 
+import msgspec
 from aiohttp import web
 
 from ...replication.errors import NoLeader, NotLeader
 from ..requests.admission.audit import BEGUN, DONE, AuditEvent, bounded_body, log
+from ..requests.admission.token_names import recordable_name
 from ..requests.problems import Problem, to_problem
 from ..requests.queries import WriteQuery
 from .forward import serve_on_leader
+from .handlers.tokens import TokenBody
 from .leader_watch import NotConnected, ResponseLost
 from .origin import FORWARDED, origin_of
 from .request import Request
@@ -116,11 +120,17 @@ async def _record_event(
     is_refusal = outcome not in (BEGUN, DONE, "outcome_unknown")
     if is_refusal and not context.audit.should_record(who, _rate_limit_key(request, outcome)):
         return
+    path = request.path
+    recordable = partial(recordable_name, context.access, is_refused=is_refusal)
+    if (token := request.match_info.get("token")) is not None:
+        path = (request.address or "").format(token=recordable(token))
+    if isinstance(body, TokenBody):
+        body = msgspec.structs.replace(body, name=recordable(body.name))
     event = AuditEvent(
         time.time_ns() // 1_000_000,
         who,
         origin_of(request),
-        f"{request.method} {request.path[:_PATH_MAX]}",
+        f"{request.method} {path[:_PATH_MAX]}",
         bounded_body(body),
         outcome,
         request.id,

@@ -43,6 +43,11 @@ class Tokens:
         self._reads.check_synced()
         return self._machine.tokens.dump()
 
+    def has_name(self, name: str) -> bool:
+        """Return whether `revoke` would find a token with this name. Raises NotReady."""
+        tokens: list[Token | ExpiredToken] = [*self.all(), *self._machine.tokens.dump_expired()]
+        return any(token.name == name for token in tokens)
+
     async def create(self, token: Token, *, timeout_s: float) -> None:
         """Create a token. Raises InvalidRequest and the errors of `Writes`."""
         self._writes.check_accepting()

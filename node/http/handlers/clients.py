@@ -15,6 +15,7 @@ from cute_logger.replication.model.cluster_status import NodeStatus
 
 from ...requests.activity.clients import ROWS_MAX
 from ...requests.activity.reports import merge_reports, node_report
+from ...requests.admission.token_names import check_not_secret
 from ...requests.names import checked_patterns
 from ...requests.problems import invalid
 from ...requests.queries import Query
@@ -50,6 +51,8 @@ async def list_clients(request: Request, query: ClientsQuery) -> web.Response:
     if stream is not None and "," in stream:
         raise invalid("stream", "expected one name or pattern, got several")
     token = None if query.token is UNSET else query.token
+    if token is not None:
+        check_not_secret(context.access, "token", token)
     reports = [await node_report(context.activity, context.config.id, stream=stream, token=token)]
     if query.all_nodes:
         cluster = context.live_replica().status.cluster()

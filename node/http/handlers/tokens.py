@@ -3,19 +3,19 @@
 from __future__ import annotations
 
 import re
-import secrets
 from typing import Annotated, Final, TypeAlias
 
 import msgspec
 from aiohttp import web
 from msgspec import UNSET, Meta, UnsetType
 
-from cute_logger.common.defaults import TOKEN_PREFIX
+from cute_logger.replication.errors import UnknownToken
 from cute_logger.replication.runtime.steps import in_steps
 from cute_logger.replication.state.tokens import Role, Token
 
-from ...requests.admission.access import OWN_NAMES, token_digest
+from ...requests.admission.access import OWN_NAMES, new_secret, token_digest
 from ...requests.admission.audit import AUDIT
+from ...requests.admission.token_names import check_not_secret, resembles_secret
 from ...requests.listings.body import ListingBody
 from ...requests.problems import invalid
 from ...requests.queries import Count, LevelQuery, WriteQuery
@@ -25,7 +25,6 @@ from ..responses import respond
 
 _TOKENS_PER_STEP: Final = 500
 
-_SECRET_BYTES: Final = 32
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}", re.ASCII)
 Pattern: TypeAlias = Annotated[str, Meta(pattern=r"^[A-Za-z0-9._*-]{1,249}\Z")]
 """A pattern of names, in which `*` matches any characters."""
@@ -94,6 +93,7 @@ async def create_token(request: Request, query: WriteQuery, body: TokenBody) -> 
 
     If the response is lost, so is the secret: revoke the token and create another.
     """
+    await _check_name(request, query, "name", body.name)
     if not _NAME.fullmatch(body.name) or body.name in OWN_NAMES:
         raise invalid(
             "name", "expected up to 128 letters, digits and . _ -, and not root or anonymous"
@@ -111,7 +111,7 @@ async def create_token(request: Request, query: WriteQuery, body: TokenBody) -> 
                     f" only a read token may name the stream {AUDIT}",
                 )
     tokens = request.context.live_replica().tokens
-    secret = TOKEN_PREFIX + secrets.token_urlsafe(_SECRET_BYTES)
+    secret = new_secret()
     quota = body.quota or QuotaBody()
     token = Token(
         body.name,
@@ -145,7 +145,22 @@ def _describe(token: Token) -> TokenInfo:
 
 
 async def revoke_token(request: Request, query: WriteQuery) -> web.Response:
-    """Revoke a token; within a second no node accepts it."""
-    tokens = request.context.live_replica().tokens
-    await tokens.revoke(request.match_info["token"], timeout_s=query.timeout_ms / 1000)
+    """Revoke a token; within a second no node accepts it.
+
+    The path has the token's name. Its secret is refused, with the name in `detail`.
+    """
+    name, tokens = request.match_info["token"], request.context.live_replica().tokens
+    await _check_name(request, query, "token", name)
+    if resembles_secret(name) and not tokens.has_name(name):  # it must stay out of the Raft log
+        raise UnknownToken("a token with this name does not exist; is it a mistyped secret?")
+    await tokens.revoke(name, timeout_s=query.timeout_ms / 1000)
     return web.Response(status=204)
+
+
+async def _check_name(request: Request, query: WriteQuery, field: str, name: str) -> None:
+    """Refuse a secret. If `name` resembles one, first wait until this leader knows all tokens."""
+    if resembles_secret(name):
+        replica, timeout_s = request.context.live_replica(), query.timeout_ms / 1000
+        await replica.reads.barrier(timeout_s=timeout_s)
+        await replica.writes.wait_for_log(timeout_s)
+    check_not_secret(request.context.access, field, name)

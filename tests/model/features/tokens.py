@@ -42,6 +42,7 @@ async def replace_token(run: Run) -> None:
         await _revoke(run.log, tokens, run.random.choice(tokens).name)
     await _create(run.log, tokens, name, expires=True)
     await _create(run.log, tokens, run.random.choice([name, f"{name}-next"]), expires=False)
+    await _revoke_by_secret(run.log, tokens[-1])
     await run.applied_index()  # the list is then at least as new
     listed = [each.name for each in await run.log.tokens()]
     expect("listed tokens", listed, [each.name for each in tokens if each.state == "valid"])
@@ -93,6 +94,20 @@ async def _revoke(log: AsyncClient, tokens: list[Issued], name: str) -> None:
                 expect(f"refusal to revoke {name}", error.code, "not_found")
             break
     tokens[:] = [each._replace(state="revoked") if each.name == name else each for each in tokens]
+
+
+async def _revoke_by_secret(log: AsyncClient, token: Issued) -> None:
+    """Give a secret in place of its name. Whichever node leads, the refusal has the name."""
+    detail = None
+    while detail is None:
+        try:
+            await log.revoke_token(token.secret)
+            detail = "no refusal"
+        except Refused as error:
+            detail = error.detail
+        except OutcomeUnknown:
+            continue
+    expect(f"{token.name} is named in {detail!r}", f"the token {token.name};" in detail, True)
 
 
 @asynccontextmanager
