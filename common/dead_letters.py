@@ -16,6 +16,9 @@ ATTEMPTS: Final = "cute-attempts"
 ERROR: Final = "cute-error"
 HEADERS: Final = (ORIGIN, JOB_OFFSET, GROUP, ATTEMPTS, ERROR)
 
+UNVERIFIED_ORIGIN: Final = "unverified_origin"
+"""The `reason` with which a resend refuses a letter whose `ORIGIN` may be forged."""
+
 LetterState: TypeAlias = Literal["open", "resent", "dismissed"]
 WantedState: TypeAlias = Literal["open", "resent", "dismissed", "all"]
 

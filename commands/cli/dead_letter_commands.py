@@ -16,7 +16,7 @@ from ...client.api.dead_letters import DeadLetterCalls, Selection
 from ...client.errors import InvalidRequest, Refused
 from ...client.internal import dead_letter_pages, resend_dead_letters
 from ...client.protocol.wire import json_shape
-from ...common.dead_letters import WantedState
+from ...common.dead_letters import UNVERIFIED_ORIGIN, WantedState
 from ..admin.resends import OtherGroups, find_other_groups
 from .connect import async_command, connected_client, json_option, server_option, stream_argument
 from .output import Timestamp, escape_controls, print_json, print_result, print_table
@@ -117,10 +117,7 @@ async def resend(
         if is_dry_run:
             await _dry_run(client, selection, offsets, as_json=as_json)
         elif offsets:
-            for offset in offsets:
-                with _hinting_at_letters(stream):
-                    receipt = await client.resend(stream, offset)
-                _print_receipt(stream, offset, receipt, as_json=as_json)
+            await _resend_named(client, stream, offsets, as_json=as_json)
         else:
             await _resend_open(client, selection, as_json=as_json)
 
@@ -192,6 +189,26 @@ def _repeat_warnings(others: OtherGroups) -> Iterator[str]:
         yield "note: any other groups that this token may not list get the resent records too"
 
 
+async def _resend_named(
+    client: DeadLetterCalls, stream: str, offsets: Sequence[int], *, as_json: bool
+) -> None:
+    """Resend the letters at `offsets`. Only one that may be forged does not stop the others."""
+    refusal: Refused | None = None
+    for offset in offsets:
+        try:
+            with _hinting_at_letters(stream):
+                receipt = await client.resend(stream, offset)
+        except InvalidRequest as error:
+            if error.facts.get("reason") != UNVERIFIED_ORIGIN:
+                raise
+            refusal = refusal or error
+            _print_refusal(stream, offset, error)
+        else:
+            _print_receipt(stream, offset, receipt, as_json=as_json)
+    if refusal is not None:
+        raise refusal
+
+
 async def _resend_open(client: DeadLetterCalls, selection: Selection, *, as_json: bool) -> None:
     """Resend the open letters. Without a filter, also print where the recently resent ones are."""
     stream, is_empty = selection.stream, True
@@ -201,7 +218,7 @@ async def _resend_open(client: DeadLetterCalls, selection: Selection, *, as_json
         is_empty = False
         if isinstance(outcome, Refused):
             refusal = refusal or outcome
-            print(escape_controls(f"{stream} {offset} was not resent: {outcome}"), file=sys.stderr)
+            _print_refusal(stream, offset, outcome)
         else:
             _print_receipt(stream, offset, outcome, as_json=as_json)
     if refusal is not None:
@@ -295,6 +312,10 @@ def _print_letters(letters: Sequence[DeadLetter], *, as_json: bool) -> None:
 def _job_text(letter: DeadLetter) -> str:
     text = (letter.record.value or b"").decode(errors="replace")
     return text if len(text) <= _JOB_CHARACTERS_MAX else f"{text[:_JOB_CHARACTERS_MAX]}…"
+
+
+def _print_refusal(stream: str, offset: int, refusal: Refused) -> None:
+    print(escape_controls(f"{stream} {offset} was not resent: {refusal}"), file=sys.stderr)
 
 
 def _print_receipt(stream: str, offset: int, receipt: Receipt, *, as_json: bool) -> None:

@@ -17,13 +17,20 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final, NamedTuple
 
-from cute_logger.common.dead_letters import ERROR_CHARS_MAX, HEADERS, JOB_OFFSET, ORIGIN
+from cute_logger.common.dead_letters import ERROR_CHARS_MAX, GROUP, HEADERS, JOB_OFFSET, ORIGIN
 from cute_logger.common.headers import from_stored, to_mapping, to_pairs, to_stored
 from cute_logger.common.moments import NOT_BEFORE, due_header, due_ms, is_not_before
 from cute_logger.common.units import MiB
 from cute_logger.replication.api.decoder import headers_weight
 from cute_logger.replication.api.jobs import without_report
-from cute_logger.replication.errors import DiskFull, LeaseLost, Refused, UnknownStream
+from cute_logger.replication.errors import (
+    BeyondHighWatermark,
+    DiskFull,
+    LeaseLost,
+    OffsetTrimmed,
+    Refused,
+    UnknownStream,
+)
 from cute_logger.replication.model.types import (
     Append,
     DoneJobs,
@@ -43,6 +50,7 @@ from ..context import Context
 from ..names import checked_name
 from ..problems import Problem, invalid
 from .compression import compress_append
+from .letter_origins import is_origin_trusted, unverified_origin
 
 logger = logging.getLogger(__name__)
 
@@ -361,10 +369,15 @@ class WorkerCall:
         stream = self._replica.reads.find(self._work.stream)
         error = f"{error[: ERROR_CHARS_MAX // 2]} (the record is not in here: {why})"
         marks = self._dead_letter_headers(record, attempts, error) | {STREAM_ID: stream.identity}
-        key = record.key or b""
-        if not 0 < len(key) <= NOTICE_KEY_MAX:
-            key = f"{stream.name}/{record.offset}".encode()
-        return Record(b"", key, to_stored(to_mapping([*marks.items()])))
+        return Record(
+            b"", _notice_key(stream.name, record), to_stored(to_mapping([*marks.items()]))
+        )
+
+
+def _notice_key(stream: str, job: StoredRecord) -> bytes:
+    if job.key and len(job.key) <= NOTICE_KEY_MAX:
+        return job.key
+    return f"{stream}/{job.offset}".encode()
 
 
 async def resend_dead_letter(
@@ -382,8 +395,8 @@ async def resend_dead_letter(
     The dead letter stays, marked as resent. A retry appends nothing, for as long as that stream
     remembers idempotency keys; with `if_open` a later one raises ConditionFailed.
 
-    Raises Problem `not_found`, `forbidden`, `invalid_request` if it is not a dead letter; and what
-    reads and appends raise.
+    Raises Problem `not_found`, `forbidden`, `invalid_request` if it is not a dead letter or may be
+    forged; and what reads and appends raise.
     """
     replica = context.live_replica()
     await replica.jobs.catch_up(timeout_s)
@@ -396,14 +409,37 @@ async def resend_dead_letter(
     caller.check("write", stream=checked_name("cute-stream", origin, writes=True))
     if source is not None:
         record = await _record_at(replica, origin, _offset_in_notice(letter), source)
+    calls = replica.dead_letters
+    is_closed = if_open and calls.marks_of(found).state_of(offset) != "open"
+    if not is_closed and calls.resend_receipt(found, offset, origin) is None:  # it would append
+        is_trusted = await is_origin_trusted(context.access, caller, stream, origin)
+        if not is_trusted and not await _has_job(replica, origin, letter):
+            raise unverified_origin(stream, origin)
+    append = await _build_append(context, origin, [await _unmarked(replica, record)])
+    return await calls.resend(found, offset, append, if_open=if_open, timeout_s=timeout_s)
+
+
+async def _has_job(replica: Replica, origin: str, letter: StoredRecord) -> bool:
+    """Return whether `origin` has the job from which `letter` was made. Raises UnknownStream."""
+    replica.reads.find(origin)
+    try:
+        offset = int(letter.headers.get(JOB_OFFSET, ""))
+        job = await replica.reads.record_at(origin, offset) if offset >= 0 else None
+    except (ValueError, OffsetTrimmed, BeyondHighWatermark):
+        return False
+    if job is None:
+        return False
+    if STREAM_ID not in letter.headers:
+        return await _unmarked(replica, job) == await _unmarked(replica, letter)
+    # A notice has only the job's key, and the group that worked on it.
+    positions = await replica.groups.positions_in(letter.headers.get(GROUP, ""), [origin])
+    return bool(positions) and letter.key == _notice_key(origin, job)
+
+
+async def _unmarked(replica: Replica, record: StoredRecord) -> Record:
+    """Return the record as a resend appends it."""
     weight = _MARKING * headers_weight([record])
-    unmarked = await replica.reads.decoder.run(
-        weight, partial(_with_dead_letter_headers, record, {})
-    )
-    append = await _build_append(context, origin, [unmarked])
-    return await replica.dead_letters.resend(
-        found, offset, append, if_open=if_open, timeout_s=timeout_s
-    )
+    return await replica.reads.decoder.run(weight, partial(_with_dead_letter_headers, record, {}))
 
 
 async def dismiss_dead_letters(

@@ -159,13 +159,16 @@ function Resend({ stream, page, records, ifOpen, onClose }) {
   };
   const resendAll = async () => {
     let resent = 0;
+    let unverified;
     for (const record of records) {
       try {
         if (!(await resend(record)).duplicate) resent += 1;
       } catch (problem) {
-        if (problem.code !== "condition_failed") throw problem; // Otherwise it is no longer open.
+        if (problem.reason === "unverified_origin") unverified ??= problem;
+        else if (problem.code !== "condition_failed") throw problem; // Otherwise it is no longer open.
       }
     }
+    if (unverified) throw unverified;
     return `Resent ${plural(resent, "job")}.`;
   };
   const origins = [...new Set(records.map(originOf))];

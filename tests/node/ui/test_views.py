@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import pytest_asyncio
 
-from cute_logger.client import AsyncClient
+from cute_logger.client import AsyncClient, Record
 from cute_logger.testing.cluster import ProcessCluster
 from support.browser import ONE_LOOP
 from support.dead_letters import fail_jobs, states
@@ -153,6 +153,27 @@ async def test_write_token_appends_a_record(url: str, visit) -> None:
         await tab.get_by_role("button", name="Append", exact=True).click()
         await tab.get_by_text("Appended to compacted").wait_for()
         assert (await log.get("compacted", "b")).value == b""  # not a tombstone
+
+
+async def test_forged_letter_does_not_stop_the_resend_of_the_others(
+    node: tuple[str, str], visit
+) -> None:
+    url, _ = node
+    async with AsyncClient(url, token=ROOT) as log:
+        await log.create_token("forger", "write", streams="team-failed")
+        await log.produce(
+            "team-failed", Record("forged", None, {"cute-stream": "team-jobs"}), create=True
+        )
+        await fail_jobs(log, "real", stream="team-jobs", dead="team-failed")
+        tab = await signed_in(visit, f"{url}/#/streams/team-failed")
+        await tab.get_by_role("button", name="Resend these 2").click()
+        dialog = tab.get_by_role("dialog")
+        await dialog.get_by_role("button", name="Resend").click()
+        await dialog.get_by_text("may be forged").wait_for()
+        assert [record.value for record in await log.read("team-jobs")] == [b"real"] * 2
+        await log.delete_group("g")
+        await log.delete_stream("team-failed")
+        await log.delete_stream("team-jobs")
 
 
 async def test_failed_job_is_found_read_and_resent_and_the_count_falls(
