@@ -9,7 +9,7 @@ from contextlib import closing, contextmanager
 
 import pytest
 
-from cute_logger.node.http import leader_watch, own_writes
+from cute_logger.node.http import forward, leader_watch, own_writes
 from cute_logger.node.http.relay import leader_end, link, links, messages
 from cute_logger.node.requests.admission import turns
 from cute_logger.node.requests.admission.turns import Flow
@@ -98,6 +98,21 @@ async def test_leader_applies_the_callers_own_quota_and_token(
     await leader.call("DELETE", "/v1/tokens/other", status=204)
     await follower.refused("POST", RECORDS, "unauthenticated", json=ONE, headers=other)
     assert stored(leader) == 2
+
+
+@with_tokens
+async def test_leader_checks_the_rights_of_a_relayed_append_itself(
+    leader, follower, monkeypatch
+) -> None:
+    """The follower here allows everything, so that only the leader's check remains."""
+    reader = await new_token(leader, "reader", role="read")
+    stranger = await new_token(leader, "stranger", streams=["others"])
+    root = follower.context.access.caller(ROOT)
+    monkeypatch.setattr(follower.context.access, "caller", lambda _: root)
+    monkeypatch.delattr(forward.Forwarder, "send")  # no append may go by HTTP
+    for headers in (reader, stranger):
+        await follower.refused("POST", RECORDS, "forbidden", json=ONE, headers=headers)
+    assert stored(leader) == 0
 
 
 @with_tokens
@@ -270,7 +285,8 @@ async def test_leader_closes_a_link_with_a_wrong_hello_or_message(leader) -> Non
             if message is not None:
                 assert await reader.readexactly(len(messages.PREAMBLE)) == messages.PREAMBLE
                 writer.write(message)
-            assert await reader.read() == b""
+            async with asyncio.timeout(DEADLINE_S):
+                assert await reader.read(1) == b""
 
 
 async def test_tiny_plain_body_needs_no_thread(leader, follower, monkeypatch) -> None:

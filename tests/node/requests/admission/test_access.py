@@ -8,21 +8,39 @@ import json
 import re
 import tarfile
 from collections.abc import AsyncIterator
-from contextlib import aclosing, closing
+from contextlib import AsyncExitStack, aclosing, closing
+from dataclasses import replace
+from itertools import product
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import msgpack
 import pytest
 
-from cute_logger.client import AsyncClient, Forbidden, Throttled, TxAppend, Unauthenticated
+from cute_logger.client import (
+    AsyncClient,
+    ConditionFailed,
+    Forbidden,
+    Throttled,
+    TxAppend,
+    Unauthenticated,
+)
 from cute_logger.common import frames as codec
+from cute_logger.common.attempts import Attempt, Ticket
+from cute_logger.common.health.model import SpaceShortage, StalledWork
+from cute_logger.common.health.status import LimitInfo
+from cute_logger.common.removed_jobs import RemovedJobs
 from cute_logger.node.http.routes import PAGES, ROUTES
+from cute_logger.node.http.status import full_status
+from cute_logger.node.logs import LAST_LINES
 from cute_logger.node.requests.admission.access import Access, Caller
 from cute_logger.node.requests.problems import Problem
 from cute_logger.replication.state.tokens import Token
 from support.command import cute
+from support.dead_letters import fail_jobs
 from support.door import PROBLEM, RECEIPT, append, batch, door, frame
+from support.teams import NARROW, OTHER_TEAM, create_narrow_tokens, create_teams, pair_listings
+from support.waiting import DEADLINE_S, until
 
 pytestmark = pytest.mark.slow
 
@@ -37,6 +55,13 @@ class Way(NamedTuple):
     body: dict[str, Any] | None = None
     is_bounded: bool = True
     """Whether a token's patterns restrict the route."""
+
+    @property
+    def names(self) -> set[str]:
+        """The kinds of names in the request, `stream` and `group`, each of which needs a right."""
+        text = f"{self.path} {self.body}"
+        kinds = {"orders": "stream", "/v1/logs": "stream", "billing": "group"}
+        return {kind for name, kind in kinds.items() if name in text}
 
 
 S, G, P = "/v1/streams/orders", "/v1/groups/billing", "/v1/groups/billing/streams/orders"
@@ -128,9 +153,25 @@ WAYS = {
     "DELETE /v1/streams/{stream}": Way("admin", S),
 }
 """All routes, in the order in which they are requested."""
-FRAMES = {"APPEND", "FOLLOW", "CREDIT", "UNFOLLOW", "TOKEN"}
-"""The frames that clients send. The first two are authorized individually
-(`test_frames_are_authorized…`); the others affect only what their connection has opened."""
+DONE = {"lease": 1, "offsets": [0]}
+POSITION = {"group": "billing", "stream": "orders"}
+OTHER_WAYS = [
+    ("POST", Way("write", "/v1/tx", {"commits": [POSITION | {"offset": 1}]})),
+    ("POST", Way("write", "/v1/tx", {"jobs": [POSITION | DONE]})),
+    ("POST", Way("write", "/v1/streams/orders@1/records", RECORD)),
+    ("POST", Way("write", f"{S}/records?create=1", RECORD)),
+    ("QUERY", Way("read", f"{S}/records")),
+    ("GET", Way("read", f"{G}/streams/@orders/offset")),
+    ("PUT", Way("write", f"{G}/streams/@orders/offset", {"offset": 0})),
+]
+"""Methods and requests that give a route its names in another place or form."""
+FRAME_WAYS = {
+    "APPEND": ("write", append(1, batch(b"a"))),
+    "FOLLOW": ("read", frame(1, codec.FOLLOW, msgpack.packb({"stream": "orders", "credit": 999}))),
+}
+"""The frames that name a stream: the minimum role, and a sample."""
+FRAMES = {*FRAME_WAYS, "CREDIT", "UNFOLLOW", "TOKEN"}
+"""The frames that clients send. The last three affect only what their connection has opened."""
 PROBLEM_MEMBERS = {
     *("type", "title", "status", "detail", "code", "retryable", "side_effect", "request_id")
 }
@@ -221,6 +262,230 @@ async def test_every_route_and_frame_is_authorized_for_every_token(
             status, body = await ask(guarded, route, tokens[way.role])
             assert status < 500, (route, body)
             assert status not in (401, 403), (route, body)
+
+
+async def send(node: Any, method: str, way: Way, token: str) -> tuple[int, str]:
+    """Like `ask`, for any request."""
+    headers = {"Authorization": f"Bearer {token}"}
+    async with node.http.request(method, node.url(way.path), json=way.body, headers=headers) as got:
+        return got.status, await got.text()
+
+
+@pytest.mark.parametrize("role", ["read", "write"])
+async def test_route_needs_each_of_its_rights_and_no_other(
+    guarded: Any, tokens: dict[str, str], role: str
+) -> None:
+    async with root(guarded) as log:
+        narrow = await create_narrow_tokens(log, role)
+    ways = [(route.partition(" ")[0], way) for route, way in WAYS.items()]
+    for method, way in [*ways, *OTHER_WAYS]:
+        if way.role != role:
+            continue
+        assert bool(way.names) == way.is_bounded, way
+        for name, token in narrow.items():
+            status, body = await send(guarded, method, way, token)
+            lacks = NARROW[name].lacks
+            assert (status == 403) == (lacks in way.names), (method, way, name, body)
+            assert status != 403 or f"none of its patterns matches the {lacks}" in body
+        if role == "write":
+            assert (await send(guarded, method, way, tokens["read"]))[0] == 403, (method, way)
+
+
+async def test_frame_needs_each_of_its_rights_and_no_other(
+    guarded: Any, tokens: dict[str, str]
+) -> None:
+    async def is_refused(token: str, request: bytes) -> bool:
+        async with door(guarded.config.http) as end:
+            await end.frame()
+            for each in (frame(0, codec.TOKEN, token.encode()), request):
+                end.send(each)
+                response = await end.frame()
+        assert response.kind != PROBLEM or response.problem()["code"] == "forbidden"
+        return response.kind == PROBLEM
+
+    async with root(guarded) as log:
+        narrow = {role: await create_narrow_tokens(log, role) for role in ("read", "write")}
+    for kind, (role, request) in FRAME_WAYS.items():
+        for name, token in narrow[role].items():
+            assert await is_refused(token, request) == (NARROW[name].lacks == "stream"), kind
+        assert await is_refused(tokens["read"], request) == (role == "write"), kind
+
+
+async def test_request_with_several_streams_needs_the_right_to_each(
+    guarded: Any, tokens: dict[str, str]
+) -> None:
+    work = {"take": 1, "attempts": 1}
+    for method, path, body in (
+        ("POST", f"{P}/jobs", work | {"dead_letters": "others"}),
+        ("POST", f"{G}/streams/others/jobs", work | {"dead_letters": "orders"}),
+        ("GET", "/v1/log?streams=orders,others", None),
+        ("PUT", f"{G}/streams/@orders,others/offset", {"offset": 0}),
+        ("PUT", f"{G}/streams/@others,orders/offset", {"offset": 0}),
+        ("PUT", f"{G}/streams/@or*/offset", {"offset": 0}),
+    ):
+        status, text = await send(guarded, method, Way("write", path, body), tokens["write"])
+        assert status == 403, (path, text)
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize(
+    ("role", "streams", "stream", "is_allowed"),
+    [
+        ("read", ("*",), "_audit", False),
+        ("read", ("_audit",), "_audit", True),
+        ("read", ("_audit",), "_backups", False),
+        ("read", ("_audit",), "orders", False),
+        ("write", ("_audit",), "_audit", False),
+        ("read", (), "orders", False),
+        ("read", ("a.b",), "a-b", False),
+        ("read", ("Orders",), "orders", False),
+        ("read", ("orders",), "orders@7", True),
+    ],
+)
+def test_patterns_match_whole_names_and_no_system_stream(
+    role: Any, streams: tuple[str, ...], stream: str, is_allowed: bool
+) -> None:
+    token = Token("colleague", bytes(32), role, streams, (), None, None, None)
+    assert Caller("colleague", role, token).may("read", stream=stream) is is_allowed
+
+
+LISTINGS = {
+    "GET /v1/streams": ["", "?streams=*-orders", "?limit=9"],
+    "GET /v1/indexes": [""],
+    "GET /v1/dead-letters": [""],
+    "GET /v1/groups": ["", "?limit=9", "?totals=1", "?uncommitted=1"],
+    "GET /v1/group-notes": [""],
+    "GET /v1/cluster": [""],
+    "GET /v1/cluster/members/{member}": [""],
+    "GET /metrics": [""],
+}
+"""Queries for the routes that any token may ask, and that show each token only its own names."""
+
+
+@pytest.fixture
+async def teams(guarded: Any) -> dict[str, str]:
+    """Read tokens of two teams, each of which has something of every kind that is listed."""
+    async with root(guarded) as log:
+        tokens = await create_teams(log, "read")
+        for team in tokens:
+            await log.create_index(f"{team}-orders", "by-key", "key")
+            await fail_jobs(log, "a", stream=f"{team}-jobs", dead=f"{team}-dead")
+            await log.produce(f"{team}-lost", ["a", "b", "c"], create=True)
+            for owner in tokens:
+                await log.commit_offset(f"{owner}-app", f"{team}-lost", 1)
+            await log.trim(f"{team}-lost", before=3)
+            with pytest.raises(ConditionFailed):
+                await log.produce(f"{team}-orders", "a", if_offset=0)
+    await until(lambda: len(guarded.replica.letter_counts.by_stream()) == 2)
+    return tokens
+
+
+async def test_tokens_that_ask_together_get_their_own_listings(
+    guarded: Any, teams: dict[str, str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert LISTINGS.keys() == {route for route, way in WAYS.items() if not way.is_bounded}
+    pair_listings(guarded, monkeypatch)
+    for route, queries in LISTINGS.items():
+        for query in queries:
+            asked = (
+                ask(guarded, route, token, WAYS[route].path + query) for token in teams.values()
+            )
+            for team, (status, body) in zip(teams, await asyncio.gather(*asked), strict=True):
+                assert status == 200, body
+                assert f"{OTHER_TEAM[team]}-" not in body, (route, query)
+                assert f"{team}-" in body or "{member}" in route, (route, query)
+
+
+async def test_cluster_status_has_only_the_troubles_of_the_tokens_names(
+    guarded: Any, teams: dict[str, str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def troubled(context: Any) -> Any:
+        pairs = list(product(("red-app", "blue-app"), ("red-orders", "blue-orders")))
+        return replace(
+            full_status(context),
+            removed_jobs=[RemovedJobs(*pair, "trimmed", 0, 1, 1) for pair in pairs],
+            limits=[LimitInfo("open_jobs", 1, 9, {"group": g, "stream": s}, "") for g, s in pairs],
+            stalled_work=[StalledWork("indexing", f"{team}-orders", "slow") for team in teams],
+            space_shortage=SpaceShortage("red-orders", 2, 1, holds_up_apply=False),
+        )
+
+    monkeypatch.setattr("cute_logger.node.http.status_rounds.full_status", troubled)
+    for team, token in teams.items():
+        _, body = await ask(guarded, "GET /v1/cluster", token)
+        status = json.loads(body)
+        assert [len(status[name]) for name in ("removed_jobs", "limits", "stalled_work")] == [1] * 3
+        assert status["space_shortage"]["stream"] == ("red-orders" if team == "red" else None)
+        assert f"{OTHER_TEAM[team]}-" not in body
+
+
+async def test_write_token_sees_nothing_that_is_for_administrators(
+    guarded: Any, tokens: dict[str, str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(LAST_LINES, "since", lambda _: ["a line about others"])
+    member = "GET /v1/cluster/members/{member}"
+    assert "others" in (await ask(guarded, member, ROOT))[1]
+    for route in (member, "GET /v1/groups", "GET /v1/groups/{group}", "GET /v1/cluster"):
+        assert "others" not in (await ask(guarded, route, tokens["write"]))[1], route
+    assert await ask(guarded, "GET /readyz", tokens["write"]) == (200, '{"status":"ready"}')
+
+
+async def test_group_names_no_gap_in_a_forbidden_stream(
+    guarded: Any, teams: dict[str, str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    describe = guarded.replica.groups.describe
+
+    async def with_gaps(name: str) -> Any:
+        return replace(await describe(name), gaps=["red-lost", "blue-lost"])
+
+    monkeypatch.setattr(guarded.replica.groups, "describe", with_gaps)
+    _, body = await ask(guarded, "GET /v1/groups/{group}", teams["red"], "/v1/groups/red-app")
+    assert json.loads(body)["gaps"] == ["red-lost"]
+
+
+async def test_saved_response_of_a_call_is_not_repeated_to_another_token(guarded: Any) -> None:
+    async with root(guarded) as log:
+        teams = await create_teams(log, "write")
+
+    async def register(team: str, ticket: str) -> dict[str, Any]:
+        attempt = str(Attempt("the-same-call-id", 1, Ticket.parse(ticket)))
+        headers = {"Authorization": f"Bearer {teams[team]}", "Cute-Attempt": attempt}
+        url, body = guarded.url("/v1/producers"), {"name": "red-till"}
+        async with guarded.http.post(url, json=body, headers=headers) as response:
+            return await response.json(content_type=None)
+
+    ticket = (await register("red", "0.0"))["ticket"]
+    assert "epoch" in await register("red", ticket)
+    assert (await register("blue", ticket))["code"] == "forbidden"
+
+
+async def test_global_order_is_not_cached_across_tokens(
+    guarded: Any, teams: dict[str, str]
+) -> None:
+    async with root(guarded) as log:
+        for team in teams:
+            await log.trim(f"{team}-jobs", before=1)
+            await log.delete_stream(f"{team}-jobs")
+    for query in ("", "?after=1", "?streams=*-orders,*-lost"):
+        for team, token in teams.items():
+            _, body = await ask(guarded, "GET /v1/log", token, f"/v1/log{query}")
+            assert f'"{team}-orders"' in body
+            assert f"{OTHER_TEAM[team]}-" not in body, query
+
+
+async def test_followers_of_the_global_order_share_no_feed_across_tokens(guarded: Any) -> None:
+    async with root(guarded) as log, AsyncExitStack() as stack, asyncio.timeout(DEADLINE_S):
+        feeds = {}
+        for team, token in (await create_teams(log, "read")).items():
+            headers = {"Authorization": f"Bearer {token}", "Accept": "application/x-ndjson"}
+            request = guarded.http.get(guarded.url("/v1/log"), headers=headers)
+            feeds[team] = await stack.enter_async_context(request)
+        for value in ("first", "second", "third"):
+            await log.transact([TxAppend(f"{team}-orders", value) for team in feeds])
+            for team, feed in feeds.items():
+                text = (await feed.content.readuntil(value.encode())).decode()
+                text += (await feed.content.readline()).decode()
+                assert f"{team}-orders" in text
+                assert f"{OTHER_TEAM[team]}-" not in text
 
 
 async def test_missing_and_existing_streams_are_forbidden_alike(
