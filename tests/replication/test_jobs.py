@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from cute_logger.common.removed_jobs import RemovedJobs
 from cute_logger.replication.errors import LeaseLost, LimitReached, StreamReplaced, UnknownStream
 from cute_logger.replication.model.types import (
     DoneJobs,
@@ -32,6 +33,7 @@ from cute_logger.replication.state.commands import (
 )
 from cute_logger.replication.state.groups import describe
 from cute_logger.replication.state.jobs import queue as job_queue
+from cute_logger.replication.state.jobs.removed import RECENT_S
 from support.applied import lag_max, lower
 from support.extent import extent
 from support.group_feed import GroupFeed, saved
@@ -400,6 +402,45 @@ def test_stale_queue_entries_do_not_accumulate(feed: JobFeed) -> None:
     queue = feed.machine.groups.jobs.find("g", "s")
     assert queue is not None
     assert queue._later_count + len(queue._free) <= jobs.ROWS_PER_SECTION + 3 * RECORDS
+
+
+def test_rebuilt_queue_still_blocks_the_later_jobs_of_a_key() -> None:
+    feed = JobFeed()
+    feed.append(b"first", b"second")
+    feed.offer(7, 7)
+    taken = feed.take(2)
+    for _ in range(job_queue.STALE_MAX + 10):  # each leaves a stale entry
+        assert feed.work(kept=[LeasedJobs(taken.lease, [0])], take=1).jobs == []
+    feed.done(taken.lease, 0)
+    assert feed.take(2).jobs == [(1, 1)]
+
+
+def test_job_that_a_renewal_has_made_due_twice_is_handed_out_once(feed: JobFeed) -> None:
+    taken = feed.take(1)
+    feed.work(kept=[LeasedJobs(taken.lease, [0])])
+    feed.now += 1000
+    assert feed.take(2).jobs == [(0, 2), (1, 1)]
+
+
+def test_removed_jobs_are_reported_once_to_workers_and_the_operator(feed: JobFeed, caplog) -> None:
+    reports = feed.machine.groups.jobs.removed
+    feed.done(feed.take(2).lease, 1)
+    feed(TrimStream("s", 3, feed.now))
+    feed.take(1)
+    reports.report_to_both(RemovedJobs("g", "s", "trimmed", 5, 6, 1))
+    removed = RemovedJobs("g", "s", "trimmed", 0, 6, 3)
+    reports.flush(0, is_leader=True)
+    assert (caplog.messages, [*reports.recent.values()]) == ([str(removed)], [removed])
+    assert reports.totals["trimmed"] == 3
+    assert [reports.take_for_workers("g", "s") for _ in range(2)] == [[removed], []]
+
+    reports.report_to_workers(removed)
+    reports.flush(RECENT_S, is_leader=False)
+    assert (reports.take_for_workers("g", "s"), reports.recent) == ([], {})
+
+    reports.report_to_both(removed)
+    feed(DeleteStream("s", feed.now))
+    assert (reports.take_for_workers("g", "s"), reports.recent) == ([], {})
 
 
 def test_long_queue_of_one_key_is_trimmed_from_its_head() -> None:

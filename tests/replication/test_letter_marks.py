@@ -18,6 +18,7 @@ from cute_logger.replication.state.commands import (
     ResendLetter,
     TrimStream,
 )
+from cute_logger.replication.state.jobs import letter_marks
 from cute_logger.replication.state.jobs.letter_marks import LetterMarks
 from support.applied import Applied
 
@@ -45,6 +46,22 @@ def test_marks_agree_with_sets_after_a_trim_and_a_checkpoint(resent, dismissed, 
         assert loaded.closed.first_absent(offset) == next(
             n for n in count(offset) if n not in states
         )
+
+
+def test_merged_marks_survive_a_checkpoint_of_several_sections(monkeypatch) -> None:
+    """A lost mark would let a job be resent twice."""
+    monkeypatch.setattr(letter_marks, "_BLOCKS_PER_SECTION", 1)
+    marks, other, loaded = LetterMarks(), LetterMarks(), LetterMarks()
+    assert len([*marks.sections("dead")]) == 1
+    offsets = [block * BLOCK_OFFSETS for block in range(3)]
+    marks.mark(offsets[:1], is_resent=True)
+    other.mark(offsets[1:2], is_resent=True)
+    other.mark(offsets[2:], is_resent=False)
+    assert other.changes == 2
+    marks.update(other)
+    for section in marks.sections("dead"):
+        loaded.load(section)
+    assert [*map(loaded.state_of, offsets)] == ["resent", "resent", "dismissed"]
 
 
 def test_resend_in_flight_is_refused_after_a_resend_a_trim_or_a_recreation() -> None:

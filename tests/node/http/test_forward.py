@@ -65,6 +65,19 @@ async def test_idempotency_key_is_forwarded(cluster, size: int) -> None:
     assert await second.append("orders", value, headers=key) == receipt | {"duplicate": True}
 
 
+async def test_follower_does_not_trim_or_delete_a_recreated_stream(cluster) -> None:
+    leader, follower, _ = cluster
+    stream = "/v1/streams/orders"
+    first = await leader.call("PUT", stream, status=201)
+    await leader.call("DELETE", stream, status=204)
+    await leader.create("orders")
+    await leader.append("orders", "kept")
+    condition = {"Cute-If-Stream-Id": first["id"]}
+    for method, path, body in ("POST", f"{stream}/trim", {"before": 1}), ("DELETE", stream, None):
+        await follower.refused(method, path, "unknown_stream", json=body, headers=condition)
+    assert [each["value"] for each in (await leader.read("orders"))["records"]] == ["kept"]
+
+
 async def test_leader_refusal_is_relayed_unchanged(cluster) -> None:
     _, follower, _ = cluster
     await follower.refused("POST", RECORDS, "unknown_stream", json=ONE)

@@ -57,6 +57,17 @@ async def test_reads_wait_for_a_follower_that_is_behind(cluster, monkeypatch) ->
     await follower.call("GET", OFFSET, status=200)
 
 
+async def test_leader_that_is_cut_off_refuses_linearizable_reads(cluster, monkeypatch) -> None:
+    """The others may have a new leader, which has acknowledged more."""
+    leader = cluster[0]
+    await leader.create("orders")
+    monkeypatch.setattr("cute_logger.node.http.request.LEVEL_TIMEOUT_S", 0.2)
+    monkeypatch.setattr(leader.replica._engine.core, "receive", lambda *_: None)
+    assert (await leader.read("orders"))["records"] == []
+    assert leader.replica.status.is_leader
+    await leader.refused("GET", f"{RECORDS}?consistency=linearizable", "no_leader")
+
+
 async def test_index_that_takes_long_is_refused_only_if_the_leader_lacks_it_too(
     cluster, monkeypatch
 ) -> None:
