@@ -9,6 +9,7 @@ import msgspec
 import pytest
 
 from cute_logger.node.http import forward
+from cute_logger.node.http.relay.links import Links
 from cute_logger.node.http.relay.messages import PREAMBLE
 
 pytestmark = pytest.mark.slow
@@ -76,6 +77,50 @@ async def test_follower_does_not_trim_or_delete_a_recreated_stream(cluster) -> N
     for method, path, body in ("POST", f"{stream}/trim", {"before": 1}), ("DELETE", stream, None):
         await follower.refused(method, path, "unknown_stream", json=body, headers=condition)
     assert [each["value"] for each in (await leader.read("orders"))["records"]] == ["kept"]
+
+
+async def test_converted_body_is_forwarded_with_its_own_headers(cluster, monkeypatch) -> None:
+    """The follower sends batches in place of the lines; a retry must not double them."""
+    leader, follower, _ = cluster
+    monkeypatch.setattr(Links, "is_available", lambda *_: False)
+    await follower.create("orders")
+    headers = {"Content-Type": "text/plain", "Idempotency-Key": "lines"}
+    for _ in range(2):
+        await follower.call("POST", RECORDS, status=200, data=b"a\nb", headers=headers)
+    assert [each["value"] for each in (await leader.read("orders"))["records"]] == ["a", "b"]
+
+
+async def test_node_that_does_not_lead_is_asked_only_once(cluster, monkeypatch) -> None:
+    leader, follower, _ = cluster
+    monkeypatch.setattr(forward, "LEADER_WAIT_S", 0.05)
+    await leader.server.close()
+    heard: list[bytes] = []
+    body = b'{"code": "no_leader"}'
+
+    async def refuse(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer):
+            heard.append(await reader.readuntil(b"\r\n\r\n"))
+            writer.write(b"HTTP/1.1 503 \r\nContent-Length: %d\r\n\r\n%s" % (len(body), body))
+            await writer.drain()
+
+    async with await asyncio.start_server(refuse, *leader.config.http):
+        problem = await follower.refused("DELETE", "/v1/streams/orders", "no_leader")
+    assert (problem["leader"], len(heard)) == (leader.config.id, 1)
+
+
+@pytest.mark.parametrize("size", [1, 500_000], ids=["relay", "http"])
+async def test_append_that_waited_is_not_sent_to_a_deposed_leader(
+    cluster, monkeypatch, size
+) -> None:
+    leader, follower, _ = cluster
+    await follower.create("orders")
+    producer = await follower.call("POST", "/v1/producers", status=200, json={})
+    monkeypatch.setattr(forward, "LEADER_WAIT_S", 0.05)
+    monkeypatch.setattr(forward, "is_deposed", lambda *_: True)
+    stamp = {"id": producer["id"], "epoch": producer["epoch"], "sequence": 0}
+    body = {"records": [{"value": "a" * size}], "producer": stamp}
+    await follower.refused("POST", RECORDS, "no_leader", json=body)
+    assert (await leader.read("orders"))["records"] == []
 
 
 async def test_leader_refusal_is_relayed_unchanged(cluster) -> None:

@@ -275,6 +275,7 @@ async def test_leader_closes_a_link_with_a_wrong_hello_or_message(leader) -> Non
     for hello, message in [
         (messages.encode(messages.Hello(own, "")), None),
         (messages.encode(messages.Hello(other, sign(other))), None),
+        (messages.encode(messages.Hello(other, sign(own))), None),
         (b"\xff\xff\0\0", None),
         (valid, b"\xff\xff\xff\0"),
         (valid, b"\2\0\0\0\x91\x90"),

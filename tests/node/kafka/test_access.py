@@ -21,9 +21,12 @@ from kafka import KafkaProducer
 
 from cute_logger import AsyncClient
 from cute_logger.node.kafka.calls import Call
+from cute_logger.node.kafka.failover_delay import FailoverDelay
+from cute_logger.node.kafka.handlers import produce
 from cute_logger.node.kafka.protocol.errors import UNKNOWN_TOPIC_ID
 from cute_logger.node.kafka.protocol.fields import KINDS, Array, Structure
 from cute_logger.node.requests.admission import access
+from cute_logger.node.requests.writes.write import Write
 from support.consumer_protocol import Member
 from support.kafka import BY_NAME, KafkaEnd, batch, kafka, of, one
 from support.teams import NARROW, OTHER_TEAM, create_narrow_tokens, create_teams, pair_listings
@@ -400,6 +403,64 @@ async def test_revoking_a_token_ends_its_open_connections(
         async with AsyncClient([guarded.config.http_url], token=ROOT) as log:
             await log.revoke_token("write")
         await end.until_closed()
+
+
+async def test_request_that_has_waited_is_not_served_for_a_revoked_token(
+    guarded: Any, tokens: dict[str, str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def revoke_meanwhile(_: FailoverDelay) -> bool:
+        await guarded.replica.tokens.revoke("admin", timeout_s=60)
+        return True
+
+    monkeypatch.setattr(FailoverDelay, "wait", revoke_meanwhile)
+    async with known(guarded, tokens["admin"]) as end:
+        end.send("DeleteTopics", 5, names=["orders"], timeout_ms=30_000)
+        await end.until_closed()
+    async with known(guarded, tokens["read"]) as end:
+        await guarded.replica.tokens.revoke("read", timeout_s=60)
+        end.send("Metadata", **sample("Metadata"))
+        assert await end.reader.read(1) == b""
+    assert guarded.context.stream_config("orders")
+
+
+async def test_batch_is_not_stored_if_its_token_ends_during_the_request(
+    guarded: Any, tokens: dict[str, str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    append = produce._append
+
+    async def revoke_first(*arguments: Any) -> None:
+        await guarded.replica.tokens.revoke("write", timeout_s=60)
+        await append(*arguments)
+
+    monkeypatch.setattr(produce, "_append", revoke_first)
+    async with known(guarded, tokens["write"]) as end:
+        end.send("Produce", **sample("Produce"))
+        await end.reader.read(1)
+    async with AsyncClient([guarded.config.http_url], token=ROOT) as log:
+        assert (await log.produce("orders", "next")).first_offset == 0
+
+
+async def test_load_is_not_charged_to_a_forbidden_stream(
+    guarded: Any, tokens: dict[str, str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise a token could use up another team's share of the turns."""
+    charged, finish = [], Write.finish
+
+    def record(write: Write, *arguments: Any, **options: Any) -> None:
+        charged.append(write.stream)
+        finish(write, *arguments, **options)
+
+    monkeypatch.setattr(Write, "finish", record)
+    transaction = {"appends": [{"stream": "orders", "records": [{"value": "x" * 100_000}]}]}
+    for token in ("write elsewhere", "read", "write"):
+        charged.clear()
+        async with known(guarded, tokens[token]) as end:
+            await end.ask("Produce", **sample("Produce"))
+        headers = {"Authorization": f"Bearer {tokens[token]}"}
+        status = 200 if token == "write" else 403
+        await guarded.call("POST", "/v1/tx", status=status, json=transaction, headers=headers)
+        await guarded.until(lambda: not guarded.context.in_flight)
+        assert ("orders" in charged) == (token == "write")
 
 
 async def test_byte_quota_does_not_delay_group_requests_behind_records(guarded: Any) -> None:
