@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 
 from ...common.client_report import CLIENTS_PATH, ClientReport
-from ..errors import Refused
+from ..errors import CuteError, InvalidRequest
 from ..models.decoding import convert_response
 from ..protocol import wire
 from ..transport.call import Call
@@ -27,11 +27,14 @@ class ClientReportCalls(TokenCalls):
         decode = partial(convert_response, ClientReport)
         return await self._caller.call(call, self._new_attempts(timeout), decode)
 
-    async def check_token_name(self, name: str) -> None:
-        """Raise InvalidRequest if `name` is a token's secret. Nodes before 0.15 do not tell."""
-        call = Call("QUERY", CLIENTS_PATH, {"token": name, "limit": 1})  # proxies log URLs
+    async def check_token_name(self, name: str, *, timeout: float) -> None:
+        """Raise InvalidRequest if a node says that `name` is a token's secret, and nothing else.
+
+        The name is sent in a body, since proxies log URLs.
+        """
+        call = Call("QUERY", CLIENTS_PATH, {"token": name, "limit": 1}, is_optional=True)
         try:
-            await self._caller.call(call, self._new_attempts(None), lambda body: None)
-        except Refused as refusal:
-            if refusal.facts.get("reason") == "secret":
+            await self._caller.call(call, self._new_attempts(timeout), lambda body: None)
+        except CuteError as error:
+            if isinstance(error, InvalidRequest) and error.facts.get("reason") == "secret":
                 raise

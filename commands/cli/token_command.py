@@ -114,7 +114,7 @@ async def create(
         if is_dry:
             differences = await token_differences(client, request)
             if differences is None:
-                await client.check_token_name(name)
+                await client.check_token_name(name, timeout=FIRST_CONTACT_S)
             return _print_differences(name, differences, as_json=as_json)
         if if_missing:
             secret = await declare_token(client, request)

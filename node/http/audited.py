@@ -17,12 +17,12 @@ from ..requests.admission.token_names import recordable_name
 from ..requests.problems import Problem, to_problem
 from ..requests.queries import WriteQuery
 from .forward import serve_on_leader
-from .handlers.tokens import TokenBody
 from .leader_watch import NotConnected, ResponseLost
 from .origin import FORWARDED, origin_of
 from .request import Request
 
 _PATH_MAX: Final = 500
+_TOKENS: Final = "/v1/tokens"
 _NOTED: Final = 204
 _REFUSAL_S: Final = 1.0
 """Timeout for forwarding a refused request to the leader, which audits the refusal."""
@@ -123,9 +123,10 @@ async def _record_event(
     path = request.path
     recordable = partial(recordable_name, context.access, is_refused=is_refusal)
     if (token := request.match_info.get("token")) is not None:
-        path = (request.address or "").format(token=recordable(token))
-    if isinstance(body, TokenBody):
-        body = msgspec.structs.replace(body, name=recordable(body.name))
+        path = f"{_TOKENS}/{recordable(token)}"
+    if request.address == _TOKENS and body is not None:
+        fields = msgspec.to_builtins(body)
+        body = fields | {"name": recordable(fields["name"])}
     event = AuditEvent(
         time.time_ns() // 1_000_000,
         who,
