@@ -426,7 +426,10 @@ async def test_write_token_sees_nothing_that_is_for_administrators(
     assert "others" in (await ask(guarded, member, ROOT))[1]
     for route in (member, "GET /v1/groups", "GET /v1/groups/{group}", "GET /v1/cluster"):
         assert "others" not in (await ask(guarded, route, tokens["write"]))[1], route
-    assert await ask(guarded, "GET /readyz", tokens["write"]) == (200, '{"status":"ready"}')
+    monkeypatch.setattr("cute_logger.node.http.handlers.health.why_not_ready", lambda _: "behind")
+    for token in (ROOT, tokens["write"]):
+        status, body = await ask(guarded, "GET /readyz", token)
+        assert (status, "behind" in body) == (503, token == ROOT)
 
 
 async def test_group_names_no_gap_in_a_forbidden_stream(
@@ -703,6 +706,25 @@ async def test_a_body_that_comes_after_its_token_was_revoked_is_refused(
             async with asyncio.timeout(60):
                 assert (await reader.readline()).split()[1] == b"401"
             assert (await log.stream("orders")).high_watermark == 1
+
+
+async def test_revoked_administrator_creates_no_token_by_a_slow_body(
+    guarded: Any, tokens: dict[str, str]
+) -> None:
+    async with root(guarded) as log:
+
+        async def body() -> AsyncIterator[bytes]:
+            yield b'{"name": "successor", '
+            await guarded.until(lambda: guarded.context.bodies.taken)
+            await log.revoke_token("admin")
+            yield b'"role": "admin"}'
+
+        headers = {"Authorization": f"Bearer {tokens['admin']}", "Content-Type": "application/json"}
+        async with guarded.http.post(
+            guarded.url("/v1/tokens"), data=body(), headers=headers
+        ) as got:
+            assert got.status == 401
+        assert "successor" not in [token.name for token in await log.tokens()]
 
 
 @pytest.mark.quick
