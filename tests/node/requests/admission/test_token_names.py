@@ -158,3 +158,12 @@ async def test_short_root_token_is_not_found_in_names(node: Any) -> None:
     access = Access(["admin", "next"], node.context.live_replica)
     owners = [access.secret_owner(text) for text in ("admin", "next\n", "admin-2")]
     assert owners == ["root", "root", None]
+
+
+async def test_cluster_that_checks_no_tokens_refuses_a_secret_too(node: Any) -> None:
+    """Its tokens become valid once it gets a root token."""
+    async with AsyncClient(node.config.http_url) as log:
+        secret = await log.create_token("deploy", "admin")
+        with pytest.raises(InvalidRequest, match="the secret of the token deploy;"):
+            await log.revoke_token(secret)
+    assert secret.encode() not in raft_log_of(node)

@@ -105,6 +105,8 @@ async def test_other_refusals_keep_their_errors(guarded: Any, log: AsyncClient) 
         await log.resend("dead", 0)
     await log.create_stream("jobs")
     await log.dismiss("dead", 0)
+    with pytest.raises(InvalidRequest, match="may be forged"):
+        await log.resend("dead", 0)
     options = {
         "json": {"offset": 0, "if_open": True},
         "headers": {"Authorization": f"Bearer {ROOT}"},
