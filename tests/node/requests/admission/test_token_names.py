@@ -109,6 +109,7 @@ async def test_mistyped_secret_is_not_stored_but_a_mistyped_name_is(cluster, log
         with pytest.raises(Refused) as refused:
             await log.revoke_token(text)
         assert refused.value.code == "not_found"
+        assert (text in refused.value.detail) == (text == name)
     stored = await traces(cluster, log, caplog)
     assert not [text for text in typos if text.encode() in stored]
     assert (await audited(log))[-1]["request"] == f"DELETE /v1/tokens/{name}"
