@@ -173,6 +173,20 @@ class RaftCore:
         else:
             self._leadership.read_index(callback)
 
+    def read_index_for(self, peer: str, term: int, callback: OnReadIndex) -> None:
+        """Like `read_index`, for the reads of a `peer` that was in `term` after they began.
+
+        If that peer and this leader are a majority, the callback may be called at once.
+        """
+        leadership = self._leadership
+        node = self._roster.peers[peer]
+        is_fenced = self.members.fenced_by is not None  # it leads until the next tick
+        if leadership is None or is_fenced or not leadership.is_confirmed_by(node, term):
+            self.read_index(callback)
+            return
+        leadership.replicator.send_commit_notice(node)
+        callback(self._raft.commit_index)
+
     # ---- messages
 
     def receive(self, peer: str, message: Message) -> bool:
@@ -197,9 +211,10 @@ class RaftCore:
         return bool(leadership.reads.waiting) or self.has_work()
 
     def _on_alive(self, node: Peer, message: Alive) -> bool:
-        if self._leadership is not None:
-            self._leadership.replicator.on_alive(node, message)
-        return False
+        if self._leadership is None:
+            return False
+        self._leadership.replicator.on_alive(node, message)
+        return bool(self._leadership.reads.waiting)
 
     # ---- the tick
 

@@ -194,7 +194,12 @@ class Follower:
             any(self.subscribers),
         )
         is_sent = self._gate.post(node.id, reply)
-        if not is_sent and clock.now() >= self._alive_at:
+        if is_sent:
+            return
+        if success and isinstance(message, AppendEntries) and not message.entries:
+            # Reads may wait for this heartbeat. They need this node's term, but not its disk.
+            self._send_alive(node, message.sequence)
+        elif clock.now() >= self._alive_at:
             self._send_alive(node)
 
     # ---- other messages from the leader
@@ -241,7 +246,10 @@ class Follower:
         if is_reply_due:
             self._send_alive(node)
 
-    def _send_alive(self, node: Peer) -> None:
-        """Keep the leader from mistaking a slow disk or link for a dead node, and stepping down."""
+    def _send_alive(self, node: Peer, sequence: int = 0) -> None:
+        """Keep the leader from mistaking a slow disk or link for a dead node, and stepping down.
+
+        `sequence` is the number of an accepted heartbeat, which the message then confirms.
+        """
         self._alive_at = clock.now() + self._context.timing.append_period_s
-        self._gate.post(node.id, Alive(self._raft.term))
+        self._gate.post(node.id, Alive(self._raft.term, sequence))

@@ -111,6 +111,19 @@ class Leadership:
         self.reads.add(index, self._context.sequence, callback)
         self.replicator.has_unsent = True
 
+    def is_confirmed_by(self, node: Peer, term: int) -> bool:
+        """Return whether a read needs no heartbeats, if `node` was in `term` after it began.
+
+        If so, the commit index covers all writes that were acknowledged before the read began.
+        `DESIGN.md` has the argument.
+        """
+        return (
+            term == self._raft.term
+            and node in self._roster.counted
+            and self._roster.is_quorum(2)
+            and self.may_change_members()  # then every later leader has the same members
+        )
+
     # ---- the tick
 
     def has_work(self) -> bool:
@@ -268,8 +281,11 @@ class Replicator:
         progress.next_index = max(progress.acked + 1, min(reply.next_index, progress.next_index))
 
     def on_alive(self, node: Peer, message: Alive) -> None:
-        if node in self._tracker.progress and message.term == self._raft.term:
+        """Record that a follower is in this term, although its reply is still to come."""
+        progress = self._tracker.progress.get(node)
+        if progress is not None and message.term == self._raft.term:
             self._raft.responded_at[node] = clock.now()
+            progress.confirmed = max(progress.confirmed, message.sequence)
 
     def on_connected(self, node: Peer) -> None:
         """Resend the unacknowledged entries: messages on the old connection are lost."""
@@ -301,7 +317,7 @@ class Replicator:
     # ---- sending
 
     def send_due(self, *, heartbeat: bool, has_committed: bool) -> None:
-        """Send the entries and commit notices that are due; with `heartbeat`, a message to all."""
+        """Send the entries and commit notices that are due; with `heartbeat`, a round for reads."""
         followers = self._tracker.progress
         if has_committed and self.notice_at is None:
             self.notice_at = clock.now() + COMMIT_NOTICE_S
@@ -309,7 +325,10 @@ class Replicator:
             self.has_unsent = False
             self.resume_at = float("inf")
             for node in followers:
-                self._replicate(node, heartbeat=heartbeat)
+                self._replicate(node, heartbeat=False)
+                if heartbeat:
+                    # A message of its own: only an empty one is confirmed before the fsync.
+                    self._replicate(node, heartbeat=True)
             if self.notice_at is not None and self._tracker.all_notified():
                 self.notice_at = None
         if self.notice_at is not None:
@@ -324,6 +343,10 @@ class Replicator:
         """Send every follower a heartbeat, with entries if any."""
         for node in self._tracker.progress:
             self._replicate(node, heartbeat=True)
+
+    def send_commit_notice(self, node: Peer) -> None:
+        """Send a follower the commit index without delay, unless it has been sent already."""
+        self._notify_commit(node, self._tracker.progress[node])
 
     def _replicate(self, node: Peer, *, heartbeat: bool) -> None:
         """Send as much as the follower's window allows; with `heartbeat`, at least one message."""

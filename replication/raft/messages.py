@@ -130,6 +130,8 @@ class Alive(msgspec.Struct, frozen=True, array_like=True, tag=16):
     """A follower's keepalive while its AppendReply waits for the disk. It promises nothing."""
 
     term: Number
+    sequence: Number = 0
+    """The heartbeat that the follower has accepted, or 0. Builds before 0.15.0 ignore it."""
 
 
 class Behind(msgspec.Struct, frozen=True, array_like=True):
@@ -223,6 +225,8 @@ class ReadIndexRequest(msgspec.Struct, frozen=True, array_like=True, tag=8):
     """A follower's request for a Raft index that covers everything acknowledged so far."""
 
     request: Number
+    term: Number = 0
+    """The follower's term after its reads began, or 0. Builds before 0.15.0 ignore it."""
 
 
 class ReadIndexReply(msgspec.Struct, frozen=True, array_like=True, tag=9):

@@ -50,6 +50,11 @@ class Progress:
     """Raft index up to which the follower's log matches and is durable: its matchIndex."""
     sequence: int = 0
     """Number of the newest message that the follower has replied to."""
+    confirmed: int = 0
+    """Number of the newest heartbeat that the follower has confirmed with an `Alive`.
+
+    It proves the follower's term, but nothing about its disk, so it counts only for reads.
+    """
     rewound_at: int = -1
     """The last message sequence number when the next index was last moved back.
 
@@ -141,8 +146,9 @@ class Tracker:
     # ---- majorities
 
     def count_replied(self, sequence: int) -> int:
-        """Count the nodes, this one included, that replied to a message after `sequence`."""
-        return 1 + sum(self.progress[node].sequence > sequence for node in self._roster.counted)
+        """Count the voters, this one included, that confirmed the term after message `sequence`."""
+        voters = (self.progress[node] for node in self._roster.counted)
+        return 1 + sum(voter.sequence > sequence or voter.confirmed > sequence for voter in voters)
 
     def all_replied(self, sequence: int) -> bool:
         """Return whether every other member has replied to a message newer than `sequence`."""

@@ -1,7 +1,8 @@
 """Linearizable reads on any node: get a Raft index from the leader, and read once it is applied.
 
 Callers that arrive while a request is in flight share the next one: the response to the current one
-may be older than a write that was acknowledged before they arrived.
+may be older than a write that was acknowledged before they arrived. So a request is sent after all
+of its reads began, and its term confirms the leader for them.
 """
 
 from __future__ import annotations
@@ -71,9 +72,13 @@ class ReadBarrier:
         if self._core.is_leader:
             self._core.read_index(lambda index: self.on_reply(ReadIndexReply(request, index)))
         elif leader is not None:
-            self._gate.post(leader, ReadIndexRequest(request))
+            self._gate.post(leader, ReadIndexRequest(request, self._confirmed_term()))
         else:
             self.on_reply(ReadIndexReply(request, None))
+
+    def _confirmed_term(self) -> int:
+        """Return the term that a request confirms to the leader; 0 on a fenced node."""
+        return self._core.term() if self._core.members.fenced_by is None else 0
 
     def on_request(self, peer: str, message: ReadIndexRequest) -> None:
         """Respond to a follower's request."""
@@ -81,7 +86,7 @@ class ReadBarrier:
         def callback(index: int | None) -> None:
             self._gate.post(peer, ReadIndexReply(message.request, index))
 
-        self._core.read_index(callback)
+        self._core.read_index_for(peer, message.term, callback)
 
     def on_reply(self, reply: ReadIndexReply) -> None:
         if not self._first_request <= reply.request <= self._request:

@@ -3,7 +3,7 @@
 A read records the commit index and the newest message sequence, and waits for a round of
 heartbeats: once a majority has replied to messages newer than that in the same term, no other
 leader can have acknowledged anything before the read began. All reads that wait share one round. No
-clock is trusted.
+clock is trusted. `DESIGN.md` says when a follower's read needs no round.
 """
 
 from __future__ import annotations
