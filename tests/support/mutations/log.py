@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
+from itertools import product
 from typing import Any
 
 import pytest
@@ -18,14 +20,17 @@ from cute_logger.replication.raft.core import RaftCore
 from cute_logger.replication.raft.elections import Elections
 from cute_logger.replication.raft.following import Follower
 from cute_logger.replication.raft.gate import Gate
+from cute_logger.replication.raft.leading import Leadership, Replicator
 from cute_logger.replication.raft.messages import (
+    Alive,
     AppendEntries,
+    AppendReply,
     Message,
     PreVoteReply,
     PreVoteRequest,
 )
 from cute_logger.replication.raft.read_index import ReadGate
-from cute_logger.replication.raft.upstream import SyncObjAdapter, _Journal
+from cute_logger.replication.raft.upstream import Peer, SyncObjAdapter, _Journal
 from cute_logger.replication.state import sections as snapshot
 from cute_logger.replication.state.commands import AppendBatch, Command
 from cute_logger.replication.state.idempotency_keys import KeyTable
@@ -39,6 +44,7 @@ from cute_logger.storage.wal.segment import WalWriter
 from cute_logger.storage.wal.wal import Wal
 from cute_logger.testing.sim.engine.faults.faults import Faults
 from cute_logger.testing.sim.engine.modes import Mode
+from cute_logger.testing.sim.engine.world.node import SimNode
 from support.mutations.files import state_of
 from support.mutations.registry import ONE_APPENDER, mutation
 
@@ -52,6 +58,10 @@ STALE_LEADERS = replace(
     timing=Timing(check_quorum_s=10.0),
 )
 """An isolated leader keeps leading for long after its successor has acknowledged appends."""
+BUSY_DISKS = replace(
+    ONE_APPENDER, name="busy disks", readers=4, fsync_s=0.02, duration_s=6.0, durability_share=1.0
+)
+"""Rounds of heartbeats for reads often reach a follower during an fsync."""
 RESTARTS = replace(
     ONE_APPENDER, name="restarts", faults={"restart": 1}, fault_every_s=0.4, duration_s=6.0
 )
@@ -267,6 +277,63 @@ def _(patch: pytest.MonkeyPatch) -> None:
         answer(index)
 
     patch.setattr(ReadGate, "add", add)
+
+
+def _leader_is_isolated_with_a_follower(patch: pytest.MonkeyPatch) -> None:
+    def isolate(self: Faults, node: SimNode) -> None:
+        leader = self._pick_target(node)
+        minority = {leader.id, self._other_node(leader)}
+        majority = set(self._world.node_ids) - minority
+        for inside, outside in product(sorted(minority), sorted(majority)):
+            self._world.network.cut(inside, outside, STALE_LEADERS.duration_s)
+            self._world.network.cut(outside, inside, STALE_LEADERS.duration_s)
+
+    patch.setattr(Faults, "_isolate", isolate)
+
+
+@mutation(
+    "a follower's request confirms a read among five voters",
+    "Leadership.is_confirmed_by",
+    replace(STALE_LEADERS, name="stale leaders of five", nodes=5),
+    provoke=_leader_is_isolated_with_a_follower,
+)
+def _(patch: pytest.MonkeyPatch) -> None:
+    original = Leadership.is_confirmed_by
+
+    def is_confirmed_by(self: Leadership, node: Peer, term: int) -> bool:
+        with pytest.MonkeyPatch.context() as meanwhile:
+            meanwhile.setattr(self._roster, "is_quorum", lambda count: True)
+            return original(self, node, term)
+
+    patch.setattr(Leadership, "is_confirmed_by", is_confirmed_by)
+
+
+@mutation(
+    "a confirmed heartbeat counts for later reads",
+    "Replicator.on_alive",
+    replace(STALE_LEADERS, name="stale leaders with slow disks", fsync_s=0.02),
+    provoke=_leader_is_isolated_for_long,
+)
+def _(patch: pytest.MonkeyPatch) -> None:
+    original = Replicator.on_alive
+
+    def on_alive(self: Replicator, node: Peer, message: Alive) -> None:
+        original(self, node, Alive(message.term, sys.maxsize if message.sequence else 0))
+
+    patch.setattr(Replicator, "on_alive", on_alive)
+
+
+@mutation("a confirmed heartbeat counts for a commit", "Replicator.on_alive", BUSY_DISKS)
+def _(patch: pytest.MonkeyPatch) -> None:
+    original = Replicator.on_alive
+
+    def on_alive(self: Replicator, node: Peer, message: Alive) -> None:
+        original(self, node, message)
+        if message.sequence and (progress := self._tracker.progress.get(node)):
+            reply = AppendReply(message.term, message.sequence, progress.next_index, success=True)
+            self.on_append_reply(node, reply)
+
+    patch.setattr(Replicator, "on_alive", on_alive)
 
 
 @mutation("a node says at once that it has caught up", "RaftCore.synced", "crashes")

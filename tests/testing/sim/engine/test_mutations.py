@@ -31,6 +31,8 @@ SAMPLE = (
     "a silent worker keeps its records for ever",
     "replay begins an entry too early",
     "ReadIndex does not ask the others",
+    "a follower's request confirms a read among five voters",
+    "a confirmed heartbeat counts for a commit",
     "a restored cluster gives out numbers again",
     "a fence is not written down",
 )
