@@ -184,9 +184,11 @@ class Follower:
         success: bool,
     ) -> None:
         disk = self._context.disk
+        # A stale leader may have restarted and won this term, with new sequence numbers.
+        sequence = message.sequence if message.term == self._raft.term else 0
         reply = AppendReply(
             self._raft.term,
-            message.sequence,
+            sequence,
             next_index,
             success,
             disk.is_short,
@@ -198,7 +200,7 @@ class Follower:
             return
         if success and isinstance(message, AppendEntries) and not message.entries:
             # Reads may wait for this heartbeat. They need this node's term, but not its disk.
-            self._send_alive(node, message.sequence)
+            self._send_alive(node, sequence)
         elif clock.now() >= self._alive_at:
             self._send_alive(node)
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from cute_logger.replication.raft.messages import (
     AppendEntries,
     AppendReply,
@@ -37,6 +39,24 @@ def test_replies_to_earlier_messages_do_not_confirm_a_read(node: RaftNode) -> No
     for peer, heartbeat in heartbeats.items():
         node.receive(peer, AppendReply(term, heartbeat.sequence, next_index=2, success=True))
     assert (first, second) == ([1], [1])
+
+
+def test_rejection_of_an_earlier_process_does_not_confirm_a_read(node: RaftNode) -> None:
+    """The rejection has the follower's term, in which the restarted sender may be the leader."""
+    node.follow(term=2)
+    node.sent.clear()
+    node.receive("n1", AppendEntries(1, 900, 0, 0, 0, []))
+    ((_, rejection),) = node.take(AppendReply)
+
+    term = lead_until_idle(node)
+    for peer in PEERS:
+        node.receive(peer, replace(rejection, term=term))
+    indexes: list[int | None] = []
+    node.core.read_index(indexes.append)
+    node.core.tick()
+    assert indexes == []
+    acknowledge(node, "n1", "n2")
+    assert indexes == [1]
 
 
 def test_voter_with_another_disk_does_not_confirm_a_read(node: RaftNode) -> None:
