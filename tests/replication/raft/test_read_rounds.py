@@ -12,7 +12,7 @@ from cute_logger.replication.raft.messages import (
 )
 from cute_logger.replication.raft.read_barrier import ASK_AGAIN_S, ReadBarrier
 from support.raft_rules import PEERS, RaftNode
-from support.raft_steps import acknowledge, lead_until_idle, propose
+from support.raft_steps import acknowledge, config_of, lead_until_idle, propose, restart_with
 
 
 def barrier_of(node: RaftNode) -> ReadBarrier:
@@ -39,6 +39,15 @@ def test_replies_to_earlier_messages_do_not_confirm_a_read(node: RaftNode) -> No
     for peer, heartbeat in heartbeats.items():
         node.receive(peer, AppendReply(term, heartbeat.sequence, next_index=2, success=True))
     assert (first, second) == ([1], [1])
+
+
+def test_each_read_gets_its_own_heartbeat_with_a_single_follower(node: RaftNode) -> None:
+    restart_with(node, config_of(["n0", "n1"]))
+    lead_until_idle(node)
+    for _ in range(2):
+        node.core.read_index(lambda index: None)
+        node.core.tick()
+        assert [peer for peer, _ in node.take(AppendEntries)] == ["n1"]
 
 
 def test_rejection_of_an_earlier_process_does_not_confirm_a_read(node: RaftNode) -> None:
