@@ -187,7 +187,7 @@ def test_delayed_request_gets_no_index_from_a_former_leader(node: RaftNode) -> N
 
 
 def test_request_confirms_no_other_reads(node: RaftNode) -> None:
-    """It may have been sent before they began."""
+    """The request may have been sent before they began."""
     term = lead(node)
     earlier = begin_round(node)
     assert request_read(node, "n1", term) == [1]
