@@ -28,6 +28,8 @@ class RaftJournal:
 
     def __init__(self, wal: Wal) -> None:
         self.wal = wal
+        self.term_at = wal.term_at
+        self.bytes_between = wal.bytes_between
         self.wanted: set[int] = set()
         """The first Raft index of each range of entries that has to be loaded from disk."""
         self.generation = 0
@@ -46,12 +48,6 @@ class RaftJournal:
     def base_index(self) -> int:
         """Raft index just before the first entry kept."""
         return self.wal.first_index - 1
-
-    def term_at(self, index: int) -> int:
-        return self.wal.term_at(index)
-
-    def bytes_between(self, low: int, high: int) -> int:
-        return self.wal.bytes_between(low, high)
 
     def read(self, start: int, bytes_max: int, end: int | None = None) -> list[Entry] | None:
         """Return one or more entries of `[start, end)`; None while they are being loaded."""

@@ -355,7 +355,7 @@ class Replicator:
             start = progress.next_index
             if start > self._wal.last_index and not heartbeat:
                 return
-            if start <= self._journal.base_index:
+            if start < self._wal.first_index:
                 self._offer_snapshot(node, heartbeat=heartbeat)
                 return
             entries = self._sendable_entries(node, start, progress)
