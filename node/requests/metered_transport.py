@@ -44,10 +44,11 @@ class MeteredTransport(asyncio.Transport, asyncio.Protocol):
         self._below_bytes = 0
         self._is_blocked = False
         """Whether the transport below has paused writing."""
-        self._next_step: asyncio.Handle | None = None
+        self._is_step_due = False
         self._is_paused = False
         """Whether the protocol was told to pause writing."""
         self._is_closed = False
+        self._is_lost = False
         self.hand_over(protocol)
 
     def hand_over(self, protocol: asyncio.Protocol) -> None:
@@ -68,7 +69,7 @@ class MeteredTransport(asyncio.Transport, asyncio.Protocol):
         self._protocol.connection_made(self)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._is_closed = True
+        self._is_closed = self._is_lost = True
         self._pieces.clear()
         self._count(-self._unsent_bytes)
         protocol = self._protocol
@@ -87,7 +88,7 @@ class MeteredTransport(asyncio.Transport, asyncio.Protocol):
         if not self._is_closed:
             self._count(-self._below_bytes)
             self._below_bytes = 0
-            self._send_pieces()
+            self._continue_soon()  # asyncio fails if a write within this callback does
 
     # ---- writing
 
@@ -135,10 +136,13 @@ class MeteredTransport(asyncio.Transport, asyncio.Protocol):
         return 0
 
     def _send_pieces(self) -> None:
-        if not (self._is_blocked or self._below.is_closing()):
-            self._count(self._send(self._take_pieces()))
+        self._is_step_due = False
+        if self._is_blocked or self._is_closed or self._below.is_closing():
+            return
+        self._count(self._send(self._take_pieces()))
+        if self._unsent_bytes:
             self._continue_soon()
-        if self._is_paused and not self._unsent_bytes:
+        elif self._is_paused:
             self._is_paused = False
             self._protocol.resume_writing()
 
@@ -148,14 +152,10 @@ class MeteredTransport(asyncio.Transport, asyncio.Protocol):
             yield self._pieces.popleft()
 
     def _continue_soon(self) -> None:
-        """Schedule the rest for a client that has kept up; otherwise `resume_writing` sends it."""
-        if self._pieces and not self._is_blocked and self._next_step is None:
-            self._next_step = asyncio.get_running_loop().call_soon(self._take_step)
-
-    def _take_step(self) -> None:
-        self._next_step = None
-        if not self._is_closed:
-            self._send_pieces()
+        """Schedule `_send_pieces`, unless it has nothing to do before the next `resume_writing`."""
+        if (self._pieces or self._is_paused) and not (self._is_blocked or self._is_step_due):
+            self._is_step_due = True
+            asyncio.get_running_loop().call_soon(self._send_pieces)
 
     def _pause_if_full(self) -> None:
         if self._unsent_bytes > PAUSE_BYTES and not self._is_paused:
@@ -184,7 +184,8 @@ class MeteredTransport(asyncio.Transport, asyncio.Protocol):
             self._below.write(self._pieces.popleft())
 
     def abort(self) -> None:
-        self._below.abort()
+        if not self._is_lost:  # asyncio would fail if it had closed the connection in order
+            self._below.abort()
 
     # ---- left to the transport below
 

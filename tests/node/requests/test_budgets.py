@@ -1,0 +1,136 @@
+"""The response budget: who gets room, who waits for it, and how large it is."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+
+import pytest
+
+from cute_logger.common.units import GiB, KiB, MiB
+from cute_logger.node.requests import budgets
+from cute_logger.node.requests.budgets import Budget, NoRoom, ResponseBudget
+from cute_logger.node.requests.context import Context
+from support.waiting import DEADLINE_S, until
+
+from ..conftest import node_config
+
+
+@pytest.fixture
+def bodies() -> Budget:
+    return Budget("request bodies", 32 * MiB)
+
+
+@pytest.fixture
+def budget(bodies, monkeypatch) -> ResponseBudget:
+    """The budget of a node with 1 GiB, whose reads wait for as long as a test may take."""
+    monkeypatch.setattr(budgets, "WAIT_S", DEADLINE_S)
+    budget = ResponseBudget(32 * MiB, bodies)
+    budget.bytes_max = 96 * MiB
+    return budget
+
+
+def test_only_unsent_bytes_use_the_enlarged_room(budget) -> None:
+    budget.take(28 * MiB)
+    assert not budget.fits(4 * MiB, 4 * MiB)
+    assert budget.fits_unsent(60 * MiB, 4 * MiB)
+    budget.give_back(28 * MiB)
+    budget.count_unsent(88 * MiB)
+    assert budget.fits(4 * MiB, 4 * MiB)
+    assert not budget.fits(8 * MiB, 8 * MiB)
+
+
+def test_bodies_take_from_the_enlarged_room_only(budget, bodies) -> None:
+    budget.count_unsent(70 * MiB)
+    bodies.take(30 * MiB)
+    assert not budget.fits(MiB, MiB)
+    budget.count_unsent(-70 * MiB)
+    budget.bytes_max = 32 * MiB
+    assert budget.fits(16 * MiB, 16 * MiB)
+
+
+def test_unsent_bytes_never_keep_out_a_small_response(budget) -> None:
+    budget.count_unsent(200 * MiB)
+    budget.take(64 * KiB, 64 * KiB)
+    budget.take(8 * MiB, 8 * MiB, is_small=True)
+    with pytest.raises(NoRoom) as refusal:
+        budget.take(65 * KiB, 65 * KiB)
+    assert (refusal.value.code, refusal.value.size) == ("throttled", 65 * KiB)
+
+
+async def test_freed_room_goes_to_large_reads_in_the_order_of_their_arrival(budget) -> None:
+    served = []
+
+    async def read(size: int) -> None:
+        budget.take(size, size)
+        served.append(size)
+
+    budget.count_unsent(96 * MiB)
+    sizes = [8 * MiB, MiB, 4 * MiB]
+    waiting = asyncio.gather(*(budget.retry_in_turn(n, lambda n=n: read(n)) for n in sizes))
+    await until(lambda: budget._wanted_bytes)
+    budget.count_unsent(-5 * MiB)
+    assert not budget.fits(MiB, MiB), "a newcomer takes the room of the first in the queue"
+    await budget.retry_in_turn(256 * KiB, lambda: read(256 * KiB))
+    budget.count_unsent(-50 * MiB)
+    await waiting
+    assert served == [256 * KiB, *sizes]
+    assert budget._wanted_bytes == 0
+
+
+async def test_slow_or_cancelled_read_does_not_hold_up_the_queue(budget) -> None:
+    budget.count_unsent(96 * MiB)
+    endless, cancelled = (
+        asyncio.create_task(budget.retry_in_turn(size, asyncio.Event().wait))
+        for size in (MiB, 90 * MiB)
+    )
+    last = asyncio.create_task(budget.retry_in_turn(MiB, lambda: asyncio.sleep(0, "read")))
+    budget.count_unsent(-8 * MiB)
+    await until(lambda: budget._wanted_bytes == 90 * MiB)
+    cancelled.cancel()
+    assert await last == "read"
+    endless.cancel()
+    await asyncio.wait([endless, cancelled])
+    assert (budget._wanted_bytes, budget._large_queue.locked()) == (0, False)
+
+
+async def test_request_waits_only_while_room_is_being_freed(budget) -> None:
+    budget.count_unsent(96 * MiB)
+    with pytest.raises(NoRoom):
+        await budget.retry(4 * MiB, asyncio.Event().wait)
+    budget.count_unsent(-1)
+    waiting = asyncio.create_task(budget.retry(4 * MiB, lambda: asyncio.sleep(0, "read")))
+    await until(lambda: budget._wanted_bytes)
+    budget.count_unsent(-8 * MiB)
+    assert await waiting == "read"
+
+
+async def test_wait_for_room_ends_with_a_refusal(budget, monkeypatch) -> None:
+    monkeypatch.setattr(budgets, "WAIT_S", 0.02)
+    budget.count_unsent(96 * MiB)
+    reads = [budget.retry_in_turn(MiB, asyncio.Event().wait) for _ in range(5)]
+    assert {type(each) for each in await asyncio.gather(*reads, return_exceptions=True)} == {NoRoom}
+
+
+@pytest.mark.parametrize(
+    ("settings", "system_bytes", "room_mib"),
+    [
+        ({}, None, 32),
+        ({}, 256 * MiB, 32),
+        ({}, 512 * MiB, 48),
+        ({}, GiB, 96),
+        ({}, 64 * GiB, 96),
+        ({"memory_limit": 512 * MiB}, 64 * GiB, 48),
+        ({"memory_limit": 0}, 256 * MiB, 96),
+        ({"answers_bytes_max": 32 * MiB}, GiB, 32),
+        ({"answers_bytes_max": 200 * MiB}, 256 * MiB, 200),
+    ],
+)
+async def test_room_follows_the_memory_limit_unless_it_is_set(
+    tmp_path, settings, system_bytes, room_mib
+) -> None:
+    context = Context(node_config(tmp_path))
+    context.adopt_system_memory(system_bytes)
+    context.reconfigure(replace(context.config, **settings), [], None)
+    assert context.responses.bytes_max == room_mib * MiB
+    assert context.responses.building_bytes_max == settings.get("answers_bytes_max", 32 * MiB)
