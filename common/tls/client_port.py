@@ -69,6 +69,12 @@ class ClientTlsProtocol(ServerTlsProtocol):
         if has_ended or self._outgoing.pending or self._write_backlog:
             self._do_read()
 
+    def eof_received(self) -> None:
+        """Tell the protocol inside first, while what it has not sent yet can still be encrypted."""
+        if self._state is SSLProtocolState.WRAPPED:
+            self._app_protocol.eof_received()
+        super().eof_received()
+
     # ---- sending
 
     def pause_writing(self) -> None:

@@ -14,7 +14,7 @@ from typing import Final
 import aiohttp
 import msgspec
 
-from ..requests.budgets import LARGE_BYTES, SMALL_BYTES, ResponseBudget, capped
+from ..requests.budgets import SMALL_BYTES, ResponseBudget, capped
 from .bodies import JSON
 from .origin import continuation_header
 from .request import Outgoing, Request
@@ -62,9 +62,7 @@ class JobsReply:
         """
         size = capped(reply.content_length or 0)
         if size > SMALL_BYTES:
-            # A refusal costs two entries, so it does not leave the room to reads that have waited.
-            has_room = self._budget.fits_unsent(size, min(size, LARGE_BYTES))
-            if not has_room and _JOBS in reply.headers:
+            if _JOBS in reply.headers and not self._budget.fits_built(size, size):
                 raise UnwantedJobs(size, reply.headers[_JOBS])
             self._budget.count_unsent(size)
             self._held_bytes = size

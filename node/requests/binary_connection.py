@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from typing import Final, cast
 
 from cute_logger.common.units import KiB
+from cute_logger.replication.runtime import clock
 from cute_logger.storage.filesystem import Buffer
 
 from .admission.access import ANYBODY, STRANGER
@@ -118,6 +119,16 @@ class BinaryConnection(asyncio.Protocol, ABC):
         else:
             self._transport.resume_reading()
 
+    def _may_stay_stalled(self) -> bool:
+        """Return whether a client that reads nothing is spared, as with TLS in all releases.
+
+        Kafka's consumers leave a prefetched response unread until their next poll. They are spared
+        only while no other client lacks room.
+        """
+        is_room_short = clock.now() < self._context.responses.refused_at + WATCH_S
+        has_tls = self._context.certificates is not None
+        return has_tls and not (is_room_short or self._is_closing) and self._idle_s < IDLE_S
+
     def _check_progress(self) -> None:
         partial = self._partial_progress()
         before, self._seen = self._seen, (self._moves, partial)
@@ -127,6 +138,8 @@ class BinaryConnection(asyncio.Protocol, ABC):
         self._delivered_bytes = delivered
         if self._seen != before or is_reading or (self._is_in_use() and not awaits_client):
             self._idle_s = 0.0
+        elif awaits_client and self._may_stay_stalled():
+            self._idle_s += WATCH_S
         elif awaits_client:
             self._transport.abort()  # `close` would wait for the buffer that nobody reads
         elif partial:

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
-from contextlib import ExitStack
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import ExitStack, contextmanager
 from math import inf
 from typing import Final, TypeVar
 
@@ -82,10 +82,11 @@ class Budget:
 class NoRoom(Problem):
     """The refusal of a response that needs `size` bytes of the response budget."""
 
-    def __init__(self, size: int, budget: Budget) -> None:
+    def __init__(self, size: int, budget: ResponseBudget) -> None:
         detail = f"in-flight responses already hold {budget.taken} bytes"
         super().__init__("throttled", detail, limit_bytes=budget.bytes_max)
         self.size = size
+        budget.refused_at = clock.now()
 
 
 class ResponseBudget(Budget):
@@ -103,6 +104,8 @@ class ResponseBudget(Budget):
         """Limit on the part of `taken` that reads hold. More would only wait for the processor."""
         self.unsent_bytes = 0
         """The part of `taken` that waits for clients."""
+        self.refused_at = -inf
+        """Time at which a response last found no room."""
         self._drained_at = -inf
         self._wanted_bytes = 0
         """Room that the first large read in the queue waits for."""
@@ -125,6 +128,10 @@ class ResponseBudget(Budget):
         if is_small or size <= SMALL_BYTES:
             free += max(0, self.unsent_bytes - room * 3 // 4)
         return self._leaves_room(free - count, size, is_small)
+
+    def fits_built(self, count: int, size: int) -> bool:
+        """Like `fits_unsent`, for a response whose work is done. It goes before waiting reads."""
+        return self.fits_unsent(count, min(size, LARGE_BYTES))
 
     def fits_behind(self, transport: asyncio.WriteTransport | None, size: int) -> bool:
         """Return whether there is room to write `size` bytes after a transport's unsent ones."""
@@ -151,6 +158,15 @@ class ResponseBudget(Budget):
         if change < 0:
             self._drained_at = clock.now()
 
+    @contextmanager
+    def waiting_for_client(self, size: int) -> Iterator[None]:
+        """Count `size` bytes that a read has taken as unsent, during the block."""
+        self.unsent_bytes += size
+        try:
+            yield
+        finally:
+            self.unsent_bytes -= size
+
     async def retry(self, size: int, read: Callable[[], Awaitable[T]]) -> T:
         """Repeat a request's `read`, for whose `size` bytes there was no room. Raises NoRoom.
 
@@ -167,7 +183,11 @@ class ResponseBudget(Budget):
     @property
     def _is_moving(self) -> bool:
         """Whether responses are being built or received, so that there may be room soon."""
-        return self.taken > self.unsent_bytes or clock.now() < self._drained_at + WAIT_S
+        return self.taken > self.unsent_bytes or self._is_draining
+
+    @property
+    def _is_draining(self) -> bool:
+        return clock.now() < self._drained_at + WAIT_S
 
     async def retry_in_turn(self, size: int, read: Callable[[], Awaitable[T]]) -> T:
         """Run `read` once it is first in the queue, and there is room for `size` bytes.
@@ -189,10 +209,14 @@ class ResponseBudget(Budget):
 
     async def _wait_for_room(self, size: int) -> None:
         """Wait until `size` bytes fit. Raises NoRoom after `WAIT_S`."""
-        deadline, wanted = clock.now() + WAIT_S, size if size > LARGE_BYTES else 0
+        deadline = clock.now() + WAIT_S
         while not self.fits(size, size):
             if clock.now() >= deadline:
                 raise NoRoom(size, self)
+            # Room is kept from others only if more can come: stalled clients free none.
+            building_bytes = self.taken - self.unsent_bytes
+            may_come = self._is_draining or self.fits_unsent(size - building_bytes, size)
+            wanted = size if size > LARGE_BYTES and may_come else 0
             self._wanted_bytes += wanted
             try:
                 await asyncio.sleep(_POLL_S)

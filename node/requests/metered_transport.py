@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+from bisect import bisect_left, bisect_right
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import accumulate
 from typing import Any, Final, cast
 
 from cute_logger.common.units import KiB, MiB
@@ -37,7 +39,7 @@ class MeteredTransport(asyncio.Transport, asyncio.Protocol):
         super().__init__()
         self._budget = budget
         self._below: asyncio.Transport
-        self._protocol: asyncio.Protocol
+        self._protocol: asyncio.BaseProtocol
         self._pieces: deque[bytes] = deque()
         self._unsent_bytes = 0
         """Size of `_pieces`, and of what the transport below holds."""
@@ -49,12 +51,22 @@ class MeteredTransport(asyncio.Transport, asyncio.Protocol):
         """Whether the protocol was told to pause writing."""
         self._is_closed = False
         self._is_lost = False
-        self.hand_over(protocol)
+        self._adopt(protocol)
 
-    def hand_over(self, protocol: asyncio.Protocol) -> None:
-        """Give the connection to `protocol`."""
+    def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
+        self._adopt(protocol)
+        if isinstance(protocol, asyncio.BufferedProtocol):
+            self._below.set_protocol(_BufferedReceiver(self, protocol))
+        else:
+            self._below.set_protocol(self)
+
+    def get_protocol(self) -> asyncio.BaseProtocol:
+        return self._protocol
+
+    def _adopt(self, protocol: asyncio.BaseProtocol) -> None:
         self._protocol = protocol
-        self.data_received = protocol.data_received  # type: ignore[method-assign]  # saves a call
+        if isinstance(protocol, asyncio.Protocol):
+            self.data_received = protocol.data_received  # type: ignore[method-assign]  # saves a call
 
     # ---- as the protocol of the transport below
 
@@ -70,10 +82,11 @@ class MeteredTransport(asyncio.Transport, asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._is_closed = self._is_lost = True
+        self._is_blocked = False  # later writes are discarded, and must not count
         self._pieces.clear()
         self._count(-self._unsent_bytes)
         protocol = self._protocol
-        self.hand_over(asyncio.Protocol())  # a cycle would keep the connection until the next GC
+        self._adopt(asyncio.Protocol())  # a cycle would keep the connection until the next GC
         protocol.connection_lost(exc)
 
     def eof_received(self) -> None:
@@ -201,24 +214,35 @@ class MeteredTransport(asyncio.Transport, asyncio.Protocol):
     def is_reading(self) -> bool:
         return self._below.is_reading()
 
-    def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
-        """Put a stand-in below this layer, such as a `Skipper`, or this layer itself back."""
-        self._below.set_protocol(protocol)
 
-    def get_protocol(self) -> asyncio.BaseProtocol:
-        return self._below.get_protocol()
+class _BufferedReceiver(asyncio.BufferedProtocol):
+    """The protocol of the transport below, while the one above receives into its own buffer."""
+
+    def __init__(self, metered: MeteredTransport, above: asyncio.BufferedProtocol) -> None:
+        self.get_buffer = above.get_buffer  # type: ignore[method-assign]  # TLS keeps these two
+        self.buffer_updated = above.buffer_updated  # type: ignore[method-assign]  # likewise
+        self._metered = metered
+
+    def pause_writing(self) -> None:
+        self._metered.pause_writing()
+
+    def resume_writing(self) -> None:
+        self._metered.resume_writing()
+
+    def eof_received(self) -> None:
+        self._metered.eof_received()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._metered.connection_lost(exc)
 
 
-def _pieces_of(parts: Iterable[Buffer]) -> Iterator[bytes]:
+def _pieces_of(parts: Sequence[Buffer]) -> Iterator[bytes]:
     """Yield the concatenation of `parts` in pieces that refer to no larger buffer."""
-    joined: list[Buffer] = []
-    room = PIECE_BYTES
-    for part in parts:
-        while len(part) >= room:
-            view = memoryview(part)
-            yield b"".join((*joined, view[:room]))
-            part, joined, room = view[room:], [], PIECE_BYTES
-        joined.append(part)
-        room -= len(part)
-    if room < PIECE_BYTES:
-        yield b"".join(joined)
+    starts = [0, *accumulate(map(len, parts))]
+    for start in range(0, starts[-1], PIECE_BYTES):
+        end = min(start + PIECE_BYTES, starts[-1])
+        first, last = bisect_right(starts, start) - 1, bisect_left(starts, end) - 1
+        covered = list(parts[first : last + 1])
+        covered[-1] = memoryview(covered[-1])[: end - starts[last]]
+        covered[0] = memoryview(covered[0])[start - starts[first] :]
+        yield b"".join(covered)

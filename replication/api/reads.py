@@ -73,8 +73,8 @@ class Reads(BatchReads):
         self.decoder = Decoder(lambda: self._machine.cache)
         self._decoder_queue = asyncio.Lock()
         """The queue of readers that have let go of large batches, because the decoder was busy."""
-        self._queued_streams = Counter[int]()
-        """Number of those readers, by stream id."""
+        self._queued_reads = Counter[tuple[int, int]]()
+        """Number of those readers, by stream id and offset."""
         self._core: RaftCore
         self._is_closed = False
         self._leader_poll = SharedPoll(self._is_leader_wait_over, _RETRY_S)
@@ -90,23 +90,23 @@ class Reads(BatchReads):
 
         It gets large ones only when the decoder is about to take them, and waits without them.
         """
-        queued = self._queued_streams
-        if stream.id not in queued:  # otherwise this read would probably be in vain too
+        queued, position = self._queued_reads, (stream.id, offset)
+        if position not in queued:  # otherwise this read would be in vain too
             found = await self.bundled(stream, offset, bytes_max, 0)
             if self._may_wait_with(found):
                 return found
             del found
-        queued[stream.id] += 1
+        queued[position] += 1
         try:
             async with self._decoder_queue:
                 await self.decoder.wait_for_room()
                 check_offset(stream, offset)
                 return await self.bundled(stream, offset, bytes_max, 0)
         finally:
-            queued -= Counter([stream.id])
+            queued -= Counter([position])
 
     def _may_wait_with(self, batches: list[Batch]) -> bool:
-        is_busy = self._queued_streams or self.decoder.is_backlogged
+        is_busy = self._queued_reads or self.decoder.is_backlogged
         return not is_busy or size_of(batches) <= _WAITING_BYTES_MAX
 
     async def run_cpu_bound(self, job: Callable[[], T]) -> T:

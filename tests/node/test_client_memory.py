@@ -26,11 +26,13 @@ from cute_logger.common.units import KiB, MiB
 from cute_logger.node.frames.connection import FramedConnection
 from cute_logger.node.http.connection import HttpConnection
 from cute_logger.node.kafka.connection import KafkaConnection
+from cute_logger.node.requests import binary_connection, budgets
 from support import door, kafka
 from support.certificates import certified, settings_of
 from support.departing import DepartingClient
 from support.waiting import DEADLINE_S, until
 
+from .kafka.test_connection import fetched
 from .test_departing_clients import http
 
 pytestmark = [pytest.mark.slow, pytest.mark.interpreter]
@@ -42,6 +44,7 @@ PAGE_BYTES = COUNT * len(VALUE)
 SLACK_BYTES = 400 * KiB
 """Allocations that are not counted: a connection's objects, and the test's own."""
 RECORDS = "/v1/streams/s/records"
+PARTITION = {"offset": 0, "fetched_epoch": -1, "log_start_offset": -1, "bytes_max": MiB}
 JOBS = "/v1/groups/g/streams/s/jobs"
 
 
@@ -276,6 +279,18 @@ async def test_readers_wait_for_the_decoder_without_uncounted_batches(
         assert {await status_of(client) for client in clients} <= {200, 429}
 
 
+async def test_small_batch_does_not_wait_for_the_decoder(node) -> None:
+    async with serve(node) as served, served.client() as log:
+        await log.produce("s", "small")
+        reads = node.replica.reads
+        async with reads.decoder._threads, reads.decoder._threads:
+            for _ in range(6):
+                await served.send(http("GET", f"{RECORDS}?timestamp=1700000000000&until=0"))
+            await until(reads._decoder_queue.locked)
+            (record,) = (await node.read("s", offset=COUNT, append_time=1))["records"]
+            assert record["value"] == "small"
+
+
 # ---- without room
 
 
@@ -304,6 +319,58 @@ async def test_stalled_readers_delay_no_small_read_append_or_report(served) -> N
             assert job.record.value == b"a"
         assert await status_of(await served.send(http("POST", JOBS, {"take": 0}))) == 200
         assert await status_of(await served.send(READS["batches"])) == 429
+
+
+@pytest.mark.parametrize("query", ["limit=1", "key=1", "contains=a&limit=1", "order=desc&limit=1"])
+async def test_one_record_of_a_large_batch_is_read_without_room(node, query) -> None:
+    async with serve(node) as served, without_room(served):
+        await node.call("GET", f"{RECORDS}?{query}", status=200)
+
+
+async def test_read_that_only_seemed_small_needs_room(node) -> None:
+    async with serve(node) as served, served.client() as log:
+        await log.produce("small", [VALUE * 18, *["a"] * 1000, VALUE * 18])
+        async with without_room(served):
+            for query in ("offset=1", "order=desc", "contains=0"):
+                await node.refused("GET", f"/v1/streams/small/records?limit=1&{query}", "throttled")
+            path = "/v1/streams/small/records?limit=1&offset=1"
+            client = await served.send(http("GET", path, Accept="text/event-stream"))
+            await until(served.responses._large_queue.locked)
+        await receive(client, 18 * len(VALUE))
+
+
+async def test_stalled_event_streams_leave_room_to_build_small_pages(start_node) -> None:
+    async with serve(await start_node(answers_bytes_max=16 * MiB)) as served:
+        for _ in range(12):
+            await served.send(READS["events"])
+        await until(lambda: served.responses.unsent_bytes > 12 * MiB)
+        await until(lambda: served.responses.taken == served.responses.unsent_bytes)
+
+
+async def test_fetch_without_room_ends_when_another_request_is_queued(node, monkeypatch) -> None:
+    monkeypatch.setattr(budgets, "WAIT_S", 10 * DEADLINE_S)
+    async with serve(node) as served, kafka.kafka(node.config.http) as end:
+        served.responses.count_unsent(served.responses.bytes_max)
+        fetching = end.send("Fetch", 12, **fetched() | {"topics": kafka.of("s", **PARTITION)})
+        await until(served.responses._large_queue.locked)
+        asking = end.send("ApiVersions", 0)
+        assert not kafka.one((await end.answer(fetching))["topics"])["records"]
+        assert (await end.answer(asking))["error"] == 0
+        served.responses.count_unsent(-served.responses.bytes_max)
+
+
+@pytest.mark.parametrize("served", ["TLS"], indirect=True)
+async def test_stalled_tls_consumer_is_closed_only_while_room_is_short(served, monkeypatch) -> None:
+    monkeypatch.setattr(binary_connection, "WATCH_S", 0.02)
+    monkeypatch.setattr(binary_connection, "IDLE_S", float("inf"))
+    connections = served.node.context.connections
+    await until(lambda: not connections.binary)
+    await served.stall(READS["Kafka"])
+    (connection,) = connections.binary
+    await until(lambda: connection._idle_s > 0.1 or not connections.binary)
+    assert connections.binary
+    served.responses.refused_at = float("inf")
+    await until(lambda: not connections.binary)
 
 
 @pytest.mark.parametrize("name", ["JSON", "batches", "pattern", "filter", "jobs", "backup"])

@@ -61,7 +61,7 @@ class ScanBudget(PageBudget):
     def __init__(
         self, context: Context, caller: Caller, wanted: Filter, *, is_count: bool = False
     ) -> None:
-        super().__init__(context)
+        super().__init__(context, is_small=True)  # most records may not match
         self.scanned_bytes = 0
         self._reads = context.live_replica().reads
         self._payer = caller if is_count or wanted.is_metered else None

@@ -66,6 +66,7 @@ async def test_freed_room_goes_to_large_reads_in_the_order_of_their_arrival(budg
         served.append(size)
 
     budget.count_unsent(96 * MiB)
+    budget.count_unsent(-1)
     sizes = [8 * MiB, MiB, 4 * MiB]
     waiting = asyncio.gather(*(budget.retry_in_turn(n, lambda n=n: read(n)) for n in sizes))
     await until(lambda: budget._wanted_bytes)
@@ -76,6 +77,15 @@ async def test_freed_room_goes_to_large_reads_in_the_order_of_their_arrival(budg
     await waiting
     assert served == [256 * KiB, *sizes]
     assert budget._wanted_bytes == 0
+
+
+async def test_no_room_is_kept_for_a_read_that_stalled_clients_keep_out(budget) -> None:
+    budget.count_unsent(92 * MiB)
+    waiting = asyncio.create_task(budget.retry_in_turn(8 * MiB, asyncio.Event().wait))
+    await until(budget._large_queue.locked)
+    assert budget.fits(MiB, MiB)
+    waiting.cancel()
+    await asyncio.wait([waiting])
 
 
 async def test_slow_or_cancelled_read_does_not_hold_up_the_queue(budget) -> None:

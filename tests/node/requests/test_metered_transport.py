@@ -141,7 +141,6 @@ async def test_closing_delivers_what_is_unsent(link, steady_clock) -> None:
     assert await link.read(float("inf")) == DATA[:MiB]
 
 
-@pytest.mark.parametrize("link", ["plain"], indirect=True)
 async def test_client_that_has_only_stopped_sending_gets_its_response(link) -> None:
     link.limit_socket()
     link.transport.write(DATA[:MiB])

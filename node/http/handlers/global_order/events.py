@@ -39,7 +39,6 @@ from ...request import Request
 from ..events import (
     PAGE_RECORDS,
     StreamingRead,
-    encoding_cost,
     has_relative_time,
     resumed_from_time,
     serve_streaming_read,
@@ -142,7 +141,7 @@ class LogEvents(StreamingRead):
         else:
             try:
                 await self._send_gaps(wanted)
-                await self._write_all(self._encode_records(page), encoding_cost(page))
+                await self._write_page(self._encode_records(page), page)
             finally:
                 page.budget.release()
             self.position, self._within = page.next, page.within
