@@ -17,7 +17,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final, NamedTuple
 
-from cute_logger.common.dead_letters import ERROR_CHARS_MAX, GROUP, HEADERS, JOB_OFFSET, ORIGIN
+from cute_logger.common.dead_letters import ERROR_CHARS_MAX, HEADERS, JOB_OFFSET, ORIGIN
 from cute_logger.common.headers import from_stored, to_mapping, to_pairs, to_stored
 from cute_logger.common.moments import NOT_BEFORE, due_header, due_ms, is_not_before
 from cute_logger.common.units import MiB
@@ -447,11 +447,9 @@ async def _has_job(replica: Replica, origin: str, letter: StoredRecord) -> bool:
         return False
     if job is None:
         return False
-    if STREAM_ID not in letter.headers:
-        return await _unmarked(replica, job) == await _unmarked(replica, letter)
-    # A notice has only the job's key, and the group that worked on it.
-    positions = await replica.groups.positions_in(letter.headers.get(GROUP, ""), [origin])
-    return bool(positions) and letter.key == _notice_key(origin, job)
+    if STREAM_ID in letter.headers:  # a notice has only the job's key
+        return letter.key == _notice_key(origin, job)
+    return await _unmarked(replica, job) == await _unmarked(replica, letter)
 
 
 async def _unmarked(replica: Replica, record: StoredRecord) -> Record:

@@ -50,7 +50,7 @@ async def test_forged_letters_are_refused_and_the_others_resent(log: AsyncClient
         Record("a", "another key", forged().headers),
         Record("a", "k", {**forged().headers, "amount": "9"}),
         forged(key="another key", stream_id=stream_id),
-        forged(group="another", stream_id=stream_id),
+        forged(key="jobs/0", stream_id=stream_id),
     ]
     await log.produce("dead", letters)
     await fail_jobs(log, "b")
@@ -90,11 +90,14 @@ async def test_letter_without_its_job_is_resent_if_nobody_gains_a_right(log: Asy
         await log.resend("other-jobs.dead", 0)
 
 
-async def test_real_notice_is_resent(log: AsyncClient) -> None:
+@pytest.mark.parametrize("has_group", [True, False])
+async def test_real_notice_is_resent(log: AsyncClient, has_group: bool) -> None:
     await log.create_stream("small.dead", {"max.message.bytes": 1000})
     await fail_jobs(log, "x" * 2000, dead="small.dead")
     (notice,) = await log.read("small.dead")
     assert notice.value == b""
+    if not has_group:
+        await log.delete_group("g")
     await log.resend("small.dead", 0)
     assert await values(log) == [b"x" * 2000] * 2
 
