@@ -237,6 +237,22 @@ async def test_leaders_other_503_is_not_taken_for_a_refusal_to_lead(cluster) -> 
     assert f"Cute-Forwarded: {follower.config.id}".encode() in head
 
 
+async def test_only_a_503_is_taken_for_a_refusal_to_lead(cluster) -> None:
+    """The request would be sent again, although the leader has executed it."""
+    leader, follower, _ = cluster
+    await leader.server.close()
+    body = b'{"code": "no_leader"}'
+
+    async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer):
+            if await read_head(reader):
+                writer.write(b"HTTP/1.1 200 \r\nContent-Length: %d\r\n\r\n%s" % (len(body), body))
+                await writer.drain()
+
+    async with await asyncio.start_server(respond, *leader.config.http):
+        await follower.call("DELETE", "/v1/streams/orders", status=200)
+
+
 async def test_a_leader_that_hangs_is_waited_for_until_another_leads(cluster) -> None:
     leader, follower, _ = cluster
     await leader.create("orders")

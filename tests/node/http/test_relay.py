@@ -10,9 +10,11 @@ from contextlib import closing, contextmanager
 import pytest
 
 from cute_logger.node.http import forward, leader_watch, own_writes
+from cute_logger.node.http.bodies import BATCHES
 from cute_logger.node.http.relay import leader_end, link, links, messages
 from cute_logger.node.requests.admission import turns
 from cute_logger.node.requests.admission.turns import Flow
+from support import door
 from support.waiting import DEADLINE_S, until
 from support.write_routes import Encoded, Sender, encode, post
 
@@ -78,6 +80,17 @@ async def test_all_tokens_share_two_links_and_read_their_writes(leader, follower
     await asyncio.gather(*(append(value, each) for each in tokens for value in ("a", LARGER)))
     assert leader.context.connections.count - before <= len(leader.server.relays) == 2
     assert leader.context.traffic.requests["/v1/streams/{stream}/records", "POST", "2xx"] == 20
+
+
+async def test_batch_that_arrived_during_an_election_is_relayed_whole(
+    leader, follower, monkeypatch
+) -> None:
+    """A node that knows no leader does not read the body until it has found one."""
+    monkeypatch.setattr(forward, "_will_forward_write", lambda *_: False)
+    monkeypatch.setattr(forward.Forwarder, "send", None)  # HTTP would make up for a broken relay
+    headers = {"Content-Type": BATCHES}
+    await follower.call("POST", RECORDS, status=200, data=door.batch(b"a", b"b"), headers=headers)
+    assert [each["value"] for each in (await leader.read("orders"))["records"]] == ["a", "b"]
 
 
 @with_tokens
