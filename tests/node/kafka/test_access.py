@@ -20,11 +20,13 @@ from aiokafka.errors import GroupAuthorizationFailedError, TopicAuthorizationFai
 from kafka import KafkaProducer
 
 from cute_logger import AsyncClient
+from cute_logger.node.kafka.broker import Broker
 from cute_logger.node.kafka.calls import Call
 from cute_logger.node.kafka.failover_delay import FailoverDelay
 from cute_logger.node.kafka.handlers import produce
 from cute_logger.node.kafka.protocol.errors import UNKNOWN_TOPIC_ID
 from cute_logger.node.kafka.protocol.fields import KINDS, Array, Structure
+from cute_logger.node.kafka.referrals import Referrals
 from cute_logger.node.requests.admission import access
 from cute_logger.node.requests.writes.write import Write
 from support.consumer_protocol import Member
@@ -205,6 +207,27 @@ async def test_request_needs_each_of_its_rights_and_no_other(
             expected = {REFUSALS[name].get(NARROW[kind].lacks)} - {None}
             async with known(guarded, token) as end:
                 assert await refusals(end, name) == expected, (name, kind)
+
+
+async def test_cut_off_node_does_not_reveal_whether_a_forbidden_topic_exists(
+    guarded: Any, tokens: dict[str, str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A client is referred to another node only if the response has a partition."""
+    amend, cluster, referred = Referrals.amend_metadata, Broker.cluster.fget, []
+
+    def amend_and_note(*arguments: Any, **options: Any) -> bool:
+        referred.append(amend(*arguments, **options))
+        return True  # the connection stays open for the next topic
+
+    async with known(guarded, tokens["read"]) as end:
+        await end.ask("FindCoordinator", names=["billing"])  # only a working client is referred
+        monkeypatch.setattr(Referrals, "amend_metadata", amend_and_note)
+        monkeypatch.setattr(Broker, "cluster", property(lambda at: cluster(at)._replace(leader=-1)))
+        monkeypatch.setattr(Broker, "may_have_better_node", True)
+        monkeypatch.setattr(Broker, "better_nodes", lambda at: at.cluster.nodes)
+        for topic in ("orders", "others", "missing"):
+            await end.ask("Metadata", 8, topics=[{"name": topic}], may_create=False)
+    assert referred == [True, False, False]
 
 
 async def test_each_part_of_a_transaction_needs_its_right(

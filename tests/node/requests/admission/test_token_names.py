@@ -155,10 +155,23 @@ async def test_commands_fail_with_the_name_of_the_secret(cluster, log, monkeypat
         assert secret not in done.stderr
 
 
+async def test_leader_that_is_cut_off_does_not_deny_that_a_token_exists(
+    cluster, monkeypatch
+) -> None:
+    """A newer leader may have the token, and a retried revocation takes `not_found` for success."""
+    leader = cluster[0]
+    await leader.create("orders")
+    monkeypatch.setattr(leader.replica._engine.core, "receive", lambda *_: None)
+    path = "/v1/tokens/Billing-Production-EU-West-1-Reader?timeout_ms=100"
+    await leader.refused("DELETE", path, "no_leader")
+
+
 async def test_short_root_token_is_not_found_in_names(node: Any) -> None:
     access = Access(["admin", "next"], node.context.live_replica)
     owners = [access.secret_owner(text) for text in ("admin", "next\n", "admin-2")]
     assert owners == ["root", "root", None]
+    access.set_roots(["twelve-chars"])
+    assert access.secret_owner("Bearer twelve-chars") == "root"
 
 
 async def test_cluster_that_checks_no_tokens_refuses_a_secret_too(node: Any) -> None:
