@@ -230,10 +230,12 @@ class Replicator:
     # ---- replies
 
     def on_append_reply(self, node: Peer, reply: AppendReply) -> bool:
-        """Update a follower's progress; return False for a reply of another term or a stranger."""
+        """Update a follower's progress; return False for a stale reply, or that of a stranger."""
         progress = self._tracker.progress.get(node)
         if progress is None or reply.term != self._raft.term:
             return False
+        if reply.sequence > self._context.sequence:
+            return False  # a build before 0.15.0 has rejected a message of an earlier process
         now = clock.now()
         self._raft.responded_at[node] = now
         progress.sequence = max(progress.sequence, reply.sequence)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from msgspec.structs import replace
 
 from cute_logger.replication.raft.messages import (
@@ -65,6 +66,21 @@ def test_rejection_of_an_earlier_process_does_not_confirm_a_read(node: RaftNode)
     node.core.tick()
     assert indexes == []
     acknowledge(node, "n1", "n2")
+    assert indexes == [1]
+
+
+@pytest.mark.parametrize("ahead", [1, 900])
+def test_number_that_this_process_has_not_sent_confirms_no_read(node: RaftNode, ahead: int) -> None:
+    """A follower of 0.14.0 echoes the number of a rejected message of an earlier term."""
+    restart_with(node, config_of(["n0", "n1", "n2"]))
+    term = lead_until_idle(node)
+    node.receive("n1", AppendReply(term, node.core.sent + ahead, next_index=1, success=False))
+    indexes: list[int | None] = []
+    node.core.read_index(indexes.append)
+    node.core.tick()
+    assert indexes == []
+    assert node.core.match_index("n1") == 1, "the follower has lost no entries"
+    acknowledge(node, "n1")
     assert indexes == [1]
 
 
