@@ -77,8 +77,12 @@ class ReadBarrier:
             self.on_reply(ReadIndexReply(request, None))
 
     def _confirmed_term(self) -> int:
-        """Return the term that a request confirms to the leader; 0 on a fenced node."""
-        return self._core.term() if self._core.members.fenced_by is None else 0
+        """Return the term that a request confirms to the leader, or 0 to ask for a round.
+
+        A node that is not `synced` yet needs the round's heartbeat, or it would refuse the read.
+        """
+        is_serving = self._core.synced and self._core.members.fenced_by is None
+        return self._core.term() if is_serving else 0
 
     def on_request(self, peer: str, message: ReadIndexRequest) -> None:
         """Respond to a follower's request."""

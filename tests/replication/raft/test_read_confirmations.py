@@ -80,6 +80,13 @@ def confirm(node: RaftNode, *peers: str) -> None:
         node.receive(peer, Alive(node.core.term(), node.core.sent))
 
 
+def follow_until_synced(node: RaftNode) -> None:
+    """Apply entry 1 of term 1, and learn from the next heartbeat that it is the newest."""
+    node.follow(term=1, log=[1], commit=1)
+    node.receive("n1", AppendEntries(1, 2, 1, 1, 1, []))
+    assert node.core.synced
+
+
 def follow_with_busy_disk(node: RaftNode, term: int = 1) -> None:
     """Have entry 1 wait for its fsync, just after the keepalive that this causes."""
     node.receive("n1", AppendEntries(term, 1, 0, 0, 0, [Entry(COMMAND, 1, term)]))
@@ -210,7 +217,7 @@ def test_commit_notice_precedes_the_reply(node: RaftNode) -> None:
 
 
 def test_each_request_has_the_term_in_which_it_is_sent(node: RaftNode) -> None:
-    node.follow(term=1)
+    follow_until_synced(node)
     barrier = barrier_of(node)
     barrier.ask(lambda index: None)
     ((_, first),) = node.take(ReadIndexRequest)
@@ -222,7 +229,7 @@ def test_each_request_has_the_term_in_which_it_is_sent(node: RaftNode) -> None:
 
 
 def test_follower_that_has_voted_for_a_successor_confirms_no_earlier_term(node: RaftNode) -> None:
-    node.follow(term=1, log=[1])
+    follow_until_synced(node)
     node.receive("n2", VoteRequest(2, 1, 1, transfer=True, voter=""))
     node.flush()
     assert node.take(Vote)
@@ -233,8 +240,18 @@ def test_follower_that_has_voted_for_a_successor_confirms_no_earlier_term(node: 
         node.lose_power()
 
 
+def test_follower_that_serves_no_reads_yet_asks_for_a_round(node: RaftNode) -> None:
+    """Without the round's heartbeat, its read would pass the barrier and then be refused."""
+    node.follow(term=1, log=[1], commit=1)
+    assert not node.core.synced
+    barrier_of(node).ask(lambda index: None)
+    assert [request.term for _, request in node.take(ReadIndexRequest)] == [0]
+    node.receive("n1", AppendEntries(1, 2, 1, 1, 1, []))
+    assert node.core.synced
+
+
 def test_fenced_follower_confirms_no_term(node: RaftNode) -> None:
-    node.follow(term=1)
+    follow_until_synced(node)
     node.core.members.fenced_by = FENCE
     barrier_of(node).ask(lambda index: None)
     assert [request.term for _, request in node.take(ReadIndexRequest)] == [0]
