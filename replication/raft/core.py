@@ -256,6 +256,8 @@ class RaftCore:
 
     def _begin_leadership(self) -> None:
         self._elections.end_election()
+        if not self._roster.voters:
+            self.gate.record_vote()  # a sole voter wins before its vote is durable
         self._leadership = Leadership(self._context, self._applier)
 
     def _end_leadership(self) -> None:

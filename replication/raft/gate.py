@@ -61,9 +61,13 @@ class Gate:
         """True while this node's newest vote, for itself or another node, waits for its fsync."""
         return self._vote_position > self._log.durable_position
 
+    def record_vote(self) -> None:
+        """Record that this node has just voted; `holds_vote` is true until that is durable."""
+        self._vote_position = self._log.position
+
     def post_vote(self, peer: str, message: Vote | VoteRequest) -> None:
         """Post a message that reports this node's vote; `holds_vote` is true until it leaves."""
-        self._vote_position = self._log.position
+        self.record_vote()
         self.post(peer, message)
 
     def post(self, peer: str, message: Message) -> bool:

@@ -352,6 +352,8 @@ class Replicator:
 
     def _replicate(self, node: Peer, *, heartbeat: bool) -> None:
         """Send as much as the follower's window allows; with `heartbeat`, at least one message."""
+        if self._gate.holds_vote:
+            return  # after a power loss, a sole voter would lead this term again with other entries
         progress = self._tracker.progress[node]
         while node in self._roster.connected:
             start = progress.next_index

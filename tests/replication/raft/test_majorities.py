@@ -65,6 +65,29 @@ def test_sole_voter_leads_at_once_and_commits_what_it_has_fsynced(node: RaftNode
     assert node.core.quorum_heard_at() == pytest.approx(node.monotonic(), abs=0.001)
 
 
+def test_sole_voter_sends_nothing_in_a_term_that_it_could_lead_again(node: RaftNode) -> None:
+    """The learner would keep the first entry 2, since the second has the same index and term."""
+
+    def lead_and_propose(command: bytes) -> tuple[int, int]:
+        restart_with(node, config_of(["n0"], learners=["n1"]))
+        node.wait(TIMEOUT_S)
+        index = node.core.propose(command, RecordingProposal())
+        node.wait(SOON_S)
+        return index, node.core.term()
+
+    lost = lead_and_propose(b"lost")
+    node.lose_power()
+    assert lead_and_propose(b"kept") == lost
+    assert node.sent == []
+
+    node.flush()
+    node.wait(SOON_S)
+    assert take_entries(node, "n1") == [1, 2]
+    node.core.propose(b"sent before its fsync", RecordingProposal())
+    acknowledge(node, "n1", index=2)
+    assert take_entries(node, "n1") == [3]
+
+
 def test_second_leader_in_a_term_stops_the_node(node: RaftNode) -> None:
     term = node.lead()
     with pytest.raises(Fatal, match="two leaders"):
