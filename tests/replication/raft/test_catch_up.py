@@ -66,6 +66,17 @@ def test_entries_that_a_follower_has_lost_stop_counting_and_are_resent(node: Raf
     assert node.core.commit_index() < index
 
 
+def test_rejection_after_a_lost_message_reports_no_lost_entries(
+    node: RaftNode, caplog: pytest.LogCaptureFixture
+) -> None:
+    lead_until_idle(node)
+    lost, _ = propose(node) + propose(node)
+    reject(node, "n1", node.core.sent, next_index=lost)
+    assert "lost acknowledged entries" not in caplog.text
+    reject(node, "n1", node.core.sent, next_index=lost - 1)
+    assert "lost acknowledged entries" in caplog.text
+
+
 def test_rejection_acknowledges_nothing(node: RaftNode) -> None:
     """The follower's log is shorter, and its entries may be those of another leader."""
     node.follow(term=1, log=[1, 1, 1])
@@ -176,6 +187,17 @@ def test_follower_is_not_paced_while_progress_depends_on_it(node: RaftNode, caus
     assert take_entries(node, "n4") == [3]
 
 
+def test_entries_that_are_not_committed_are_never_paced(node: RaftNode) -> None:
+    """Each follower would be paced because the others keep up, and nothing would commit."""
+    lead_until_idle(node)
+    node.core.set_catchup_rate(1)
+    propose(node, size=leading.WINDOW_BYTES * 3 // 2)
+    acknowledge(node, *PEERS)
+    node.sent.clear()
+    indexes = propose(node)
+    assert take_entries(node, "n1") == indexes
+
+
 def test_full_follower_acknowledges_only_the_entries_that_it_had_room_for(node: RaftNode) -> None:
     node.follow(term=1)
     node.core.set_disk_state(is_short=True, is_full=True, entry_room_bytes=1000)
@@ -240,6 +262,21 @@ def test_follower_behind_the_logs_start_gets_a_snapshot_and_then_entries(node: R
 
     acknowledge(node, "n4", index=trimmed)
     assert take_entries(node, "n4") == [kept]
+
+
+def test_reply_to_a_snapshot_offer_causes_no_further_offer(node: RaftNode) -> None:
+    """Otherwise offers and replies would alternate without a pause during the download."""
+    term = lead_until_idle(node)
+    node.core.on_disconnected("n4")
+    trimmed, _ = propose(node, count=2)
+    acknowledge(node, "n1", "n2")
+    node.journal.wal.forget_through(trimmed)
+    node.core.snapshots.offer(SnapshotMark(trimmed, term, size=100))
+    node.core.on_connected("n4")
+    keep_leading(node, SOON_S)
+    *_, (_, offer) = node.take(SnapshotOffer)
+    reject(node, "n4", offer.sequence, next_index=trimmed)
+    assert node.take(SnapshotOffer) == []
 
 
 def test_follower_that_first_connects_to_a_new_leader_needs_no_snapshot(node: RaftNode) -> None:
