@@ -234,7 +234,8 @@ def test_follower_that_has_voted_for_a_successor_confirms_no_earlier_term(node: 
     node.flush()
     assert node.take(Vote)
     for _ in "before", "after a power loss":
-        node.receive("n1", AppendEntries(1, 2, 1, 1, 1, []))
+        for sequence in (3, 4):  # a node that accepted both would be synced
+            node.receive("n1", AppendEntries(1, sequence, 1, 1, 1, []))
         barrier_of(node).ask(lambda index: None)
         assert 1 not in [request.term for _, request in node.take(ReadIndexRequest)]
         node.lose_power()
