@@ -230,10 +230,12 @@ class Replicator:
     # ---- replies
 
     def on_append_reply(self, node: Peer, reply: AppendReply) -> bool:
-        """Update a follower's progress; return False for a reply of another term or a stranger."""
+        """Update a follower's progress; return False for a stale reply, or that of a stranger."""
         progress = self._tracker.progress.get(node)
         if progress is None or reply.term != self._raft.term:
             return False
+        if reply.sequence > self._context.sequence:
+            return False  # a build before 0.15.0 has rejected a message of an earlier process
         now = clock.now()
         self._raft.responded_at[node] = now
         progress.sequence = max(progress.sequence, reply.sequence)
@@ -350,6 +352,8 @@ class Replicator:
 
     def _replicate(self, node: Peer, *, heartbeat: bool) -> None:
         """Send as much as the follower's window allows; with `heartbeat`, at least one message."""
+        if self._gate.holds_vote:
+            return  # after a power loss, a sole voter would lead this term again with other entries
         progress = self._tracker.progress[node]
         while node in self._roster.connected:
             start = progress.next_index
