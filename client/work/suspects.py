@@ -90,6 +90,7 @@ class SuspectQueue:
         self._next_offer_at = 0.0
         self._has_asked = False
         """True while the first of `waiting` waits for the cluster's response or for its turn."""
+        self._runs_last_try = False
         self._moved = asyncio.Event()
 
     def add(self, jobs: list[Job]) -> None:
@@ -99,9 +100,13 @@ class SuspectQueue:
 
     def give_up(self) -> list[Job]:
         """Dequeue the waiting jobs, except a first one that a loop wants: its wait is bounded."""
-        keeps_last_try = self._has_blocked_last_try() and uptime_s() < self.waiting[0].ends_at
-        count = len(self.waiting) - (self._has_asked or keeps_last_try)
+        count = len(self.waiting) - (self._has_asked or self._keeps_last_try())
         return [self.waiting.pop() for _ in range(count)][::-1]
+
+    def _keeps_last_try(self) -> bool:
+        if self._runs_last_try:
+            return False  # that one may never end, and `run` offers nothing meanwhile
+        return self._is_last_try_wanted() and uptime_s() < self.waiting[0].ends_at
 
     def expect_jobs_of(self, seconds: float) -> None:
         """Note that a job may run for this long, and still end. Any thread."""
@@ -185,11 +190,13 @@ class SuspectQueue:
 
     def _has_blocked_last_try(self) -> bool:
         """Return whether a loop wants the first job, but that has to wait for running ones."""
+        return self._is_last_try_wanted() and bool(self._running_jobs())
+
+    def _is_last_try_wanted(self) -> bool:
+        """Return whether a loop wants the first job, and that has to run alone."""
         if not (self.waiting and self._wanted()):
             return False
-        first = self.waiting[0]
-        needs_solitude = self._is_last_try(first) and not self._needs_claim(first)
-        return needs_solitude and bool(self._running_jobs())
+        return self._is_last_try(self.waiting[0]) and not self._needs_claim(self.waiting[0])
 
     def _has_outlier(self) -> bool:
         began_by = monotonic() - self._outlier_s
@@ -242,9 +249,11 @@ class SuspectQueue:
             self._turns.leave_all()  # other workers have got them
         self._hand_out(jobs)
         if jobs and self._is_last_try(jobs[0]):
+            self._runs_last_try = True
             await self._wait_until(
                 lambda: self._is_reported(jobs[0]) or uptime_s() >= jobs[0].ends_at
             )
+            self._runs_last_try = False
 
     def _is_reported(self, job: Job) -> bool:
         """Return whether `job`'s outcome has been reported, or will be sent with the request that

@@ -64,17 +64,20 @@ class Service:
     def send(self, *lengths_s: float) -> None:
         self.log.produce(self.stream, [str(length) for length in lengths_s])
 
-    def lose_lease(self) -> None:
-        """Add the job `last`, and take it as a worker that then crashes. Call this first."""
-        self.log.produce(self.stream, "last")
-        asyncio.run(self._take_one())
+    def lose_lease(self, *earlier_s: float) -> None:
+        """Add jobs of these lengths and the job `last`, and take them as a worker that then
+        crashes. Call this first.
+        """
+        self.log.produce(self.stream, [*map(str, earlier_s), "last"])
+        asyncio.run(self._take(len(earlier_s) + 1))
         self.free_at = now() + LOST_S
 
-    async def _take_one(self) -> None:
+    async def _take(self, count: int) -> None:
         async with AsyncClient(self.sim.urls) as log:
             exchange = log.work(self.stream, group="g", ttl=LOST_S)._exchange
             await exchange.send_reports([])
-            assert (await exchange.send_reports([], take=1, is_ahead=True, wait_s=1)).jobs
+            taken = await exchange.send_reports([], take=count, is_ahead=True, wait_s=1)
+            assert len(taken.jobs) == count
 
     def expect_last_attempt(self, within_s: float, job_s: float | None = None) -> None:
         """Wait for the last attempt, and keep sending jobs of `job_s` meanwhile."""
@@ -138,6 +141,16 @@ def endless_jobs_in_all_workers(service: Service) -> None:
     service.expect_last_attempt(6)
 
 
+def an_endless_last_attempt(service: Service) -> None:
+    """One worker gets two last attempts together, and the first one never ends."""
+    service.lose_lease(FOREVER_S)
+    service.add_worker()
+    time.sleep(service.free_at - now() + 3)
+    assert service.begun == [str(FOREVER_S).encode()]
+    service.add_worker()
+    service.expect_last_attempt(8)
+
+
 def a_lost_lease(service: Service) -> None:
     """The worker that keeps the last attempt is frozen, and the other one runs it meanwhile."""
     service.time_limit = 100
@@ -172,6 +185,7 @@ CASES = [
     (a_lost_lease, 1),
     (no_job, 8),
     (an_idle_worker, 2),
+    (an_endless_last_attempt, 1),
 ]
 
 

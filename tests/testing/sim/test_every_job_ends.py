@@ -19,6 +19,7 @@ CASES = [
     "a lost lease",
     "no job",
     "an idle worker on a topic",
+    "an endless last attempt",
 ]
 
 
