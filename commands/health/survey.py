@@ -21,7 +21,7 @@ from cute_logger.client.internal import group_notes, groups_on_patterns
 from cute_logger.client.models.cluster import ClusterInfo, NodeInfo
 from cute_logger.client.models.groups import GroupInfo
 from cute_logger.client.transport.trust import failure_reason, load_ca_context, system_tls_context
-from cute_logger.client.transport.urls import without_password
+from cute_logger.client.transport.urls import with_listed_tls, without_password
 from cute_logger.common.health.model import CertificateValidity, Finding
 from cute_logger.node.addresses import is_loopback
 
@@ -136,9 +136,17 @@ async def _cancel(task: asyncio.Task[ClusterInfo]) -> None:
 
 def _advertised(views: Iterable[ClusterInfo], given: Sequence[str]) -> set[str]:
     """Return the nodes' URLs in `views`; only those with TLS if all `given` URLs use it."""
-    scheme = "https:" if all(url.startswith("https:") for url in given) else "http"
+    scheme = "https:" if all(map(_uses_tls, given)) else "http"
     told = {node.http for view in views for node in view.nodes if node.http}
     return {url for url in told if url.startswith(scheme)}
+
+
+def _uses_tls(url: str) -> bool:
+    """Return whether a command's client reaches `url`, which may be a bare address, by TLS."""
+    if "://" in url:
+        return url.startswith("https:")
+    listed = os.environ.get("CUTE_SERVER", "")
+    return bool(os.environ.get("CUTE_CA") or with_listed_tls([url], listed, "http"))
 
 
 def _with_masked_urls(by_url: dict[str, T]) -> dict[str, T]:
