@@ -12,7 +12,7 @@ from typing import Any, cast
 
 import pytest
 
-from cute_logger.client import Record
+from cute_logger.client import Job, Record
 from cute_logger.client.work import turns
 from cute_logger.client.work import worker as worker_module
 from cute_logger.client.work.exchange import Exchange, Report, WorkResponse
@@ -225,3 +225,18 @@ async def test_kept_turn_protects_a_last_attempt_until_it_is_reported() -> None:
         last.is_noted = True
         await own.wait_for(own.ask(None))
         assert not other.must_wait()
+
+
+async def test_last_attempt_is_not_given_up_when_its_wait_has_just_ended() -> None:
+    """The worker's timer may run between the end of the other jobs and the queue's next step."""
+    worker = Process(Cluster(Random(0), attempts=1), loops=1, guilty=set()).worker
+    last, behind = (
+        Job(Record(b"x", offset=offset), 1, 1, math.inf, worker._finish_job, stream="s")
+        for offset in range(2)
+    )
+    last.is_suspect = True
+    worker._suspects.add([last, behind])
+    worker._fetching = 1
+    assert worker._suspects.give_up() == [behind]
+    worker._fetching = 0
+    assert worker._suspects.give_up() == [last]
