@@ -347,6 +347,21 @@ async def test_stalled_event_streams_leave_room_to_build_small_pages(start_node)
         await until(lambda: served.responses.taken == served.responses.unsent_bytes)
 
 
+@pytest.mark.parametrize("name", ["events", "events of a pattern"])
+async def test_event_stream_frees_the_records_that_it_has_encoded(
+    node, measure, monkeypatch, name
+) -> None:
+    async with serve(node) as served:
+        responses = served.responses
+        await (await served.stall(READS[name])).leave("reset")  # this fills the caches
+        await until(lambda: not responses.taken)
+        monkeypatch.setattr(responses, "fits_behind", lambda *_: False)  # the room is used up
+        allocated = measure()
+        await receive(await served.send(READS[name]), PAGE_BYTES * 3 // 4)
+        await until(lambda: 0 < responses.taken <= PAGE_BYTES // 4)
+        await until(lambda: allocated() <= PAGE_BYTES // 4 + SLACK_BYTES)
+
+
 async def test_fetch_without_room_ends_when_another_request_is_queued(node, monkeypatch) -> None:
     monkeypatch.setattr(budgets, "WAIT_S", 10 * DEADLINE_S)
     async with serve(node) as served, kafka.kafka(node.config.http) as end:

@@ -28,7 +28,10 @@ def check_not_secret(access: Access, field: str, name: str) -> None:
     """
     owner = access.secret_owner(name)
     if owner is not None and not access.has_name(name):
-        detail = f"expected a token's name, got the secret of the token {owner}; nothing changed"
+        detail = (
+            f"expected a token's name, got the secret of the token {owner}; nothing changed, and"
+            " that token is not revoked"
+        )
         raise invalid(field, detail, reason="secret")
 
 

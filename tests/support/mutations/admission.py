@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -76,7 +77,8 @@ def _(patch: pytest.MonkeyPatch) -> None:
 
     def delete_stream(self: StateMachine, command: DeleteStream, index: int, term: int) -> Any:
         if command.name in self.streams:
-            former[self, command.name] = self.streams[command.name].keys
+            stream = self.streams[command.name]
+            former[self, command.name], stream.keys = stream.keys, Mock()  # which apply empties
         return delete(self, command, index, term)
 
     def create_stream(self: StateMachine, command: CreateStream, index: int, term: int) -> Any:

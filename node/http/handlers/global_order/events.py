@@ -39,11 +39,12 @@ from ...request import Request
 from ..events import (
     PAGE_RECORDS,
     StreamingRead,
+    consumed,
     has_relative_time,
     resumed_from_time,
     serve_streaming_read,
 )
-from .forms import LogGap, text_records
+from .forms import LogGap, text_record
 
 _PAGE_BYTES: Final = 256 * KiB
 _EVENT_ID: Final = re.compile(r"[0-9]{1,18}", re.ASCII)
@@ -165,8 +166,9 @@ class LogEvents(StreamingRead):
         indexes = [piece.entry for piece in page.pieces]
         indexes.append(-1 if page.within is None else page.within.entry)
         for piece, following in zip(page.pieces, indexes[1:], strict=True):
-            for number, record in enumerate(text_records(piece), 1):
-                ends_entry = number == len(piece.records) and following != record.index
+            for stored in consumed(piece.records):
+                record = text_record(piece, stored)
+                ends_entry = not piece.records and following != record.index
                 yield self._encode_event("record", record, record.index if ends_entry else None)
 
     def _encode_event(self, kind: str, fields: msgspec.Struct, index: int | None = None) -> bytes:
