@@ -15,11 +15,12 @@ from contextlib import ExitStack, asynccontextmanager
 from functools import partial
 from random import Random
 from typing import Any
+from unittest.mock import AsyncMock
 
 import msgpack
 import pytest
 
-from cute_logger.client import AsyncClient, Record
+from cute_logger.client import AsyncClient, Record, TxAppend
 from cute_logger.client.protocol.frames import page_parts
 from cute_logger.common import frames
 from cute_logger.common.units import KiB, MiB
@@ -277,6 +278,20 @@ async def test_readers_wait_for_the_decoder_without_uncounted_batches(
                 await reads.run(lambda: None)
             assert tracemalloc.get_traced_memory()[1] < count * PAGE_BYTES / 2
         assert {await status_of(client) for client in clients} <= {200, 429}
+
+
+async def test_pattern_read_counts_each_stream_before_it_reads_the_next(node, monkeypatch) -> None:
+    async with AsyncClient(node.config.http_url, timeout=DEADLINE_S) as log:
+        for name in "abcd":
+            await log.create_stream(name)
+        await log.transact([TxAppend(name, [VALUE] * 8) for name in "abcd"])
+    responses, reads = node.context.responses, node.replica.reads
+    monkeypatch.setattr(reads, "batches", batches := AsyncMock(wraps=reads.batches))
+    responses.take(taken := responses.bytes_max - 600 * KiB)
+    monkeypatch.setattr(budgets, "WAIT_S", 0)
+    await node.refused("GET", "/v1/log?streams=a,b,c,d", "throttled")
+    responses.give_back(taken)
+    assert batches.call_count == 2
 
 
 async def test_small_batch_does_not_wait_for_the_decoder(node) -> None:
