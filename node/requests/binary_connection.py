@@ -138,7 +138,7 @@ class BinaryConnection(asyncio.Protocol, ABC):
         self._delivered_bytes = delivered
         if self._seen != before or is_reading or (self._is_in_use() and not awaits_client):
             self._idle_s = 0.0
-        elif awaits_client and self._may_stay_stalled():
+        elif awaits_client and not partial and self._may_stay_stalled():
             self._idle_s += WATCH_S
         elif awaits_client:
             self._transport.abort()  # `close` would wait for the buffer that nobody reads

@@ -86,7 +86,8 @@ class NoRoom(Problem):
         detail = f"in-flight responses already hold {budget.taken} bytes"
         super().__init__("throttled", detail, limit_bytes=budget.bytes_max)
         self.size = size
-        budget.refused_at = clock.now()
+        if not budget.fits_once_built(size):
+            budget.refused_at = clock.now()
 
 
 class ResponseBudget(Budget):
@@ -105,7 +106,7 @@ class ResponseBudget(Budget):
         self.unsent_bytes = 0
         """The part of `taken` that waits for clients."""
         self.refused_at = -inf
-        """Time at which a response last found no room."""
+        """Time at which a response last found no room because of unsent bytes."""
         self._drained_at = -inf
         self._wanted_bytes = 0
         """Room that the first large read in the queue waits for."""
@@ -132,6 +133,11 @@ class ResponseBudget(Budget):
     def fits_built(self, count: int, size: int) -> bool:
         """Like `fits_unsent`, for a response whose work is done. It goes before waiting reads."""
         return self.fits_unsent(count, min(size, LARGE_BYTES))
+
+    def fits_once_built(self, size: int) -> bool:
+        """Return whether `size` bytes would fit beside the unsent ones alone."""
+        building_bytes = self.taken - self.unsent_bytes
+        return self.fits_unsent(size - building_bytes - self._wanted_bytes, size)
 
     def fits_behind(self, transport: asyncio.WriteTransport | None, size: int) -> bool:
         """Return whether there is room to write `size` bytes after a transport's unsent ones."""
@@ -214,8 +220,7 @@ class ResponseBudget(Budget):
             if clock.now() >= deadline:
                 raise NoRoom(size, self)
             # Room is kept from others only if more can come: stalled clients free none.
-            building_bytes = self.taken - self.unsent_bytes
-            may_come = self._is_draining or self.fits_unsent(size - building_bytes, size)
+            may_come = self._is_draining or self.fits_once_built(size)
             wanted = size if size > LARGE_BYTES and may_come else 0
             self._wanted_bytes += wanted
             try:

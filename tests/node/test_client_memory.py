@@ -377,6 +377,14 @@ async def test_event_stream_frees_the_records_that_it_has_encoded(
         await until(lambda: allocated() <= PAGE_BYTES // 4 + SLACK_BYTES)
 
 
+async def test_event_that_waits_for_its_client_is_counted(node, monkeypatch) -> None:
+    async with serve(node) as served, served.client() as log:
+        await log.produce("escaped", [VALUE * 8, "\1" * 300_000], create=True)
+        monkeypatch.setattr(served.responses, "fits_behind", lambda *_: False)
+        await served.stall(http("GET", "/v1/streams/escaped/records", Accept="text/event-stream"))
+        await until(lambda: served.responses.taken > 6 * 300_000)
+
+
 async def test_fetch_without_room_ends_when_another_request_is_queued(node, monkeypatch) -> None:
     monkeypatch.setattr(budgets, "WAIT_S", 10 * DEADLINE_S)
     async with serve(node) as served, kafka.kafka(node.config.http) as end:

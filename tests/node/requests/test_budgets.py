@@ -58,6 +58,15 @@ def test_unsent_bytes_never_keep_out_a_small_response(budget) -> None:
     assert (refusal.value.code, refusal.value.size) == ("throttled", 65 * KiB)
 
 
+def test_only_unsent_bytes_make_a_refusal_count_against_stalled_clients(budget) -> None:
+    budget.take(30 * MiB)
+    for unsent_bytes, is_blamed in ((2 * MiB, False), (90 * MiB, True)):
+        budget.count_unsent(unsent_bytes)
+        with pytest.raises(NoRoom):
+            budget.take(4 * MiB, 4 * MiB)
+        assert (budget.refused_at > 0) is is_blamed
+
+
 async def test_freed_room_goes_to_large_reads_in_the_order_of_their_arrival(budget) -> None:
     served = []
 
