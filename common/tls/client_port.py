@@ -11,7 +11,10 @@ from .handshakes import ServerTlsProtocol
 from .protocol import RECORD_BYTES
 
 READ_BYTES: Final = 4 * RECORD_BYTES
-"""Size of one read from the socket; a connection that has to wait holds that much."""
+"""Size of a request's first reads; a connection that has to wait holds that much."""
+_ADMITTED_BYTES: Final = 2 * READ_BYTES
+"""Bytes since the last response after which reads fill the port's buffer: that request is not
+waiting. Under overload, few uploads would complete if each took four times as many turns."""
 _SHORT_READ_BYTES: Final = RECORD_BYTES
 """Size of a read that OpenSSL gets whole: in the handshake, and the last one before a pause."""
 
@@ -27,7 +30,8 @@ class ClientTlsProtocol(ServerTlsProtocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         cast("asyncio.Transport", transport).set_write_buffer_limits(0)
-        self._ssl_buffer_view = self._ssl_buffer_view[:READ_BYTES]
+        self._first_reads_view = self._ssl_buffer_view[:READ_BYTES]
+        self._unanswered_bytes = 0
         super().connection_made(transport)
 
     # ---- receiving
@@ -35,12 +39,15 @@ class ClientTlsProtocol(ServerTlsProtocol):
     def get_buffer(self, n: int) -> memoryview:
         if self._app_reading_paused or self._state is not SSLProtocolState.WRAPPED:
             return self._ssl_buffer_view[:_SHORT_READ_BYTES]
+        if self._unanswered_bytes < _ADMITTED_BYTES:
+            return self._first_reads_view
         return self._ssl_buffer_view
 
     def buffer_updated(self, nbytes: int) -> None:
         if nbytes <= _SHORT_READ_BYTES:
             super().buffer_updated(nbytes)
             return
+        self._unanswered_bytes += nbytes
         records = _record_sized(self._ssl_buffer_view[:nbytes])
         if self._app_protocol_is_buffer:
             for record in records:
@@ -85,6 +92,7 @@ class ClientTlsProtocol(ServerTlsProtocol):
 
     def _write_appdata(self, list_of_data: Any) -> None:
         (data,) = list_of_data
+        self._unanswered_bytes = 0
         if self._state is not SSLProtocolState.WRAPPED:
             return  # asyncio would log each such write
         if len(data) <= RECORD_BYTES or self._write_backlog or self._transport.is_closing():

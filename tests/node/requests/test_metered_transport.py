@@ -133,6 +133,17 @@ async def test_received_bytes_arrive_in_order_across_pauses(link) -> None:
     assert link.received == DATA[:sent]
 
 
+@pytest.mark.parametrize("link", ["TLS"], indirect=True)
+async def test_only_the_later_reads_of_a_request_are_large(link) -> None:
+    tls = link.transport._below._ssl_protocol
+    assert len(tls.get_buffer(-1)) == 64 * KiB
+    await link.client.send(DATA[:MiB])
+    await until(lambda: len(link.received) == MiB)
+    assert len(tls.get_buffer(-1)) == 256 * KiB
+    link.transport.write(b"the response")
+    assert len(tls.get_buffer(-1)) == 64 * KiB
+
+
 async def test_closing_delivers_what_is_unsent(link, steady_clock) -> None:
     link.limit_socket()
     link.transport.write(DATA[:MiB])
