@@ -156,7 +156,7 @@ async def test_client_that_has_only_stopped_sending_gets_its_response(link) -> N
     link.limit_socket()
     link.transport.write(DATA[:MiB])
     link.client.socket.shutdown(socket.SHUT_WR)
-    await until(link.transport.is_closing)
+    await until(lambda: link.transport._is_closed)  # Python 3.11 hides that from `is_closing`
     assert await link.read(float("inf")) == DATA[:MiB]
 
 
