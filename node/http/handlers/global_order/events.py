@@ -39,12 +39,11 @@ from ...request import Request
 from ..events import (
     PAGE_RECORDS,
     StreamingRead,
-    consumed,
     has_relative_time,
     resumed_from_time,
     serve_streaming_read,
 )
-from .forms import LogGap, text_record
+from .forms import LogGap, text_records
 
 _PAGE_BYTES: Final = 256 * KiB
 _EVENT_ID: Final = re.compile(r"[0-9]{1,18}", re.ASCII)
@@ -166,8 +165,7 @@ class LogEvents(StreamingRead):
         indexes = [piece.entry for piece in page.pieces]
         indexes.append(-1 if page.within is None else page.within.entry)
         for piece, following in zip(page.pieces, indexes[1:], strict=True):
-            for stored in consumed(piece.records):
-                record = text_record(piece, stored)
+            for record in text_records(piece):
                 ends_entry = not piece.records and following != record.index
                 yield self._encode_event("record", record, record.index if ends_entry else None)
 

@@ -14,7 +14,6 @@ the parts descend; without a fifth item their offsets are consecutive.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from functools import partial
 from typing import Any, Final, Generic, Literal, TypeVar
 
 import msgspec
@@ -24,7 +23,6 @@ from msgspec.structs import astuple
 from cute_logger.common.type_mismatch import TypeMismatch
 from cute_logger.node.requests.reads.log_pages import Piece
 from cute_logger.node.requests.reads.pages import PackedRecord, TextRecord, as_packed, as_text
-from cute_logger.storage.batches.record import StoredRecord
 
 LOG: Final = "application/vnd.cute.log"
 
@@ -103,13 +101,13 @@ class LogPage(msgspec.Struct, Generic[R]):
     """The terms that missed values because of their type; missing if there are none."""
 
 
-def text_record(piece: Piece, record: StoredRecord) -> TextLogRecord:
-    origin = piece.stream.name, piece.stream.identity, piece.entry
-    return TextLogRecord(*astuple(as_text(record)), *origin)  # type: ignore[call-arg]  # mypy cannot count them
-
-
 def text_records(piece: Piece, *, is_down: bool = False) -> Iterator[TextLogRecord]:
-    return map(partial(text_record, piece), reversed(piece.records) if is_down else piece.records)
+    """Yield the records of `piece` for JSON, and remove each from it."""
+    origin = piece.stream.name, piece.stream.identity, piece.entry
+    if not is_down:
+        piece.records.reverse()
+    while piece.records:
+        yield TextLogRecord(*astuple(as_text(piece.records.pop())), *origin)  # type: ignore[call-arg]  # mypy cannot count them
 
 
 def packed_records(piece: Piece, *, is_down: bool = False) -> Iterator[PackedLogRecord]:
