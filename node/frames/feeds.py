@@ -268,11 +268,7 @@ class Subscriber:
             size = refusal.size
         heartbeats = asyncio.get_running_loop().create_task(self._send_heartbeats())
         try:
-            while True:
-                try:
-                    return await self._feeds.context.responses.retry_in_turn(size, self._send_page)
-                except NoRoom as refusal:
-                    size = refusal.size
+            return await self._feeds.context.responses.retry_until_room(size, self._send_page)
         finally:
             heartbeats.cancel()
 

@@ -195,6 +195,24 @@ class ResponseBudget(Budget):
     def _is_draining(self) -> bool:
         return clock.now() < self._drained_at + WAIT_S
 
+    async def retry_until_room(
+        self,
+        size: int,
+        read: Callable[[], Awaitable[T]],
+        before_turn: Callable[[], Awaitable[None]] | None = None,
+    ) -> T:
+        """Repeat a streamed response's `read`, for whose `size` bytes there was no room.
+
+        `before_turn` runs at least every `TURN_S_MAX`, and can end the wait by raising.
+        """
+        while True:
+            if before_turn is not None:
+                await before_turn()
+            try:
+                return await self.retry_in_turn(size, read)
+            except NoRoom as refusal:
+                size = refusal.size
+
     async def retry_in_turn(self, size: int, read: Callable[[], Awaitable[T]]) -> T:
         """Run `read` once it is first in the queue, and there is room for `size` bytes.
 

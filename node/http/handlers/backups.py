@@ -132,18 +132,19 @@ async def get_checkpoint(request: Request, query: CheckpointQuery) -> web.Stream
 
 async def _write_next_piece(request: Request, pieces: AsyncIterator[bytes]) -> bool:
     """Write a checkpoint's next piece once there is room for it; return False at its end."""
-    responses = request.context.responses
-    read = attempt = partial(_read_counted, request, PIECE_BYTES, partial(anext, pieces, b""))
-    while True:
-        try:
-            piece = await attempt()
-        except NoRoom:
-            if request.transport is None:
-                raise ConnectionResetError("the client disconnected") from None
-            attempt = partial(responses.retry_in_turn, PIECE_BYTES, read)
-        else:
-            await request.writer.write(piece, drain=False)
-            return bool(piece)
+
+    async def check_connected() -> None:
+        if request.transport is None:
+            raise ConnectionResetError("the client disconnected")
+
+    read = partial(_read_counted, request, PIECE_BYTES, partial(anext, pieces, b""))
+    try:
+        piece = await read()
+    except NoRoom:
+        responses = request.context.responses
+        piece = await responses.retry_until_room(PIECE_BYTES, read, check_connected)
+    await request.writer.write(piece, drain=False)
+    return bool(piece)
 
 
 async def _read_counted(request: Request, size: int, read: Callable[[], Awaitable[bytes]]) -> bytes:

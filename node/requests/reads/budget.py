@@ -14,6 +14,7 @@ from cute_logger.replication.streams.search.parts import ON_LOOP_BYTES
 from cute_logger.storage.batches.batch import BATCH_BYTES_MAX
 
 from ..admission.access import Caller
+from ..budgets import capped
 from ..context import Context
 
 T = TypeVar("T")
@@ -42,9 +43,8 @@ class PageBudget:
         self._context = context
 
     def hold(self, size: int) -> None:
-        """Set the bytes that the page holds. Raises Problem `throttled`."""
-        # Cap a page at the smallest budget, or the largest batch could never be read.
-        size = min(size, BATCH_BYTES_MAX)
+        """Set the bytes that the page holds. Raises NoRoom."""
+        size = capped(size)
         if (more := size - self.held_bytes) > 0:
             self._context.responses.take(more, size, is_small=self._is_small)
         else:
