@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import re
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import aclosing, contextmanager
 from dataclasses import asdict
 from typing import TYPE_CHECKING, ParamSpec, TypeVar, get_args
@@ -117,7 +117,7 @@ async def resend(
         if is_dry_run:
             await _dry_run(client, selection, offsets, as_json=as_json)
         elif offsets:
-            await _resend_named(client, stream, offsets, as_json=as_json)
+            await _print_outcomes(stream, _resend_named(client, stream, offsets), as_json=as_json)
         else:
             await _resend_open(client, selection, as_json=as_json)
 
@@ -190,41 +190,45 @@ def _repeat_warnings(others: OtherGroups) -> Iterator[str]:
 
 
 async def _resend_named(
-    client: DeadLetterCalls, stream: str, offsets: Sequence[int], *, as_json: bool
-) -> None:
+    client: DeadLetterCalls, stream: str, offsets: Sequence[int]
+) -> AsyncIterator[tuple[int, Receipt | Refused]]:
     """Resend the letters at `offsets`. Only one that may be forged does not stop the others."""
-    refusal: Refused | None = None
     for offset in offsets:
+        outcome: Receipt | Refused
         try:
             with _hinting_at_letters(stream):
-                receipt = await client.resend(stream, offset)
+                outcome = await client.resend(stream, offset)
         except InvalidRequest as error:
             if error.facts.get("reason") != UNVERIFIED_ORIGIN:
                 raise
-            refusal = refusal or error
-            _print_refusal(stream, offset, error)
-        else:
-            _print_receipt(stream, offset, receipt, as_json=as_json)
-    if refusal is not None:
-        raise refusal
+            outcome = error
+        yield offset, outcome
 
 
 async def _resend_open(client: DeadLetterCalls, selection: Selection, *, as_json: bool) -> None:
     """Resend the open letters. Without a filter, also print where the recently resent ones are."""
-    stream, is_empty = selection.stream, True
-    refusal: Refused | None = None
+    stream = selection.stream
     shown = Selection(stream, state="all") if selection == Selection(stream) else selection
-    async for offset, outcome in resend_dead_letters(client, shown):
-        is_empty = False
+    if not await _print_outcomes(stream, resend_dead_letters(client, shown), as_json=as_json):
+        await _explain_no_match(client, selection)
+
+
+async def _print_outcomes(
+    stream: str, outcomes: AsyncIterator[tuple[int, Receipt | Refused]], *, as_json: bool
+) -> int:
+    """Print the outcome of each letter, and return their number. Then raises the first refusal."""
+    count = 0
+    refusal: Refused | None = None
+    async for offset, outcome in outcomes:
+        count += 1
         if isinstance(outcome, Refused):
             refusal = refusal or outcome
-            _print_refusal(stream, offset, outcome)
+            print(escape_controls(f"{stream} {offset} was not resent: {outcome}"), file=sys.stderr)
         else:
             _print_receipt(stream, offset, outcome, as_json=as_json)
     if refusal is not None:
         raise refusal
-    if is_empty:
-        await _explain_no_match(client, selection)
+    return count
 
 
 async def _dry_run(
@@ -312,10 +316,6 @@ def _print_letters(letters: Sequence[DeadLetter], *, as_json: bool) -> None:
 def _job_text(letter: DeadLetter) -> str:
     text = (letter.record.value or b"").decode(errors="replace")
     return text if len(text) <= _JOB_CHARACTERS_MAX else f"{text[:_JOB_CHARACTERS_MAX]}…"
-
-
-def _print_refusal(stream: str, offset: int, refusal: Refused) -> None:
-    print(escape_controls(f"{stream} {offset} was not resent: {refusal}"), file=sys.stderr)
 
 
 def _print_receipt(stream: str, offset: int, receipt: Receipt, *, as_json: bool) -> None:
