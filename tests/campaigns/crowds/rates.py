@@ -1,4 +1,4 @@
-"""The rates of large reads, large appends and replication, in turns with another build."""
+"""The rates of large reads, large appends and replication, alternating with another build."""
 
 from __future__ import annotations
 

@@ -228,7 +228,7 @@ class Referee:
         self._check_pauses(due)
 
     def _allowance_s(self) -> float:
-        """Return the time for a job that becomes due: for the backlog, and for what is under way.
+        """Return the time for a job that becomes due: for the backlog, and for the running jobs.
 
         Each later restart, last attempt and run of a bad job extends it. `check_outcomes` limits
         their number.
