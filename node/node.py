@@ -23,7 +23,7 @@ from ..common.tls.certificates import CHECK_S
 from ..replication.config import Address, address_text
 from ..replication.replica import Replica
 from ..replication.runtime.descriptors import descriptor_shares, limit_for
-from ..replication.runtime.memory import trim_after_bursts
+from ..replication.runtime.memory import spare_memory_in_crowds, trim_after_bursts
 from ..replication.transport.resolver import Resolver
 from ..storage.errors import StorageError
 from ..storage.folder.data_folder import NODE_NAME
@@ -102,7 +102,8 @@ async def run_node(config: NodeConfig, read: Callable[[], NodeConfig]) -> int:
             "data": config.data,
         },
     )
-    returning = asyncio.ensure_future(trim_after_bursts(context.is_crowded))
+    returning = asyncio.ensure_future(trim_after_bursts())
+    sparing = asyncio.create_task(spare_memory_in_crowds(context.is_crowded))
     reloading = asyncio.create_task(_reload_on_signal(changed, log_files, context, read))
     watching = asyncio.create_task(watch_root_tokens(context))
     sizing = asyncio.create_task(_follow_system_memory(context))
@@ -110,6 +111,7 @@ async def run_node(config: NodeConfig, read: Callable[[], NodeConfig]) -> int:
     await stop.wait()
     manager.notify("STOPPING=1")
     returning.cancel()
+    sparing.cancel()
     reloading.cancel()
     watching.cancel()
     sizing.cancel()

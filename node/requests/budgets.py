@@ -29,6 +29,8 @@ TURN_S_MAX: Final = 2 * WAIT_S
 _READ_S: Final = 0.1
 """Time after which the next in the queue proceeds, although the read before it has not ended."""
 _POLL_S: Final = 0.01
+_BODY_COPIES: Final = 2
+"""Room that a byte of a request's body takes: it is copied into a batch and a Raft entry."""
 
 
 class Budget:
@@ -124,7 +126,8 @@ class ResponseBudget(Budget):
 
     def fits_unsent(self, count: int, size: int, *, is_small: bool = False) -> bool:
         """Return whether there is room for `count` more bytes of a response of `size` bytes."""
-        room = max(self.bytes_max - self._bodies.taken, self.building_bytes_max)
+        shared_bytes = _BODY_COPIES * self._bodies.taken
+        room = max(self.bytes_max - shared_bytes, self.building_bytes_max)
         free = room - self.taken
         if is_small or size <= SMALL_BYTES:
             free += max(0, self.unsent_bytes - room * 3 // 4)

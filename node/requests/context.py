@@ -48,7 +48,8 @@ from .slow_clients import SlowUploads
 _REQUEST_ID = re.compile(r"[A-Za-z0-9._-]{1,64}", re.ASCII)
 VITALS_S: Final = 0.02
 """CPU time to compute the monitoring statistics above which `Context.vitals` caches them."""
-CROWDED_BYTES: Final = 24 * MiB
+CROWDED_BYTES: Final = 40 * MiB
+"""More than fast writers alone, or fast readers alone, can hold with the default budgets."""
 ENCODING_MAX: Final = 2
 SPOOL_FILES_MAX: Final = 14
 RECEIVED_FILES_MAX: Final = 8

@@ -12,6 +12,7 @@ import sys
 if sys.platform != "win32":
     import resource
 
+_M_MMAP_THRESHOLD = -3
 _M_ARENA_MAX = -8
 
 
@@ -35,8 +36,17 @@ def trim_heap() -> None:
 
 def use_one_heap() -> None:
     """Have all threads allocate from one heap, where glibc would give each its own."""
-    if sys.platform == "linux" and (set_option := getattr(ctypes.CDLL(None), "mallopt", None)):
-        set_option(_M_ARENA_MAX, 1)
+    _set_heap_option(_M_ARENA_MAX, 1)
+
+
+def limit_heap_blocks(size: int) -> None:
+    """Have glibc map blocks of `size` bytes or more separately, rather than grow its heap."""
+    _set_heap_option(_M_MMAP_THRESHOLD, size)
+
+
+def _set_heap_option(option: int, value: int) -> None:
+    if sys.platform == "linux" and (mallopt := getattr(ctypes.CDLL(None), "mallopt", None)):
+        mallopt(option, value)
 
 
 def resident_bytes() -> int:
