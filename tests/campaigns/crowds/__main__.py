@@ -51,7 +51,8 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
     parts = parser.add_subparsers(title="parts; the default is the first", required=True)
 
     add = _add_part(parts, crowd, 500, [crowd.MIXED, *WAYS], default_ways=[crowd.MIXED])
-    add("--behaviours", nargs="+", choices=BEHAVIOURS, default=BEHAVIOURS, help="what to run")
+    behaviours = [*BEHAVIOURS, crowd.PHASED]
+    add("--behaviours", nargs="+", choices=behaviours, default=behaviours, help="what to run")
     add("--seconds", type=float, default=20, help="time of being slow, stalled or gone")
     add("--deadline", type=float, default=300, help="seconds in which clients must then finish")
     add("--state", type=int, default=0, help="percentage of the limit to fill; 100 until refused")

@@ -19,8 +19,11 @@ from .client import Client
 from .nodes import Nodes, count_for
 from .readers import Reader, Worker, group_of
 from .records import WrongResult
+from .writers import WRITERS
 
 MIXED = "mixed"
+PHASED = "phased"
+"""A behaviour: the readers stall and fill the room, and then all writers come at full speed."""
 _HARM = ("disconnections", "ended subscriptions", "lost attempts")
 """Events that no reader may meet as long as it keeps reading."""
 
@@ -37,6 +40,10 @@ class Cell:
         """The way of each client of the crowd, by its number."""
         self.witnesses = dict(enumerate(self.ways, first_number + count))
         self._behaviour = behaviour
+        if behaviour == PHASED:
+            self._behaviour = "stalled"
+            for number in [number for number, way in self.members.items() if way in WRITERS]:
+                self.witnesses[number] = self.members.pop(number)
         self._clients: dict[int, Client] = {}
         self._socket_bytes = 0
 
