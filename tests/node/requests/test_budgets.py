@@ -49,6 +49,14 @@ def test_bodies_take_from_the_enlarged_room_only(budget, bodies) -> None:
     assert budget.fits(16 * MiB, 16 * MiB)
 
 
+def test_bodies_take_room_for_their_copies(budget, bodies) -> None:
+    budget.count_unsent(60 * MiB)
+    bodies.take(15 * MiB)
+    assert budget.fits(4 * MiB, 4 * MiB)
+    bodies.take(MiB)
+    assert not budget.fits(4 * MiB, 4 * MiB)
+
+
 def test_unsent_bytes_never_keep_out_a_small_response(budget) -> None:
     budget.count_unsent(200 * MiB)
     budget.take(64 * KiB, 64 * KiB)
