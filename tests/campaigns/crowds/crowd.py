@@ -24,6 +24,8 @@ from .writers import WRITERS
 MIXED = "mixed"
 PHASED = "phased"
 """A behaviour: the readers stall and fill the room, and then all writers come at full speed."""
+_PHASED_EXTRA_MIB = 40
+"""Memory that the manual allows beyond its bound for that order."""
 _HARM = ("disconnections", "ended subscriptions", "lost attempts")
 """Events that no reader may meet as long as it keeps reading."""
 
@@ -39,9 +41,9 @@ class Cell:
         )
         """The way of each client of the crowd, by its number."""
         self.witnesses = dict(enumerate(self.ways, first_number + count))
-        self._behaviour = behaviour
+        self._behaviour, self._extra_mib = behaviour, 0
         if behaviour == PHASED:
-            self._behaviour = "stalled"
+            self._behaviour, self._extra_mib = "stalled", _PHASED_EXTRA_MIB
             for number in [number for number, way in self.members.items() if way in WRITERS]:
                 self.witnesses[number] = self.members.pop(number)
         self._clients: dict[int, Client] = {}
@@ -62,8 +64,8 @@ class Cell:
         added = {node: (peak - before[node]) // MiB for node, peak in watchdog.peak_bytes.items()}
         leader_mib = added.pop(nodes.leader)
         follower_mib = max(added.values(), default=0)
-        if max(leader_mib, follower_mib) > options.added_mib:
-            faults.append(f"a node added more than {options.added_mib} MiB")
+        if max(leader_mib, follower_mib) > (bound_mib := options.added_mib + self._extra_mib):
+            faults.append(f"a node added more than {bound_mib} MiB")
         refusals = sum(client.events["refusals"] for client in self._clients.values())
         figures = (
             f"{before[nodes.leader] // MiB:>5} {leader_mib:>5} {follower_mib if added else '':>8}"
