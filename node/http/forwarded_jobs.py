@@ -7,21 +7,26 @@ the leader names the jobs in a header: their lease, and each offset's distance f
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
 from itertools import accumulate, pairwise
 from typing import Final
 
 import aiohttp
 import msgspec
+from aiohttp import web
 
 from ..requests.budgets import SMALL_BYTES, ResponseBudget, capped
 from .bodies import JSON
+from .leader_watch import NotConnected, ResponseLost
 from .origin import continuation_header
 from .request import Outgoing, Request
 
 _JOBS: Final = "Cute-Jobs"
 _JOBS_CHARS_MAX: Final = 3_000
 """Length of that header which a proxy before the leader still accepts."""
+_RECONNECT_S: Final = 0.1
+_NOT_RETURNED: Final = "the jobs could be neither delivered nor returned"
 
 
 def jobs_header(lease: int, offsets: Sequence[int]) -> dict[str, str]:
@@ -46,6 +51,25 @@ class UnwantedJobs(Exception):
         headers = {"Content-Type": JSON, **continuation_header(request)}
         body = msgspec.json.encode({"returned": [returned]})
         return Outgoing("POST", request.rel_url.raw_path, headers, body)
+
+
+async def return_jobs(
+    send: Callable[[], Awaitable[web.Response]], is_too_late: Callable[[], bool]
+) -> None:
+    """Send a `return_request`. Raises ResponseLost unless the leader has taken the jobs back.
+
+    The unread body has closed its connection, and a busy leader may be slow to accept another.
+    """
+    while True:
+        try:
+            response = await send()
+            break
+        except NotConnected as error:
+            if is_too_late():
+                raise ResponseLost(_NOT_RETURNED) from error
+        await asyncio.sleep(_RECONNECT_S)
+    if response.status != 200:
+        raise ResponseLost(_NOT_RETURNED)
 
 
 class JobsReply:

@@ -25,7 +25,10 @@ from cute_logger.client.protocol.frames import page_parts
 from cute_logger.common import frames
 from cute_logger.common.units import KiB, MiB
 from cute_logger.node.frames.connection import FramedConnection
+from cute_logger.node.http import forward
 from cute_logger.node.http.connection import HttpConnection
+from cute_logger.node.http.forward import Forwarder
+from cute_logger.node.http.leader_watch import NotConnected
 from cute_logger.node.kafka.connection import KafkaConnection
 from cute_logger.node.requests import binary_connection, budgets
 from support import door, kafka
@@ -336,7 +339,18 @@ async def test_stalled_readers_delay_no_small_read_append_or_report(served) -> N
         assert await status_of(await served.send(READS["batches"])) == 429
 
 
-@pytest.mark.parametrize("query", ["limit=1", "key=1", "contains=a&limit=1", "order=desc&limit=1"])
+@pytest.mark.parametrize(
+    "query",
+    [
+        "limit=1",
+        f"offset={COUNT - 1}",
+        "until=1",
+        "key=1",
+        "contains=a&limit=1",
+        "order=desc&limit=1",
+        "order=desc&offset=1",
+    ],
+)
 async def test_one_record_of_a_large_batch_is_read_without_room(node, query) -> None:
     async with serve(node) as served, without_room(served):
         await node.call("GET", f"{RECORDS}?{query}", status=200)
@@ -498,6 +512,42 @@ async def test_job_that_finds_no_room_keeps_its_attempt(cluster, at, accept) -> 
         taken = await node.call("POST", JOBS, status=200, json={"take": 10})
         found = [(job["record"]["offset"], job["attempt"]) for job in taken["jobs"]]
         assert (found, taken["offset"]) == ([(offset, 1) for offset in range(1, 11)], 1)
+
+
+async def test_follower_repeats_the_return_of_jobs_until_it_connects(cluster, monkeypatch) -> None:
+    leader, follower, _ = cluster
+    send, failures = Forwarder._send, [NotConnected("timed out")] * 3
+
+    async def send_to_busy_leader(self, request, outgoing, *arguments):
+        if b'"returned"' in outgoing.body and failures:
+            raise failures.pop()
+        return await send(self, request, outgoing, *arguments)
+
+    monkeypatch.setattr(Forwarder, "_send", send_to_busy_leader)
+    async with serve(follower) as served, without_room(served):
+        await follower.refused("POST", JOBS, "throttled", json={"take": 10, "ttl_ms": 600_000})
+    (job,) = (await leader.call("POST", JOBS, status=200, json={"take": 1}))["jobs"]
+    assert (job["record"]["offset"], job["attempt"], failures) == (0, 1, [])
+
+
+@pytest.mark.parametrize("is_deposed", [False, True])
+async def test_return_of_jobs_ends_at_the_timeout_or_with_the_leader(
+    cluster, monkeypatch, is_deposed
+) -> None:
+    follower, send, returns = cluster[1], Forwarder._send, []
+
+    async def send_to_lost_leader(self, request, outgoing, *arguments):
+        if b'"returned"' in outgoing.body:
+            monkeypatch.setattr(forward, "is_deposed", lambda *_: is_deposed)
+            returns.append(outgoing)
+            raise NotConnected("refused")
+        return await send(self, request, outgoing, *arguments)
+
+    monkeypatch.setattr(Forwarder, "_send", send_to_lost_leader)
+    path = f"{JOBS}?timeout_ms={30_000 if is_deposed else 3_000}"
+    async with serve(follower) as served, without_room(served), asyncio.timeout(DEADLINE_S):
+        await follower.refused("POST", path, "outcome_unknown", json={"take": 10})
+    assert len(returns) == 1 or not is_deposed
 
 
 async def test_job_that_outgrows_its_room_as_json_keeps_its_attempt(node) -> None:
