@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import threading
 from collections import OrderedDict
+from collections.abc import Callable
 from typing import Final, Protocol
 
 WRITERS_MAX: Final = 16
-"""Trees that are open for writing. LMDB takes 2 MiB for each, and 2 KB for a read-only one."""
+"""Trees that are open for writing. LMDB takes 3 MiB for each, and 2 KB for a read-only one."""
 _OLDEST_PERIOD: Final = 16
 """One in this many new writers replaces the least recent one, so that idle writers leave."""
 
@@ -28,10 +29,17 @@ class OpenTrees:
     Trees that are in use stay open, so one query's trees may exceed the bound for a moment.
     """
 
-    def __init__(self, open_max: int, writers_max: int = WRITERS_MAX) -> None:
+    def __init__(
+        self,
+        open_max: int,
+        writers_max: int = WRITERS_MAX,
+        scale: Callable[[int], int] = lambda count: count,
+    ) -> None:
+        """`scale` returns the share of `writers_max` that the memory allows at the moment."""
         self._open_max = open_max
         self._trees: OrderedDict[Suspendable, None] = OrderedDict()
         self._writers_max = writers_max
+        self._scale = scale
         self._writers: OrderedDict[Suspendable, None] = OrderedDict()
         """The trees that are open for writing, least recently written first."""
         self._opened_writers = 0
@@ -79,7 +87,7 @@ class OpenTrees:
             self._opened_writers += 1
             if self._opened_writers % _OLDEST_PERIOD:
                 writers.reverse()
-        excess = len(writers) + 1 - self._writers_max
+        excess = len(writers) + 1 - self._scale(self._writers_max)
         for tree in writers:
             if excess <= 0:
                 return

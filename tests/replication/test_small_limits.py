@@ -17,6 +17,7 @@ from cute_logger.replication.streams.compaction import compactor
 from cute_logger.replication.streams.indexes import files, indexer, tree_content
 from cute_logger.replication.streams.search.terms import SearchRequest
 from cute_logger.storage.batches.record import Record, encode_records
+from cute_logger.storage.indexes.open_trees import WRITERS_MAX
 from cute_logger.storage.indexes.segment_filter import SegmentFilter
 from cute_logger.storage.indexes.value_tree import ValueIndex
 from support.indexed import Indexed
@@ -101,6 +102,18 @@ def test_commit_to_a_tree_dirties_its_share_of_pages(
     node.settle()
     assert (max(counts), sum(counts)) == (share * 40, 200)
     assert_finds_all(node, "i")
+
+
+@SHARES
+def test_share_of_the_trees_is_open_for_writing(node: Indexed, share: float) -> None:
+    names = [f"i{number}" for number in range(WRITERS_MAX)]
+    for name in names:
+        node.define(name, "btree", "key")
+    append_keys(node, 10)
+    node.settle()
+    assert len(node.index_files._open_trees._writers) == share * WRITERS_MAX
+    for name in names:
+        assert_finds_all(node, name)
 
 
 @SHARES

@@ -79,7 +79,7 @@ class IndexFiles:
         self._root = root
         self._disk_id = disk_id
         self._durable = durable
-        self._open_trees = OpenTrees(descriptor_shares().trees)
+        self._open_trees = OpenTrees(descriptor_shares().trees, scale=self.buffer_scale.apply)
         self._trees: dict[IndexRef, ValueIndex] = {}
         self._loaded: OrderedDict[tuple[IndexRef, FilterName], SegmentFilter] = OrderedDict()
         self._loaded_bytes = 0
