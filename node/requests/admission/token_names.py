@@ -30,7 +30,7 @@ def check_not_secret(access: Access, field: str, name: str) -> None:
     if owner is not None and not access.has_name(name):
         detail = (
             f"expected a token's name, got the secret of the token {owner}; nothing changed, and"
-            " that token is not revoked"
+            " that token is still valid"
         )
         raise invalid(field, detail, reason="secret")
 
