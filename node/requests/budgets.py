@@ -29,8 +29,6 @@ TURN_S_MAX: Final = 2 * WAIT_S
 _READ_S: Final = 0.1
 """Time after which the next in the queue proceeds, although the read before it has not ended."""
 _POLL_S: Final = 0.01
-_BODY_COPIES: Final = 2
-"""Room that a byte of a request's body takes: it is copied into a batch and a Raft entry."""
 
 
 class Budget:
@@ -99,10 +97,17 @@ class ResponseBudget(Budget):
     From then on its `MeteredTransport` counts what is unsent.
     """
 
-    def __init__(self, bytes_max: int, bodies: Budget) -> None:
-        """The room beyond `building_bytes_max` is also that of `bodies`, which come first."""
+    def __init__(
+        self, bytes_max: int, bodies: Budget, arrived_bytes: Callable[[], int] = lambda: 0
+    ) -> None:
+        """The room beyond `building_bytes_max` is also that of `bodies`, which come first.
+
+        `arrived_bytes` returns the size of those that have arrived whole. They count twice, because
+        they are copied into batches and Raft entries.
+        """
         super().__init__("responses", bytes_max)
         self._bodies = bodies
+        self._arrived_bytes = arrived_bytes
         self.building_bytes_max = bytes_max
         """Limit on the part of `taken` that reads hold. More would only wait for the processor."""
         self.unsent_bytes = 0
@@ -113,7 +118,8 @@ class ResponseBudget(Budget):
         self._wanted_bytes = 0
         """Room that the first large read in the queue waits for."""
         self._large_queue = asyncio.Lock()
-        self._other_queue = asyncio.Lock()
+        self._medium_queue = asyncio.Lock()
+        self._small_queue = asyncio.Lock()
 
     def fits(self, count: int, size: int, *, is_small: bool = False) -> bool:
         """Return whether a read may take `count` more bytes, to build a response with `size`.
@@ -126,7 +132,7 @@ class ResponseBudget(Budget):
 
     def fits_unsent(self, count: int, size: int, *, is_small: bool = False) -> bool:
         """Return whether there is room for `count` more bytes of a response of `size` bytes."""
-        shared_bytes = _BODY_COPIES * self._bodies.taken
+        shared_bytes = self._bodies.taken + self._arrived_bytes()
         room = max(self.bytes_max - shared_bytes, self.building_bytes_max)
         free = room - self.taken
         if is_small or size <= SMALL_BYTES:
@@ -222,7 +228,7 @@ class ResponseBudget(Budget):
         Raises NoRoom after a wait of up to `TURN_S_MAX`. A caller that repeats the call joins the
         end of the queue, and so has no advantage over a client that repeats its request.
         """
-        queue = self._large_queue if size > LARGE_BYTES else self._other_queue
+        queue = self._queue_for(size)
         with ExitStack() as turn:
             try:
                 async with asyncio.timeout(WAIT_S):
@@ -233,6 +239,12 @@ class ResponseBudget(Budget):
             await self._wait_for_room(size)
             turn.callback(asyncio.get_running_loop().call_later(_READ_S, turn.close).cancel)
             return await read()
+
+    def _queue_for(self, size: int) -> asyncio.Lock:
+        """Return the queue of a size. Each has room on other terms, so none waits for another."""
+        if size > LARGE_BYTES:
+            return self._large_queue
+        return self._medium_queue if size > SMALL_BYTES else self._small_queue
 
     async def _wait_for_room(self, size: int) -> None:
         """Wait until `size` bytes fit. Raises NoRoom after `WAIT_S`."""

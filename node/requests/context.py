@@ -10,6 +10,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from math import inf
 from typing import Final, NamedTuple
 
 from cute_logger.common.tls.certificates import Certificates
@@ -21,6 +22,7 @@ from cute_logger.replication.model.types import StreamConfig
 from cute_logger.replication.replica import Replica
 from cute_logger.replication.runtime import clock
 from cute_logger.replication.runtime.descriptors import descriptor_shares
+from cute_logger.replication.runtime.platforms import resident_bytes
 from cute_logger.replication.state.settings import APPEND_BYTES
 
 from ..config import LOG_BYTES_MAX, Default, NodeConfig
@@ -50,6 +52,8 @@ VITALS_S: Final = 0.02
 """CPU time to compute the monitoring statistics above which `Context.vitals` caches them."""
 CROWDED_BYTES: Final = 40 * MiB
 """More than fast writers alone, or fast readers alone, can hold with the default budgets."""
+NEAR_LIMIT_BYTES: Final = 128 * MiB
+"""Distance from the memory limit within which a node cannot afford the gaps in its heap."""
 ENCODING_MAX: Final = 2
 SPOOL_FILES_MAX: Final = 14
 RECEIVED_FILES_MAX: Final = 8
@@ -91,7 +95,9 @@ class Context:
         self.load = LoadTally()
         self.admission = Admission(self.load, clock.now)
         self.bodies = Budget("request bodies", config.bodies_bytes_max, self.admission.overdraft)
-        self.responses = ResponseBudget(config.answers_bytes_max, self.bodies)
+        self.responses = ResponseBudget(
+            config.answers_bytes_max, self.bodies, self.admission.held_bytes.total
+        )
         self.scans = Budget("scans", config.answers_bytes_max // 2)
         """The part of `responses` that filtered reads, searches and counts may hold."""
         self._system_memory_bytes: int | None = None
@@ -144,10 +150,14 @@ class Context:
         self._system_memory_bytes = limit_bytes
         self._size_response_budget()
 
+    @property
+    def _memory_limit_bytes(self) -> int | None:
+        """The node's memory limit: None if unknown, and 0 for none."""
+        given_bytes = self.config.memory_limit
+        return self._system_memory_bytes if given_bytes is None else given_bytes
+
     def _size_response_budget(self) -> None:
-        given_bytes, limit_bytes = self.config.answers_bytes_max, self.config.memory_limit
-        if limit_bytes is None:
-            limit_bytes = self._system_memory_bytes
+        given_bytes, limit_bytes = self.config.answers_bytes_max, self._memory_limit_bytes
         is_set = not isinstance(given_bytes, Default)
         self.responses.bytes_max = given_bytes if is_set else default_room_bytes(limit_bytes)
         self.responses.building_bytes_max = given_bytes
@@ -182,8 +192,11 @@ class Context:
         return self.body_bytes_max if is_set else max(self.body_bytes_max, LOG_BYTES_MAX)
 
     def is_crowded(self) -> bool:
-        """Return whether clients hold more memory than a few fast ones do."""
-        return self.bodies.taken + self.responses.taken > CROWDED_BYTES
+        """Return whether clients hold more memory than a few fast ones do, or little is left."""
+        if self.bodies.taken + self.responses.taken > CROWDED_BYTES:
+            return True
+        limit_bytes = self._memory_limit_bytes or inf
+        return limit_bytes - resident_bytes() < NEAR_LIMIT_BYTES
 
     def live_replica(self) -> Replica:
         """Return the replica, or raise Problem `not_ready` while it recovers."""

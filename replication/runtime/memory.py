@@ -6,8 +6,8 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
-from .platforms import resident_bytes as _resident_bytes
 from .platforms import limit_heap_blocks, trim_heap
+from .platforms import resident_bytes as _resident_bytes
 
 BURST_BYTES: Final = 16 << 20
 _KEPT_BYTES: Final = 4 << 20
@@ -17,7 +17,7 @@ _CROWD_CHECK_S: Final = 0.1
 _CROWDED_CHECK_S: Final = 0.05
 _CROWDED_BURST_BYTES: Final = 4 << 20
 _CROWDED_BLOCK_BYTES: Final = 512 << 10
-_USUAL_BLOCK_BYTES: Final = 2 * _KEPT_BYTES
+_USUAL_BLOCK_BYTES: Final = 16 << 20
 
 
 def release_free_memory() -> None:

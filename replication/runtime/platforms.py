@@ -12,6 +12,7 @@ import sys
 if sys.platform != "win32":
     import resource
 
+_M_TRIM_THRESHOLD = -1
 _M_MMAP_THRESHOLD = -3
 _M_ARENA_MAX = -8
 
@@ -40,8 +41,12 @@ def use_one_heap() -> None:
 
 
 def limit_heap_blocks(size: int) -> None:
-    """Have glibc map blocks of `size` bytes or more separately, rather than grow its heap."""
+    """Have glibc map blocks of `size` bytes or more separately, rather than grow its heap.
+
+    That ends glibc's own adjustment of both thresholds, so this keeps them in its ratio.
+    """
     _set_heap_option(_M_MMAP_THRESHOLD, size)
+    _set_heap_option(_M_TRIM_THRESHOLD, 2 * size)
 
 
 def _set_heap_option(option: int, value: int) -> None:
@@ -50,9 +55,13 @@ def _set_heap_option(option: int, value: int) -> None:
 
 
 def resident_bytes() -> int:
-    """Return the process's resident memory; 0 where the system does not report it."""
+    """Return the process's resident memory; 0 where the system does not report it.
+
+    Mapped files do not count, because the system can drop their pages.
+    """
     try:
         with open("/proc/self/statm", "rb") as statm:
-            return int(statm.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")
+            resident_pages, file_pages = map(int, statm.read().split()[1:3])
     except OSError:
         return 0
+    return (resident_pages - file_pages) * os.sysconf("SC_PAGE_SIZE")

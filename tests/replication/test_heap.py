@@ -26,6 +26,16 @@ def is_in_heap():
         ranges = [line.split()[0].split("-") for line in maps if "[heap]" in line]
     return any(int(start, 16) <= id(blocks[-1]) < int(end, 16) for start, end in ranges)
 
+def heap_end():
+    with open("/proc/self/maps") as maps:
+        return max(int(line.split()[0].split("-")[1], 16) for line in maps if "[heap]" in line)
+
+def keeps_free_end():
+    blocks = [bytes(3 << 20) for _ in range(8)]
+    end = heap_end()
+    del blocks[4:]
+    return heap_end() == end
+
 async def until(condition):
     while not condition():
         await asyncio.sleep(0.01)
@@ -43,6 +53,7 @@ async def main():
         await until(lambda: not is_in_heap())
         is_crowded = False
         await until(is_in_heap)
+        assert keeps_free_end()
         for task in tasks:
             task.cancel()
 

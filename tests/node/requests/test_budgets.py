@@ -49,12 +49,15 @@ def test_bodies_take_from_the_enlarged_room_only(budget, bodies) -> None:
     assert budget.fits(16 * MiB, 16 * MiB)
 
 
-def test_bodies_take_room_for_their_copies(budget, bodies) -> None:
-    budget.count_unsent(60 * MiB)
-    bodies.take(15 * MiB)
-    assert budget.fits(4 * MiB, 4 * MiB)
-    bodies.take(MiB)
-    assert not budget.fits(4 * MiB, 4 * MiB)
+async def test_bodies_take_room_for_their_copies_once_they_have_arrived(tmp_path) -> None:
+    context = Context(node_config(tmp_path))
+    context.adopt_system_memory(GiB)
+    context.responses.count_unsent(60 * MiB)
+    context.bodies.take(16 * MiB)
+    context.admission.held_bytes["s"] = 14 * MiB
+    assert context.responses.fits(4 * MiB, 4 * MiB)
+    context.admission.held_bytes["t"] = 2 * MiB
+    assert not context.responses.fits(4 * MiB, 4 * MiB)
 
 
 def test_unsent_bytes_never_keep_out_a_small_response(budget) -> None:
@@ -94,6 +97,16 @@ async def test_freed_room_goes_to_large_reads_in_the_order_of_their_arrival(budg
     await waiting
     assert served == [256 * KiB, *sizes]
     assert budget._wanted_bytes == 0
+
+
+async def test_small_read_does_not_queue_behind_one_that_stalled_clients_keep_out(budget) -> None:
+    budget.count_unsent(96 * MiB)
+    waiting = asyncio.create_task(budget.retry_in_turn(256 * KiB, asyncio.Event().wait))
+    await asyncio.sleep(0)
+    assert await budget.retry_in_turn(64 * KiB, lambda: asyncio.sleep(0, "read")) == "read"
+    assert not waiting.done()
+    waiting.cancel()
+    await asyncio.wait([waiting])
 
 
 async def test_no_room_is_kept_for_a_read_that_stalled_clients_keep_out(budget) -> None:
@@ -161,3 +174,17 @@ async def test_room_follows_the_memory_limit_unless_it_is_set(
     context.reconfigure(replace(context.config, **settings), [], None)
     assert context.responses.bytes_max == room_mib * MiB
     assert context.responses.building_bytes_max == settings.get("answers_bytes_max", 32 * MiB)
+
+
+@pytest.mark.parametrize(
+    ("limit_bytes", "is_crowded"), [(None, False), (0, False), (GiB, False), (256 * MiB, True)]
+)
+async def test_node_near_its_memory_limit_is_crowded_without_clients(
+    tmp_path, monkeypatch, limit_bytes, is_crowded
+) -> None:
+    monkeypatch.setattr("cute_logger.node.requests.context.resident_bytes", lambda: 160 * MiB)
+    context = Context(node_config(tmp_path))
+    context.adopt_system_memory(limit_bytes)
+    assert context.is_crowded() is is_crowded
+    context.responses.count_unsent(41 * MiB)
+    assert context.is_crowded()
