@@ -31,6 +31,7 @@ from cute_logger.node.http.forward import Forwarder
 from cute_logger.node.http.leader_watch import NotConnected
 from cute_logger.node.kafka.connection import KafkaConnection
 from cute_logger.node.requests import binary_connection, budgets
+from cute_logger.node.requests.reads import pages
 from support import door, kafka
 from support.certificates import certified, settings_of
 from support.departing import DepartingClient
@@ -318,7 +319,7 @@ async def without_room(served: Served) -> AsyncIterator[None]:
     clients = []
     while not clients or await status_of(clients[-1]) == 200:
         clients.append(await served.send(READS["batches"]))
-    excess = served.responses.bytes_max - served.responses.taken
+    excess = served.responses.bytes_max  # the kernel may still take bytes of those readers
     served.responses.count_unsent(excess)  # as many small responses would
     try:
         yield
@@ -348,12 +349,35 @@ async def test_stalled_readers_delay_no_small_read_append_or_report(served) -> N
         "key=1",
         "contains=a&limit=1",
         "order=desc&limit=1",
-        "order=desc&offset=1",
     ],
 )
 async def test_one_record_of_a_large_batch_is_read_without_room(node, query) -> None:
     async with serve(node) as served, without_room(served):
         await node.call("GET", f"{RECORDS}?{query}", status=200)
+
+
+async def test_large_last_record_among_small_ones_is_not_decoded_without_room(
+    node, monkeypatch
+) -> None:
+    async with serve(node) as served, served.client() as log:
+        await log.produce("small", ["a"] * 1000)
+        await log.produce("small", VALUE * 18)
+        async with without_room(served):
+            monkeypatch.setattr(pages, "visit_batches", visit := AsyncMock())
+            await node.refused("GET", "/v1/streams/small/records?offset=1001", "throttled")
+            visit.assert_not_called()
+
+
+async def test_small_page_that_ends_at_until_holds_only_its_batch(node) -> None:
+    async with serve(node) as served, served.client() as log:
+        for _ in range(30):
+            await log.produce("medium", [VALUE] * 2, create=True)
+        building_bytes = served.responses.bytes_max // 4 - MiB
+        async with without_room(served):
+            served.responses.taken += building_bytes
+            path = f"/v1/streams/medium/records?until=1&max_bytes={4 * MiB}"
+            await node.call("GET", path, status=200)
+            served.responses.give_back(building_bytes)
 
 
 async def test_read_that_only_seemed_small_needs_room(node) -> None:

@@ -22,14 +22,15 @@ from cute_logger.storage.batches.batch import Batch
 from cute_logger.storage.filesystem import Buffer
 
 from ..admission.access import Caller
+from ..budgets import SMALL_BYTES
 from ..context import Context
 from ..queries import ReadQuery
 from .budget import PageBudget
 from .freshness import catch_up_before_refusing
 from .pages import (
     Page,
+    expected_page_bytes,
     first_offset,
-    is_small_page,
     offset_at,
     read_matches,
     take_records,
@@ -75,8 +76,7 @@ async def _page_descending(
     result = await replica.reads.read(
         info.name, info.high_watermark, bytes_max=1, stream_id=info.id
     )
-    left_count = start - max(query.until or 0, result.log_start_offset)
-    is_small = is_small_page(info, query, left_count, query.max_bytes)
+    is_small = expected_page_bytes(info, query.limit, query.max_bytes) <= SMALL_BYTES
     page = Page(result, [], start, start, PageBudget(context, is_small))
     try:
         await _fill_page(context, info, page, query)
