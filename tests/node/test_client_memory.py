@@ -574,6 +574,24 @@ async def test_return_of_jobs_ends_at_the_timeout_or_with_the_leader(
     assert len(returns) == 1 or not is_deposed
 
 
+async def test_job_keeps_its_attempt_if_its_worker_leaves_while_it_waits_to_be_read(
+    node, monkeypatch
+) -> None:
+    async def wait_forever(*_) -> None:
+        await asyncio.Event().wait()
+
+    async with serve(node) as served:
+        with monkeypatch.context() as patch:
+            patch.setattr(node.replica.jobs, "records", records := AsyncMock(wraps=wait_forever))
+            work = {"take": 10, "ttl_ms": 600_000, "wait_ms": 1}
+            client = await served.send(http("POST", JOBS, work))
+            await until(lambda: records.called)
+            await client.leave("reset")
+            await until(lambda: not node.context.in_flight)
+        (job,) = (await node.call("POST", JOBS, status=200, json={"take": 1}))["jobs"]
+        assert (job["record"]["offset"], job["attempt"]) == (0, 1)
+
+
 async def test_job_that_outgrows_its_room_as_json_keeps_its_attempt(node) -> None:
     async with AsyncClient(node.config.http_url, timeout=DEADLINE_S) as log:
         await log.produce("s", "\1" * 500_000, create=True)

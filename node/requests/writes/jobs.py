@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final, NamedTuple
@@ -29,6 +30,7 @@ from cute_logger.replication.errors import (
     LeaseLost,
     OffsetTrimmed,
     Refused,
+    ReplicationError,
     UnknownStream,
 )
 from cute_logger.replication.model.types import (
@@ -180,7 +182,7 @@ class WorkerCall:
                 untried = ReturnedJobs(taken.lease or 0, offsets, 0, is_tried=False)
                 work = replace(without_report(work), returned=[untried], is_ahead=True)
                 continue
-            handed = await self._load_jobs(replace(taken, lost=lost))
+            handed = await self._load_or_return_jobs(replace(taken, lost=lost))
             if handed.records and work.is_ahead != self._work.is_ahead:
                 return replace(handed, is_ahead=taken.suspects is not None)
             if handed.records or not taken.jobs:
@@ -237,6 +239,18 @@ class WorkerCall:
             ReturnedJobs(lease, stuck, AGAIN_MS, is_tried=False),
             ReturnedJobs(lease, offsets, failed.delay_ms, is_tried=True),
         ]
+
+    async def _load_or_return_jobs(self, taken: TakenJobs) -> AssignedJobs:
+        """Load the jobs, or return them if the request is cancelled first.
+
+        Among many large reads the load may take longer than the worker, or its follower, waits.
+        """
+        try:
+            return await self._load_jobs(taken)
+        except asyncio.CancelledError:
+            with suppress(ReplicationError):  # then their lease expires
+                await self.return_undelivered(taken)
+            raise
 
     async def _load_jobs(self, taken: TakenJobs) -> AssignedJobs:
         """Read the records of the taken jobs; jobs with no attempts left become dead letters."""
