@@ -340,7 +340,7 @@ class Context:
     def check_tokens(self) -> None:
         """End the waiting reads whose tokens were revoked or have expired. Called periodically."""
         for poll in self.polls.values():
-            if self.read_end_error(poll.caller) is not None:
+            if self.read_end_error(poll.caller) is not None and not poll.task.cancelling():
                 poll.task.cancel()
         self.access.evict_revoked_callers()
 

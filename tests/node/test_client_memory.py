@@ -31,6 +31,8 @@ from cute_logger.node.http.forward import Forwarder
 from cute_logger.node.http.leader_watch import NotConnected
 from cute_logger.node.kafka.connection import KafkaConnection
 from cute_logger.node.requests import binary_connection, budgets
+from cute_logger.node.requests.admission.access import ANYBODY
+from cute_logger.node.requests.problems import Problem
 from cute_logger.node.requests.reads import pages
 from support import door, kafka
 from support.certificates import certified, settings_of
@@ -356,6 +358,13 @@ async def test_one_record_of_a_large_batch_is_read_without_room(node, query) -> 
         await node.call("GET", f"{RECORDS}?{query}", status=200)
 
 
+async def test_empty_page_of_large_records_is_read_without_room(node) -> None:
+    async with serve(node) as served, served.client() as log:
+        await log.produce("large", VALUE * 4, create=True)
+        async with without_room(served):
+            await node.call("GET", "/v1/streams/large/records?until=0", status=200)
+
+
 async def test_large_last_record_among_small_ones_is_not_decoded_without_room(
     node, monkeypatch
 ) -> None:
@@ -590,6 +599,28 @@ async def test_job_keeps_its_attempt_if_its_worker_leaves_while_it_waits_to_be_r
             await until(lambda: not node.context.in_flight)
         (job,) = (await node.call("POST", JOBS, status=200, json={"take": 1}))["jobs"]
         assert (job["record"]["offset"], job["attempt"]) == (0, 1)
+
+
+async def test_request_with_a_revoked_token_is_cancelled_only_once(node, monkeypatch) -> None:
+    context, may_end = node.context, asyncio.Event()
+
+    async def poll() -> None:
+        with context.track_long_poll(asyncio.Transport(), ANYBODY):
+            try:
+                await asyncio.Event().wait()
+            finally:
+                await may_end.wait()  # as for the return of its jobs
+
+    polling = asyncio.create_task(poll())
+    await until(lambda: context.polls)
+    monkeypatch.setattr(context, "read_end_error", lambda _: Problem("unauthenticated", "revoked"))
+    for _ in range(2):
+        context.check_tokens()
+        await asyncio.sleep(0)
+    may_end.set()
+    await asyncio.wait([polling])
+    assert not polling.cancelled()
+    assert polling.exception().code == "unauthenticated"
 
 
 async def test_job_that_outgrows_its_room_as_json_keeps_its_attempt(node) -> None:
