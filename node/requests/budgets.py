@@ -29,6 +29,11 @@ TURN_S_MAX: Final = 2 * WAIT_S
 _READ_S: Final = 0.1
 """Time after which the next in the queue proceeds, although the read before it has not ended."""
 _POLL_S: Final = 0.01
+_BODY_COPIES: Final = 2
+"""Room that a byte of a request's body takes: it is copied into a batch and a Raft entry.
+
+The room for the copy is kept while the body arrives, because slow readers could not free it later.
+"""
 
 
 class Budget:
@@ -97,17 +102,10 @@ class ResponseBudget(Budget):
     From then on its `MeteredTransport` counts what is unsent.
     """
 
-    def __init__(
-        self, bytes_max: int, bodies: Budget, arrived_bytes: Callable[[], int] = lambda: 0
-    ) -> None:
-        """The room beyond `building_bytes_max` is also that of `bodies`, which come first.
-
-        `arrived_bytes` returns the size of those that have arrived whole. They count twice, because
-        they are copied into batches and Raft entries.
-        """
+    def __init__(self, bytes_max: int, bodies: Budget) -> None:
+        """The room beyond `building_bytes_max` is also that of `bodies`, which come first."""
         super().__init__("responses", bytes_max)
         self._bodies = bodies
-        self._arrived_bytes = arrived_bytes
         self.building_bytes_max = bytes_max
         """Limit on the part of `taken` that reads hold. More would only wait for the processor."""
         self.unsent_bytes = 0
@@ -132,7 +130,7 @@ class ResponseBudget(Budget):
 
     def fits_unsent(self, count: int, size: int, *, is_small: bool = False) -> bool:
         """Return whether there is room for `count` more bytes of a response of `size` bytes."""
-        shared_bytes = self._bodies.taken + self._arrived_bytes()
+        shared_bytes = _BODY_COPIES * self._bodies.taken
         room = max(self.bytes_max - shared_bytes, self.building_bytes_max)
         free = room - self.taken
         if is_small or size <= SMALL_BYTES:

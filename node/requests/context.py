@@ -95,9 +95,7 @@ class Context:
         self.load = LoadTally()
         self.admission = Admission(self.load, clock.now)
         self.bodies = Budget("request bodies", config.bodies_bytes_max, self.admission.overdraft)
-        self.responses = ResponseBudget(
-            config.answers_bytes_max, self.bodies, self.admission.held_bytes.total
-        )
+        self.responses = ResponseBudget(config.answers_bytes_max, self.bodies)
         self.scans = Budget("scans", config.answers_bytes_max // 2)
         """The part of `responses` that filtered reads, searches and counts may hold."""
         self._system_memory_bytes: int | None = None

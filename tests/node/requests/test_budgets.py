@@ -49,15 +49,12 @@ def test_bodies_take_from_the_enlarged_room_only(budget, bodies) -> None:
     assert budget.fits(16 * MiB, 16 * MiB)
 
 
-async def test_bodies_take_room_for_their_copies_once_they_have_arrived(tmp_path) -> None:
-    context = Context(node_config(tmp_path))
-    context.adopt_system_memory(GiB)
-    context.responses.count_unsent(60 * MiB)
-    context.bodies.take(16 * MiB)
-    context.admission.held_bytes["s"] = 14 * MiB
-    assert context.responses.fits(4 * MiB, 4 * MiB)
-    context.admission.held_bytes["t"] = 2 * MiB
-    assert not context.responses.fits(4 * MiB, 4 * MiB)
+def test_bodies_take_room_for_their_copies(budget, bodies) -> None:
+    budget.count_unsent(60 * MiB)
+    bodies.take(15 * MiB)
+    assert budget.fits(4 * MiB, 4 * MiB)
+    bodies.take(MiB)
+    assert not budget.fits(4 * MiB, 4 * MiB)
 
 
 def test_unsent_bytes_never_keep_out_a_small_response(budget) -> None:
