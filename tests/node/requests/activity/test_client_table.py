@@ -83,12 +83,8 @@ async def test_commands_name_themselves(node, tmp_path):
         await cute_here(*command.split(), *server)
     (file := tmp_path / "app.log").write_text("a line\n")
     shipper = await start_cute("ship", "orders", str(file), *server)
-    try:
-        async with AsyncClient(node.config.http_url, application_name="test") as client:
-            await until(lambda: client.read("orders", 1))
-    finally:
-        shipper.kill()
-        await shipper.communicate()
+    await shipper.communicate()
+    assert shipper.returncode == 0
     report = await node.call("GET", "/v1/clients", status=200)
     names = {row["client"] for row in report["clients"]}
     assert names >= {"cute stream create", "cute produce", "cute ship", "cute read", "cute"}
