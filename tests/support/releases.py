@@ -50,6 +50,7 @@ RELEASES: Final = (
     Release("0.12.0", commit="a7819a62", level=9),
     Release("0.13.0", commit="71519746", level=9),
     Release("0.14.0", commit="0e1635f8", level=9),
+    Release("0.15.0", commit="046fe9cb", level=9),
 )
 BY_VERSION: Final = {release.version: release for release in RELEASES}
 NEWEST: Final = RELEASES[-1].version
