@@ -183,7 +183,7 @@ class _Feed:
         if transport is None or transport.get_write_buffer_size() or seat.caller.wait_s():
             seat.leave()
             return
-        if size > SMALL_BYTES and not self._context.responses.fits_unsent(size, size):
+        if size > SMALL_BYTES and not self._context.responses.may_send(size, size):
             seat.leave()
             return
         try:

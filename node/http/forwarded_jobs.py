@@ -86,7 +86,7 @@ class JobsReply:
         """
         size = capped(reply.content_length or 0)
         if size > SMALL_BYTES:
-            if _JOBS in reply.headers and not self._budget.fits_built(size, size):
+            if _JOBS in reply.headers and not self._budget.may_send_before_waiters(size, size):
                 raise UnwantedJobs(size, reply.headers[_JOBS])
             self._budget.count_unsent(size)
             self._held_bytes = size

@@ -50,13 +50,13 @@ class Budget:
         self.bytes_max = bytes_max
         self.taken = 0
 
-    def take(self, count: int, size: int = 0, stream: str | None = None) -> None:
-        """Reserve `count` bytes; raise Problem `throttled`, reserving nothing, if they do not fit.
+    def take(self, added_bytes: int, size: int = 0, stream: str | None = None) -> None:
+        """Reserve `added_bytes`; raise Problem `throttled`, reserving nothing, if they do not fit.
 
         `size` is the total size of the allocation that the bytes belong to. Large allocations must
         leave room for small ones, so that slow large requests cannot starve the others.
         """
-        if (free := self.bytes_max - self.taken - count) < size:
+        if (free := self.bytes_max - self.taken - added_bytes) < size:
             excess = self._left_by(size) - free
             if excess > 0 and excess > self._overdraft(stream, size, self.bytes_max):
                 raise Problem(
@@ -64,7 +64,7 @@ class Budget:
                     f"in-flight {self._what} already hold {self.taken} bytes",
                     limit_bytes=self.bytes_max,
                 )
-        self.taken += count
+        self.taken += added_bytes
 
     def _left_by(self, size: int) -> int:
         """Return the room that an allocation of `size` bytes has to leave for smaller ones."""
@@ -75,13 +75,9 @@ class Budget:
         self.take(size, size, stream)
         self.give_back(size)
 
-    def give_back(self, count: int) -> None:
-        self.taken -= count
+    def give_back(self, size: int) -> None:
+        self.taken -= size
         assert self.taken >= 0
-
-    def count_unsent(self, change: int) -> None:
-        """Count a change of the bytes that wait for clients, even beyond the limit."""
-        self.taken += change
 
 
 class NoRoom(Problem):
@@ -91,7 +87,7 @@ class NoRoom(Problem):
         detail = f"in-flight responses already hold {budget.taken} bytes"
         super().__init__("throttled", detail, limit_bytes=budget.bytes_max)
         self.size = size
-        if not budget.fits_once_built(size):
+        if budget.is_full_of_unsent(size):
             budget.refused_at = clock.now()
 
 
@@ -100,6 +96,26 @@ class ResponseBudget(Budget):
 
     A read takes room while it builds its response, and gives it back once it has written that.
     From then on its `MeteredTransport` counts what is unsent.
+
+    | rule                                 | reason                                               |
+    |--------------------------------------|------------------------------------------------------|
+    | two limits: on responses that are    | beyond `building_bytes_max`, the room holds only     |
+    | being built, and on all              | bytes that wait for clients                          |
+    | a response leaves a quarter of its   | subscribers and smaller pages go on beside stalled   |
+    | size free                            | large ones                                           |
+    | room is kept for the first waiting   | by the previous rule, smaller responses would starve |
+    | read above `LARGE_BYTES`             | larger ones                                          |
+    | it is kept only if more can come     | stalled clients free none, so it would stay unused   |
+    | an overdraft up to `SMALL_BYTES`     | reports, leases and small reads always pass          |
+    | three queues                         | each size has room on other terms, so the first of   |
+    |                                      | one queue must not block another                     |
+    | waiting reads poll                   | room depends on reads, transports, bodies and the    |
+    |                                      | limit. At most three tasks poll, and no hot path has |
+    |                                      | to wake them                                         |
+    | a waiting read reserves nothing, and | its size is known only after it has read its batches |
+    | is repeated                          |                                                      |
+
+    In the methods, `added_bytes` are those that a response of `response_bytes` does not hold yet.
     """
 
     def __init__(self, bytes_max: int, bodies: Budget) -> None:
@@ -107,66 +123,76 @@ class ResponseBudget(Budget):
         super().__init__("responses", bytes_max)
         self._bodies = bodies
         self.building_bytes_max = bytes_max
-        """Limit on the part of `taken` that reads hold. More would only wait for the processor."""
+        """Limit on `building_bytes`. More would only wait for the processor."""
         self.unsent_bytes = 0
         """The part of `taken` that waits for clients."""
         self.refused_at = -inf
         """Time at which a response last found no room because of unsent bytes."""
         self._drained_at = -inf
-        self._wanted_bytes = 0
-        """Room that the first large read in the queue waits for."""
+        self._kept_bytes = 0
+        """Room that is kept for the first large read in the queue."""
         self._large_queue = asyncio.Lock()
         self._medium_queue = asyncio.Lock()
         self._small_queue = asyncio.Lock()
 
-    def fits(self, count: int, size: int, *, is_small: bool = False) -> bool:
-        """Return whether a read may take `count` more bytes, to build a response with `size`.
+    @property
+    def building_bytes(self) -> int:
+        """The part of `taken` that reads hold."""
+        return self.taken - self.unsent_bytes
 
-        With `is_small`, the response itself is expected to be small.
+    # ---- whether there is room
+
+    def may_build(self, added_bytes: int, response_bytes: int, *, is_small: bool = False) -> bool:
+        """Return whether a read may take more room to build its response.
+
+        With `is_small`, the response is expected to be small, although the read holds more.
         """
-        free = self.building_bytes_max - (self.taken - self.unsent_bytes)
-        has_room = self._leaves_room(free - count, size, is_small)
-        return has_room and self.fits_unsent(count, size, is_small=is_small)
+        free = self.building_bytes_max - self.building_bytes
+        has_room = self._leaves_room(free - added_bytes, response_bytes, is_small)
+        return has_room and self.may_send(added_bytes, response_bytes, is_small=is_small)
 
-    def fits_unsent(self, count: int, size: int, *, is_small: bool = False) -> bool:
-        """Return whether there is room for `count` more bytes of a response of `size` bytes."""
+    def may_send(self, added_bytes: int, response_bytes: int, *, is_small: bool = False) -> bool:
+        """Return whether there is room for the response, should its client not read it."""
         shared_bytes = _BODY_COPIES * self._bodies.taken
         room = max(self.bytes_max - shared_bytes, self.building_bytes_max)
         free = room - self.taken
-        if is_small or size <= SMALL_BYTES:
+        if is_small or response_bytes <= SMALL_BYTES:
             free += max(0, self.unsent_bytes - room * 3 // 4)
-        return self._leaves_room(free - count, size, is_small)
+        return self._leaves_room(free - added_bytes, response_bytes, is_small)
 
-    def fits_built(self, count: int, size: int) -> bool:
-        """Like `fits_unsent`, for a response whose work is done. It goes before waiting reads."""
-        return self.fits_unsent(count, min(size, LARGE_BYTES))
+    def may_send_before_waiters(self, added_bytes: int, response_bytes: int) -> bool:
+        """Like `may_send`, for a response whose work is done. It may use the room that is kept."""
+        return self.may_send(added_bytes, min(response_bytes, LARGE_BYTES))
 
-    def fits_once_built(self, size: int) -> bool:
-        """Return whether `size` bytes would fit beside the unsent ones alone."""
-        building_bytes = self.taken - self.unsent_bytes
-        return self.fits_unsent(size - building_bytes - self._wanted_bytes, size)
+    def is_full_of_unsent(self, response_bytes: int) -> bool:
+        """Return whether the unsent bytes alone leave no room for the response."""
+        others_bytes = self.building_bytes + self._kept_bytes
+        return not self.may_send(response_bytes - others_bytes, response_bytes)
 
-    def fits_behind(self, transport: asyncio.WriteTransport | None, size: int) -> bool:
-        """Return whether there is room to write `size` bytes after a transport's unsent ones."""
+    def fits_behind(self, transport: asyncio.WriteTransport | None, added_bytes: int) -> bool:
+        """Return whether there is room to write more bytes after a transport's unsent ones."""
         unsent_bytes = 0 if transport is None else transport.get_write_buffer_size()
-        return self.fits_unsent(size, size + unsent_bytes)
+        return self.may_send(added_bytes, added_bytes + unsent_bytes)
 
-    def _leaves_room(self, free: int, size: int, is_small: bool) -> bool:
+    def _leaves_room(self, free: int, response_bytes: int, is_small: bool) -> bool:
         """Return whether `free` bytes suffice for smaller reads, and for one that has waited."""
-        wanted = self._wanted_bytes if size > LARGE_BYTES and not is_small else 0
-        return free >= self._left_by(size) + wanted
+        kept_bytes = self._kept_bytes if response_bytes > LARGE_BYTES and not is_small else 0
+        return free >= self._left_by(response_bytes) + kept_bytes
+
+    # ---- counting
 
     def take(
-        self, count: int, size: int = 0, stream: str | None = None, *, is_small: bool = False
+        self, added_bytes: int, size: int = 0, stream: str | None = None, *, is_small: bool = False
     ) -> None:
-        """Reserve `count` bytes of a response of `size` bytes, or raise NoRoom."""
-        is_ample = self.taken + count + size + self._wanted_bytes <= self.building_bytes_max
-        if not (is_ample or self.fits(count, size, is_small=is_small)):
-            raise NoRoom(max(count, size), self)
-        self.taken += count
+        """Reserve room to build a response of `size` bytes, or raise NoRoom."""
+        is_ample = self.taken + added_bytes + size + self._kept_bytes <= self.building_bytes_max
+        if not (is_ample or self.may_build(added_bytes, size, is_small=is_small)):
+            raise NoRoom(max(added_bytes, size), self)
+        self.taken += added_bytes
 
     def count_unsent(self, change: int) -> None:
-        super().count_unsent(change)
+        """Count a change of the bytes that wait for clients, even beyond the limit."""
+        self.taken += change
         self.unsent_bytes += change
         if change < 0:
             self._drained_at = clock.now()
@@ -180,7 +206,9 @@ class ResponseBudget(Budget):
         finally:
             self.unsent_bytes -= size
 
-    async def retry(self, size: int, read: Callable[[], Awaitable[T]]) -> T:
+    # ---- waiting for room
+
+    async def retry_briefly(self, size: int, read: Callable[[], Awaitable[T]]) -> T:
         """Repeat a request's `read`, for whose `size` bytes there was no room. Raises NoRoom.
 
         Only a large one waits, and only while room is being freed.
@@ -188,7 +216,7 @@ class ResponseBudget(Budget):
         deadline = clock.now() + WAIT_S
         while size > LARGE_BYTES and self._is_moving and clock.now() < deadline:
             try:
-                return await self.retry_in_turn(size, read)
+                return await self.retry_once(size, read)
             except NoRoom as refusal:  # it may need more than it knew
                 size = refusal.size
         raise NoRoom(size, self)
@@ -196,7 +224,7 @@ class ResponseBudget(Budget):
     @property
     def _is_moving(self) -> bool:
         """Whether responses are being built or received, so that there may be room soon."""
-        return self.taken > self.unsent_bytes or self._is_draining
+        return self.building_bytes > 0 or self._is_draining
 
     @property
     def _is_draining(self) -> bool:
@@ -216,11 +244,11 @@ class ResponseBudget(Budget):
             if before_turn is not None:
                 await before_turn()
             try:
-                return await self.retry_in_turn(size, read)
+                return await self.retry_once(size, read)
             except NoRoom as refusal:
                 size = refusal.size
 
-    async def retry_in_turn(self, size: int, read: Callable[[], Awaitable[T]]) -> T:
+    async def retry_once(self, size: int, read: Callable[[], Awaitable[T]]) -> T:
         """Run `read` once it is first in the queue, and there is room for `size` bytes.
 
         Raises NoRoom after a wait of up to `TURN_S_MAX`. A caller that repeats the call joins the
@@ -247,17 +275,16 @@ class ResponseBudget(Budget):
     async def _wait_for_room(self, size: int) -> None:
         """Wait until `size` bytes fit. Raises NoRoom after `WAIT_S`."""
         deadline = clock.now() + WAIT_S
-        while not self.fits(size, size):
+        while not self.may_build(size, size):
             if clock.now() >= deadline:
                 raise NoRoom(size, self)
-            # Room is kept from others only if more can come: stalled clients free none.
-            may_come = self._is_draining or self.fits_once_built(size)
-            wanted = size if size > LARGE_BYTES and may_come else 0
-            self._wanted_bytes += wanted
+            may_come = self._is_draining or not self.is_full_of_unsent(size)
+            kept_bytes = size if size > LARGE_BYTES and may_come else 0
+            self._kept_bytes += kept_bytes
             try:
                 await asyncio.sleep(_POLL_S)
             finally:
-                self._wanted_bytes -= wanted
+                self._kept_bytes -= kept_bytes
 
 
 def capped(size: int) -> int:

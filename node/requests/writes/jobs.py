@@ -167,7 +167,7 @@ class WorkerCall:
         if deadline - asyncio.get_running_loop().time() < TURN_S_MAX:
             raise NoRoom(size, self._context.responses)
         again = partial(self._take, without_report(work), lost, deadline)
-        return await self._context.responses.retry(size, again)
+        return await self._context.responses.retry_briefly(size, again)
 
     async def _take(self, work: WorkerRequest, lost: list[int], deadline: float) -> AssignedJobs:
         """Apply the reports in `work`, and take jobs; add the offsets of lost ones to `lost`."""
@@ -279,7 +279,7 @@ class WorkerCall:
             stuck += await self._reject_bad_times(lease, timeless)
         surplus = offsets[count:]
         held_bytes = capped(held_bytes)
-        if records and not self._context.responses.fits(held_bytes, held_bytes):
+        if records and not self._context.responses.may_build(held_bytes, held_bytes):
             del records, inspect  # they are not counted
             await self._report_jobs(lease, gone, [*found, *surplus], stuck)
             raise NoRoom(held_bytes, self._context.responses)

@@ -32,29 +32,29 @@ def budget(bodies, monkeypatch) -> ResponseBudget:
 
 def test_only_unsent_bytes_use_the_enlarged_room(budget) -> None:
     budget.take(28 * MiB)
-    assert not budget.fits(4 * MiB, 4 * MiB)
-    assert budget.fits_unsent(60 * MiB, 4 * MiB)
+    assert not budget.may_build(4 * MiB, 4 * MiB)
+    assert budget.may_send(60 * MiB, 4 * MiB)
     budget.give_back(28 * MiB)
     budget.count_unsent(88 * MiB)
-    assert budget.fits(4 * MiB, 4 * MiB)
-    assert not budget.fits(8 * MiB, 8 * MiB)
+    assert budget.may_build(4 * MiB, 4 * MiB)
+    assert not budget.may_build(8 * MiB, 8 * MiB)
 
 
 def test_bodies_take_from_the_enlarged_room_only(budget, bodies) -> None:
     budget.count_unsent(70 * MiB)
     bodies.take(30 * MiB)
-    assert not budget.fits(MiB, MiB)
+    assert not budget.may_build(MiB, MiB)
     budget.count_unsent(-70 * MiB)
     budget.bytes_max = 32 * MiB
-    assert budget.fits(16 * MiB, 16 * MiB)
+    assert budget.may_build(16 * MiB, 16 * MiB)
 
 
 def test_bodies_take_room_for_their_copies(budget, bodies) -> None:
     budget.count_unsent(60 * MiB)
     bodies.take(15 * MiB)
-    assert budget.fits(4 * MiB, 4 * MiB)
+    assert budget.may_build(4 * MiB, 4 * MiB)
     bodies.take(MiB)
-    assert not budget.fits(4 * MiB, 4 * MiB)
+    assert not budget.may_build(4 * MiB, 4 * MiB)
 
 
 def test_unsent_bytes_never_keep_out_a_small_response(budget) -> None:
@@ -85,22 +85,22 @@ async def test_freed_room_goes_to_large_reads_in_the_order_of_their_arrival(budg
     budget.count_unsent(96 * MiB)
     budget.count_unsent(-1)
     sizes = [8 * MiB, MiB, 4 * MiB]
-    waiting = asyncio.gather(*(budget.retry_in_turn(n, lambda n=n: read(n)) for n in sizes))
-    await until(lambda: budget._wanted_bytes)
+    waiting = asyncio.gather(*(budget.retry_once(n, lambda n=n: read(n)) for n in sizes))
+    await until(lambda: budget._kept_bytes)
     budget.count_unsent(-5 * MiB)
-    assert not budget.fits(MiB, MiB), "a newcomer takes the room of the first in the queue"
-    await budget.retry_in_turn(256 * KiB, lambda: read(256 * KiB))
+    assert not budget.may_build(MiB, MiB), "a newcomer takes the room of the first in the queue"
+    await budget.retry_once(256 * KiB, lambda: read(256 * KiB))
     budget.count_unsent(-50 * MiB)
     await waiting
     assert served == [256 * KiB, *sizes]
-    assert budget._wanted_bytes == 0
+    assert budget._kept_bytes == 0
 
 
 async def test_small_read_does_not_queue_behind_one_that_stalled_clients_keep_out(budget) -> None:
     budget.count_unsent(96 * MiB)
-    waiting = asyncio.create_task(budget.retry_in_turn(256 * KiB, asyncio.Event().wait))
+    waiting = asyncio.create_task(budget.retry_once(256 * KiB, asyncio.Event().wait))
     await asyncio.sleep(0)
-    assert await budget.retry_in_turn(64 * KiB, lambda: asyncio.sleep(0, "read")) == "read"
+    assert await budget.retry_once(64 * KiB, lambda: asyncio.sleep(0, "read")) == "read"
     assert not waiting.done()
     waiting.cancel()
     await asyncio.wait([waiting])
@@ -108,9 +108,9 @@ async def test_small_read_does_not_queue_behind_one_that_stalled_clients_keep_ou
 
 async def test_no_room_is_kept_for_a_read_that_stalled_clients_keep_out(budget) -> None:
     budget.count_unsent(92 * MiB)
-    waiting = asyncio.create_task(budget.retry_in_turn(8 * MiB, asyncio.Event().wait))
+    waiting = asyncio.create_task(budget.retry_once(8 * MiB, asyncio.Event().wait))
     await until(budget._large_queue.locked)
-    assert budget.fits(MiB, MiB)
+    assert budget.may_build(MiB, MiB)
     waiting.cancel()
     await asyncio.wait([waiting])
 
@@ -118,26 +118,26 @@ async def test_no_room_is_kept_for_a_read_that_stalled_clients_keep_out(budget) 
 async def test_slow_or_cancelled_read_does_not_hold_up_the_queue(budget) -> None:
     budget.count_unsent(96 * MiB)
     endless, cancelled = (
-        asyncio.create_task(budget.retry_in_turn(size, asyncio.Event().wait))
+        asyncio.create_task(budget.retry_once(size, asyncio.Event().wait))
         for size in (MiB, 90 * MiB)
     )
-    last = asyncio.create_task(budget.retry_in_turn(MiB, lambda: asyncio.sleep(0, "read")))
+    last = asyncio.create_task(budget.retry_once(MiB, lambda: asyncio.sleep(0, "read")))
     budget.count_unsent(-8 * MiB)
-    await until(lambda: budget._wanted_bytes == 90 * MiB)
+    await until(lambda: budget._kept_bytes == 90 * MiB)
     cancelled.cancel()
     assert await last == "read"
     endless.cancel()
     await asyncio.wait([endless, cancelled])
-    assert (budget._wanted_bytes, budget._large_queue.locked()) == (0, False)
+    assert (budget._kept_bytes, budget._large_queue.locked()) == (0, False)
 
 
 async def test_request_waits_only_while_room_is_being_freed(budget) -> None:
     budget.count_unsent(96 * MiB)
     with pytest.raises(NoRoom):
-        await budget.retry(4 * MiB, asyncio.Event().wait)
+        await budget.retry_briefly(4 * MiB, asyncio.Event().wait)
     budget.count_unsent(-1)
-    waiting = asyncio.create_task(budget.retry(4 * MiB, lambda: asyncio.sleep(0, "read")))
-    await until(lambda: budget._wanted_bytes)
+    waiting = asyncio.create_task(budget.retry_briefly(4 * MiB, lambda: asyncio.sleep(0, "read")))
+    await until(lambda: budget._kept_bytes)
     budget.count_unsent(-8 * MiB)
     assert await waiting == "read"
 
@@ -145,7 +145,7 @@ async def test_request_waits_only_while_room_is_being_freed(budget) -> None:
 async def test_wait_for_room_ends_with_a_refusal(budget, monkeypatch) -> None:
     monkeypatch.setattr(budgets, "WAIT_S", 0.02)
     budget.count_unsent(96 * MiB)
-    reads = [budget.retry_in_turn(MiB, asyncio.Event().wait) for _ in range(5)]
+    reads = [budget.retry_once(MiB, asyncio.Event().wait) for _ in range(5)]
     assert {type(each) for each in await asyncio.gather(*reads, return_exceptions=True)} == {NoRoom}
 
 
