@@ -24,6 +24,7 @@ from cute_logger.client.api.base import DEFAULT_TIMEOUT_S, Calls
 from cute_logger.client.internal import caller_of
 from cute_logger.client.models.cluster import ClusterInfo, NodeInfo
 from cute_logger.client.transport.urls import base_url, without_password
+from cute_logger.common.buffer_budget import BufferBudget
 from cute_logger.common.health.resources import FSYNC_SLOW_MS
 from cute_logger.common.health.status import member_of
 from cute_logger.common.units import count_text
@@ -32,7 +33,6 @@ from cute_logger.storage.errors import StorageError
 from cute_logger.storage.log.log import LogState
 
 from .archive import Archive
-from .buffer_budget import BufferBudget
 from .catalog import (
     Backup,
     BadBackup,

@@ -48,9 +48,9 @@ class Decoder:
     def __init__(self, cache: Callable[[], BatchCache]) -> None:
         self._cache = cache
         self._threads = asyncio.Semaphore(_THREADS_MAX)
-        self._heavy_jobs = 0
-        """Number of jobs that run on a thread, or wait for one."""
-        self._has_room = asyncio.Event()
+        self._heavy_jobs: dict[object, list[Callable[[], None]]] = {}
+        """The tasks whose job runs on a thread or waits for one, with those of their callbacks
+        that `call_when_served` has postponed."""
         self._inline_weight = 0
         """Total weight of the jobs run on the event loop since the decoder last yielded to it."""
 
@@ -62,24 +62,30 @@ class Decoder:
         return job()
 
     async def _run_on_thread(self, job: Callable[[], T]) -> T:
-        self._heavy_jobs += 1
+        task = asyncio.current_task()
+        self._heavy_jobs[task] = []
         try:
             async with self._threads:
                 return await asyncio.to_thread(job)
         finally:
-            self._heavy_jobs -= 1
-            self._has_room.set()
+            for callback in self._heavy_jobs.pop(task):
+                self.call_when_served(callback)
 
     @property
     def is_backlogged(self) -> bool:
         """Whether enough heavy jobs wait, each with its input, to keep the threads busy."""
-        return self._heavy_jobs >= _BACKLOG_MAX
+        return len(self._heavy_jobs) >= _BACKLOG_MAX
 
-    async def wait_for_room(self) -> None:
-        """Wait until the decoder is not backlogged."""
-        while self.is_backlogged:
-            self._has_room.clear()
-            await self._has_room.wait()
+    def call_when_served(self, callback: Callable[[], None]) -> None:
+        """Call `callback` once the current task ends, or waits for anything but a heavy job."""
+        loop = asyncio.get_running_loop()
+        loop.call_soon(self._call_or_postpone, asyncio.current_task(), callback)
+
+    def _call_or_postpone(self, task: object, callback: Callable[[], None]) -> None:
+        if task in self._heavy_jobs:
+            self._heavy_jobs[task].append(callback)
+        else:
+            callback()
 
     async def pace(self, weight: int) -> None:
         """Account for work about to run on the event loop; yield first if the budget is spent."""

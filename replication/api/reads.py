@@ -6,11 +6,12 @@ A reader at the high watermark waits for an append instead of polling.
 from __future__ import annotations
 
 import asyncio
-from collections import Counter, defaultdict, deque
+from collections import defaultdict, deque
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 
+from ...common.buffer_budget import BufferBudget
 from ...storage.batches.batch import Batch, size_of
 from ...storage.batches.record import StoredRecord
 from ..engine.engine import Engine
@@ -49,13 +50,23 @@ _DESCRIBED_PER_STEP = 250
 _GIVE_WAY_TIMES = 4
 _SMALL_BYTES = 8 << 10
 _WAITING_BYTES_MAX = 128 << 10
-"""Size of the batches that a reader may hold uncounted while it waits for the decoder."""
+"""Size of the batches that any reader may hold uncounted while it waits for the decoder."""
+_ALLOWANCE_BYTES = 8 << 20
+"""Size of the larger ones that all readers together may take to a busy decoder."""
 EXACT_BYTES_MAX = 64 << 20
 """Size of a stream up to which `lower_bound_for_time` is exact."""
 _TIME_READ_BYTES = 1 << 16
 """Size of a read that looks for a timestamp. It can be small: the time index leads to the right
 batch, except among the newest, which are in memory.
 """
+
+
+@dataclass(slots=True)
+class _QueuedRead:
+    """A read whose callers have let go of its batches, because the decoder was busy."""
+
+    size: int
+    callers: int = 0
 
 
 class Reads(BatchReads):
@@ -71,10 +82,9 @@ class Reads(BatchReads):
         self.searches: Searches
         self.order = GlobalOrder(self)
         self.decoder = Decoder(lambda: self._machine.cache)
-        self._decoder_queue = asyncio.Lock()
-        """The queue of readers that have let go of large batches, because the decoder was busy."""
-        self._queued_reads = Counter[tuple[int, int]]()
-        """Number of those readers, by stream id and offset."""
+        self._allowance = BufferBudget(_ALLOWANCE_BYTES)
+        self._queued_reads: dict[tuple[int, int, int], _QueuedRead] = {}
+        """The reads that wait for the allowance, by stream id, offset and size limit."""
         self._core: RaftCore
         self._is_closed = False
         self._leader_poll = SharedPoll(self._is_leader_wait_over, _RETRY_S)
@@ -88,22 +98,28 @@ class Reads(BatchReads):
     async def batches(self, stream: Stream, offset: int, bytes_max: int) -> list[Batch]:
         """Like the base class's, for a caller that decodes the batches without counting them.
 
-        It gets large ones only when the decoder is about to take them, and waits without them.
+        While the decoder is busy, callers take turns at holding large ones, and wait without them.
+        They do not wait until it is idle: readers that count their batches may keep it busy.
         """
-        queued, position = self._queued_reads, (stream.id, offset)
-        if position not in queued:  # otherwise this read would be in vain too
+        key = stream.id, offset, bytes_max
+        if (read := self._queued_reads.get(key)) is None:  # otherwise this one would be in vain too
             found = await self.bundled(stream, offset, bytes_max, 0)
             if self._may_wait_with(found):
                 return found
+            read = self._queued_reads.setdefault(key, _QueuedRead(size_of(found)))
             del found
-        queued[position] += 1
+        read.callers += 1
         try:
-            async with self._decoder_queue:
-                await self.decoder.wait_for_room()
-                check_offset(stream, offset)
-                return await self.bundled(stream, offset, bytes_max, 0)
+            await self._allowance.take(read.size)
         finally:
-            queued -= Counter([position])
+            read.callers -= 1
+            if not read.callers:
+                del self._queued_reads[key]
+        try:
+            check_offset(stream, offset)
+            return await self.bundled(stream, offset, bytes_max, 0)
+        finally:
+            self.decoder.call_when_served(partial(self._allowance.give_back, read.size))
 
     def _may_wait_with(self, batches: list[Batch]) -> bool:
         is_busy = self._queued_reads or self.decoder.is_backlogged

@@ -245,6 +245,9 @@ class Indexed:
     async def run_cpu_bound(self, job: Callable[[], T]) -> T:
         return job()
 
+    async def run_in_turn(self, job: Callable[[], T]) -> T:
+        return await self.run(job)
+
     async def run_together(self, job: Callable[[], T]) -> T:
         return await self.run(job)
 

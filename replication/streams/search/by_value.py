@@ -157,7 +157,7 @@ class ValueSearch(Scan):
         if found and found.through and (found.stopped_at is None or len(found.hits) == count):
             return found
         try:
-            found = await self._reader.run(partial(find, visits_max=VISITS_MAX))
+            found = await self._reader.run_in_turn(partial(find, visits_max=VISITS_MAX))
         except BadIndex:
             return TreeResult(0, [], None)
         return found if found.through else TreeResult(0, [], None)

@@ -84,6 +84,9 @@ class Reader(Protocol):
     async def run(self, job: Callable[[], T]) -> T:
         """Run `job` on the streams thread."""
 
+    async def run_in_turn(self, job: Callable[[], T]) -> T:
+        """Like `run`, for a `job` that may be long: the thread has only a few such at a time."""
+
     async def run_cpu_bound(self, job: Callable[[], T]) -> T:
         """Run a long `job` that touches no files, on a thread that no write waits for."""
 

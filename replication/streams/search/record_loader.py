@@ -151,9 +151,9 @@ class RecordLoader:
     ) -> None:
         """Load the record at `offsets[0]`, and as many of the following as is cheap.
 
-        `run` replaces `Reader.run`.
+        `run` replaces `Reader.run_in_turn`.
         """
-        run = run or self._reader.run
+        run = run or self._reader.run_in_turn
         stream, reader, swaps = self._stream, self._reader, self._reader.swaps
         ahead = offsets[:CHUNK]
         self.records = {offset: None for offset in ahead if offset < stream.log_start_offset}
