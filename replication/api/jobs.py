@@ -18,7 +18,7 @@ from collections import OrderedDict, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import Any, TypeAlias, cast
+from typing import Any, TypeAlias, TypeVar, cast
 
 from xxhash import xxh3_64_intdigest
 
@@ -59,12 +59,14 @@ from ..state.jobs.queue import JobQueue
 from ..state.machine import StateMachine, jobs_wake_key
 from ..state.stream import Stream
 from ..streams.search.parts import size_of
-from .batch_reads import resolve
 from .decoder import INLINE_WEIGHT, batch_weight
 from .groups import Groups, check_jobs_level
 from .permits import Permit
 from .reads import Reads
+from .unclaimed import give_up, hand_over
 from .writes import Writes
+
+T = TypeVar("T")
 
 READ_BYTES = 1 << 18
 AHEAD_MIN = 200
@@ -299,7 +301,7 @@ class Jobs:
 
         Their requests must be unable to take more. Raises as `report_and_take` does.
         """
-        empty = dataclasses.replace(without_report(work), take=0)
+        empty = only_report(work)
         with self._use_dispatcher(work) as dispatcher:
             # Their last command may be queued, or in the log with nobody waiting for it.
             if dispatcher.asked:
@@ -386,11 +388,26 @@ class Jobs:
     async def _propose(
         self, dispatcher: _Dispatcher, work: WorkerRequest, timeout_s: float
     ) -> TakenJobs:
+        command, on_unclaimed = self._build_command(work), partial(self._return_unclaimed, work)
         dispatcher.asked += work.take
         try:
-            return cast("TakenJobs", await self._writes.call(self._build_command(work), timeout_s))
+            outcome = await self._writes.call(command, timeout_s, on_unclaimed=on_unclaimed)
+            return cast("TakenJobs", outcome)
         finally:
             dispatcher.asked -= work.take
+
+    def _return_unclaimed(self, work: WorkerRequest, outcome: Any) -> None:
+        """Release the jobs that were assigned to a request after it had ended."""
+        if isinstance(outcome, TakenJobs) and outcome.jobs:
+            report = dataclasses.replace(only_report(work), returned=[untried(outcome)])
+            asyncio.get_running_loop().call_soon(self.submit_report, report)  # this runs in apply
+
+    def submit_report(self, report: WorkerRequest) -> None:
+        """Submit the leader's own report on leased jobs. If it gets lost, their lease expires."""
+        if self._find_queue(report) is None:
+            return  # it would create the deleted group again
+        with suppress(ReplicationError):
+            self._writes.submit(self._build_command(report), 0, lambda _: None)
 
     def _build_command(self, work: WorkerRequest) -> WorkJobs:
         return WorkJobs(
@@ -430,31 +447,32 @@ class Jobs:
         if free_at is not None:
             left_s = min(left_s, max(0, free_at - self._lease_clock_ms()) / 1000 + TICK_S)
         names = [work.stream, jobs_wake_key(work.group, work.stream)]
-        with self._register_idle(dispatcher, work) as idle:
-            await self._reads.wait_changed(names, left_s, idle.woken)
-        if idle.outcome is None:
-            return None
+        idle = _IdleWorker(work, self._writes.permits.check())
         try:
-            async with asyncio.timeout(timeout_s):
-                outcome = await idle.outcome
-        except TimeoutError:
-            raise OutcomeUnknown("timed out waiting for a majority to assign jobs") from None
+            with self._register_idle(dispatcher, idle):
+                await self._reads.wait_changed(names, left_s, idle.woken)
+            if idle.outcome is None:
+                return None
+            outcome = await _within(timeout_s, idle.outcome)
+        except BaseException:
+            if idle.outcome is not None:
+                give_up(idle.outcome, partial(self._return_unclaimed, work))
+            raise
         if isinstance(outcome, ReplicationError):
             raise outcome
         return outcome if outcome.jobs else None
 
     @contextmanager
-    def _register_idle(self, dispatcher: _Dispatcher, work: WorkerRequest) -> Iterator[_IdleWorker]:
+    def _register_idle(self, dispatcher: _Dispatcher, idle: _IdleWorker) -> Iterator[None]:
         """Let the entries that are proposed during the block assign jobs to the worker."""
-        idle = _IdleWorker(work, self._writes.permits.check())
-        awaited, batcher = self._awaited, self._engine.batcher
+        work, awaited, batcher = idle.work, self._awaited, self._engine.batcher
         if not work.take or self._machine.feature_level < levels.JOBS_WITH_APPEND:
-            yield idle
+            yield
             return
         dispatcher.idle[idle] = awaited.setdefault(work.stream, {})[dispatcher] = None
         batcher.extend_entry = self._dispatch_appended
         try:
-            yield idle
+            yield
         finally:
             del dispatcher.idle[idle]
             if not dispatcher.idle:
@@ -556,9 +574,21 @@ class Jobs:
         dispatcher.offered += len(rows)
         dispatcher.offered_to = end
         return added + [
-            PendingCommand(each, 0, _make_work_command(dispatcher, idle))
+            PendingCommand(each, 0, self._expect_outcome(dispatcher, idle))
             for idle, each in requests.items()
         ]
+
+    def _expect_outcome(self, dispatcher: _Dispatcher, idle: _IdleWorker) -> OnOutcome:
+        """Make an idle worker wait for a `WorkJobs` instead; return that command's callback."""
+        outcome = idle.outcome = idle.woken.get_loop().create_future()
+        idle.woken.set_result(None)
+        dispatcher.asked += idle.work.take
+
+        def on_applied(result: Any) -> None:
+            dispatcher.asked -= idle.work.take
+            hand_over(outcome, partial(self._return_unclaimed, idle.work), result)
+
+        return on_applied
 
     def _offer_capacity(self, dispatcher: _Dispatcher, work: WorkerRequest) -> int:
         """Return how many more records may be offered to the group."""
@@ -677,17 +707,13 @@ def _poll_key(work: WorkerRequest, holder: str) -> int:
     return xxh3_64_intdigest(f"{work.group}/{work.stream}/{holder}".encode())
 
 
-def _make_work_command(dispatcher: _Dispatcher, idle: _IdleWorker) -> OnOutcome:
-    """Make an idle worker wait for a `WorkJobs` instead; return that command's callback."""
-    outcome = idle.outcome = idle.woken.get_loop().create_future()
-    idle.woken.set_result(None)
-    dispatcher.asked += idle.work.take
-
-    def on_applied(result: Any) -> None:
-        dispatcher.asked -= idle.work.take
-        resolve(outcome, result)
-
-    return on_applied
+async def _within(timeout_s: float, outcome: asyncio.Future[T]) -> T:
+    """Return the outcome of a command that assigns jobs. Raises OutcomeUnknown."""
+    try:
+        async with asyncio.timeout(timeout_s):
+            return await outcome
+    except TimeoutError:
+        raise OutcomeUnknown("timed out waiting for a majority to assign jobs") from None
 
 
 def _next_batches(batches: list[Batch], end: int) -> tuple[list[Batch], int]:
@@ -715,6 +741,17 @@ def _sized_records(batch: Batch, offsets: Sequence[int]) -> list[tuple[StoredRec
 def without_report(work: WorkerRequest) -> WorkerRequest:
     """Return a worker's request for jobs without its job states, once those are recorded."""
     return dataclasses.replace(work, done=[], kept=[], returned=[], begun=[])
+
+
+def only_report(work: WorkerRequest) -> WorkerRequest:
+    """Return an empty report by the same worker, which takes no jobs."""
+    return dataclasses.replace(without_report(work), take=0)
+
+
+def untried(taken: TakenJobs, delay_ms: int = 0) -> ReturnedJobs:
+    """Return the report that releases jobs without counting their attempt."""
+    offsets = [offset for offset, _ in taken.jobs]
+    return ReturnedJobs(taken.lease or 0, offsets, delay_ms, is_tried=False)
 
 
 def key_digest(key: bytes | None) -> int:

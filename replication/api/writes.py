@@ -64,6 +64,7 @@ from .growth import Growth
 from .permits import Permits
 from .reads import Reads
 from .sizes import oversize_error
+from .unclaimed import give_up, hand_over
 
 LATE_S = 0.05
 """Interval between checks for commands that have timed out."""
@@ -354,21 +355,27 @@ class Writes:
         *,
         body_bytes: int = 0,
         guard: AnyGuard | None = None,
+        on_unclaimed: OnOutcome | None = None,
     ) -> Any:
         """Propose the command and return its result, or raise its refusal. With a guard the result
         may be `Verdict.RECHECK`: check the conditions again.
+
+        `on_unclaimed` gets the outcome of a command whose call is cancelled, or times out.
         """
         future = asyncio.get_running_loop().create_future()
         permit = self.permits.check()
-        pending = self.submit(command, body_bytes, partial(resolve, future), guard)
+        pending = self.submit(command, body_bytes, partial(hand_over, future, on_unclaimed), guard)
         if permit is not None:
             permit.pending = pending
         self._track_deadline(clock.now() + timeout_s, pending)
         try:
             outcome = await future
+        except asyncio.CancelledError:
+            give_up(future, on_unclaimed)
+            raise
         finally:
             del self._deadlines[pending]
-            pending.abandon()
+            pending.abandon(on_unclaimed)
         if isinstance(outcome, ReplicationError):
             raise outcome
         return outcome
