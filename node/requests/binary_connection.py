@@ -11,6 +11,7 @@ from cute_logger.common.units import KiB
 from cute_logger.replication.runtime import clock
 from cute_logger.storage.filesystem import Buffer
 
+from .activity.summary import RequestSummary, UnsentResponse
 from .admission.access import ANYBODY, STRANGER
 from .admission.fitness import GRACE_S
 from .context import Context
@@ -32,6 +33,8 @@ class BinaryConnection(asyncio.Protocol, ABC):
         self._slot = slot
         self._transport: asyncio.Transport
         self._caller = ANYBODY if context.access.is_open else STRANGER
+        self._latest_read: RequestSummary | None = None
+        """The read whose records were written last, and for which unsent bytes count."""
         self._is_read_paused = False
         self._is_write_paused = False
         self._is_closing = False
@@ -48,6 +51,11 @@ class BinaryConnection(asyncio.Protocol, ABC):
     @abstractmethod
     def close_if_waiting(self) -> None:
         """Close the connection if its client waits for something that this unfit node lacks."""
+
+    def unsent_response(self) -> UnsentResponse | None:
+        """Return what waits for the client, if that has read records."""
+        read, size = self._latest_read, self._slot.unsent_bytes
+        return UnsentResponse(read, size) if read is not None and size else None
 
     @property
     def _is_new(self) -> bool:

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterator
 from typing import Protocol
+
+from .activity.summary import UnsentResponse
 
 
 class Evictable(Protocol):
@@ -16,6 +19,8 @@ class Dismissible(Protocol):
     """A connection that an unfit node closes if its client would wait in vain."""
 
     def close_if_waiting(self) -> None: ...
+
+    def unsent_response(self) -> UnsentResponse | None: ...
 
 
 class Connections:
@@ -43,6 +48,10 @@ class Connections:
         """Close the binary connections whose clients would wait in vain on an unfit node."""
         for connection in list(self.binary):
             connection.close_if_waiting()
+
+    def unsent_on_binary(self) -> Iterator[UnsentResponse]:
+        """Return what waits for the clients of the binary connections."""
+        return filter(None, (connection.unsent_response() for connection in self.binary))
 
     def close_non_http(self) -> None:
         for transport in list(self.non_http):

@@ -30,6 +30,7 @@ class ConnectionSlot:
         "is_released",
         "is_surplus",
         "share",
+        "unwritten_bytes",
     )
 
     def __init__(self, context: Context, transport: asyncio.Transport) -> None:
@@ -41,6 +42,8 @@ class ConnectionSlot:
         """The client's IP address."""
         self._silence: asyncio.TimerHandle | None = None
         self.is_released = False
+        self.unwritten_bytes = 0
+        """Size of the events that a streaming read holds until its client has read earlier ones."""
         shares = context.shares
         limit = min(context.config.connections_max, shares.connections)
         connections = context.connections
@@ -66,6 +69,15 @@ class ConnectionSlot:
         if not self.is_released:
             self._context.load.connections[self] = name
             self.share.stream = name or ""
+
+    @property
+    def unsent_bytes(self) -> int:
+        """The part of the response budget that waits for this client."""
+        return (
+            0
+            if self.is_released
+            else self._transport.get_write_buffer_size() + self.unwritten_bytes
+        )
 
     def mark_idle(self) -> None:
         """Mark the connection as idle: the node waits for the client."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from typing import Final, Literal, TypeAlias
+from typing import Final, Literal, NamedTuple, TypeAlias
 
 import msgspec
 
@@ -59,6 +59,11 @@ class RequestSummary(msgspec.Struct, gc=False):
     count: int = 1
     """Number of equal, successful requests that it stands for."""
 
+    def for_first_stream(self) -> RequestSummary:
+        """Return a summary that is small enough to keep: without errors and other streams."""
+        first = [min(self.streams)[:STREAM_CHARS_MAX]] if self.streams else []
+        return msgspec.structs.replace(self, streams=first, errors=())
+
     def log_fields(self) -> dict[str, object]:
         """Return the fields that identify the request in a log line."""
         path, method = self.route
@@ -72,6 +77,13 @@ class RequestSummary(msgspec.Struct, gc=False):
         if self.request_id is not None:
             fields["request_id"] = self.request_id
         return fields
+
+
+class UnsentResponse(NamedTuple):
+    """The bytes that wait for the client of one connection, and the request that they count for."""
+
+    request: RequestSummary
+    size: int
 
 
 def printable(text: str) -> str:
