@@ -34,6 +34,8 @@ class ClientUse(msgspec.Struct, gc=False):
     """Time of the last request, ms since the Unix epoch; the present for an open subscription."""
     nodes: list[str]
     """The nodes that the client has reached."""
+    unsent_bytes: int = 0
+    """Bytes of responses that the nodes hold now, because the client has not read earlier ones."""
 
 
 class CountingNode(msgspec.Struct):

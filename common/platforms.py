@@ -15,6 +15,8 @@ from typing import Final, NamedTuple
 
 _F_GETPATH: Final = 50
 _MAC_PATH_BYTES: Final = 1024
+_TCP_NOTSENT_LOWAT: Final = {"linux": 25, "darwin": 0x201}
+"""The option's number. Pythons that were built with old headers, as conda's, lack its name."""
 _TCP_INFO: Final = struct.Struct("=24xI16xI8xI60xQ16xI")
 """Linux's tcpi_unacked, _last_data_sent, _last_ack_recv, _bytes_acked and _notsent_bytes."""
 
@@ -134,6 +136,16 @@ def tcp_send_state(connection: socket.socket | None) -> TcpSendState | None:
     if not (acked or packets):  # an emulated kernel may leave the fields empty
         return None
     return TcpSendState(acked, unsent, packets, ack_ms / 1000, max(sent_ms, ack_ms) / 1000)
+
+
+def limit_unsent_bytes(listening: socket.socket, size: int) -> None:
+    """Let the kernel hold about `size` unsent bytes for each accepted connection, if it can.
+
+    Unlike a limit on the send buffer, this leaves the bytes in flight on a long link alone.
+    """
+    if (option := _TCP_NOTSENT_LOWAT.get(sys.platform)) is not None:
+        with suppress(OSError):  # an emulated kernel may lack the option
+            listening.setsockopt(socket.IPPROTO_TCP, option, size)
 
 
 def to_local_time(moment: datetime) -> datetime:

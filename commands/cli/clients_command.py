@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 import time
+from collections.abc import Sequence
 from contextlib import suppress
 
 import click
@@ -13,7 +14,7 @@ from ...client.api.clients import ClientReportCalls
 from ...client.errors import CuteError, Refused
 from ...common.client_report import ClientReport, ClientUse
 from ...common.moments import moment_text
-from ...common.units import approx_duration
+from ...common.units import approx_duration, approx_size
 from .connect import (
     FIRST_CONTACT_S,
     async_command,
@@ -39,6 +40,8 @@ async def clients(stream: str | None, token: str | None, server: str | None, as_
 
     STREAM may be a pattern; without it, all clients are shown. Needs the role admin.
 
+    On a terminal, UNSENT is the memory that nodes hold for a client that reads slowly, if any does.
+
     Nodes count in memory, so an empty list proves disuse only since the times that are printed.
     Exits with 1 if --token finds no client, and the token is unknown or a node is missed.
 
@@ -51,7 +54,7 @@ async def clients(stream: str | None, token: str | None, server: str | None, as_
     if as_json:
         print_json(msgspec.to_builtins(report))
     elif report.clients:
-        print_table(_COLUMNS, map(_row_of, report.clients))
+        _print_clients(report.clients)
     else:
         print("no clients found", file=sys.stderr)
     _print_coverage(report)
@@ -82,6 +85,17 @@ async def _check_token_exists(client: ClientReportCalls, name: str) -> None:
     if all(token.name != name for token in await client.tokens()):
         # The argument is not repeated: it may be a secret, given by mistake.
         raise click.ClickException("no token has this name; see `cute token ls`")
+
+
+def _print_clients(uses: Sequence[ClientUse]) -> None:
+    """Print the table; on a terminal, with a column for unsent bytes if any client has some."""
+    if not (sys.stdout.isatty() and any(use.unsent_bytes for use in uses)):
+        print_table(_COLUMNS, map(_row_of, uses))
+        return
+    rows = [
+        (*_row_of(use), approx_size(use.unsent_bytes) if use.unsent_bytes else None) for use in uses
+    ]
+    print_table((*_COLUMNS, "UNSENT"), rows)
 
 
 def _row_of(use: ClientUse) -> tuple[object, ...]:

@@ -13,20 +13,21 @@ from .status import ClusterInfo, node_finding, own_finding
 NEAR: Final = 0.8
 """Share of a limit, or of the space available to streams, from which there is a note."""
 NAMED_MAX: Final = 3
-CODES: Final = ("overload", "polls_used", "connections_used", "disk_filling")
+CODES: Final = ("overload", "slow_readers", "polls_used", "connections_used", "disk_filling")
 
 
 def notes(status: ClusterInfo, views: Sequence[ClusterInfo]) -> Iterator[Finding]:
     for view in views:
         yield from _overload_notes(view)
+        yield from _slow_reader_notes(view)
         yield from _slot_notes(view)
     yield from _disk_notes(status)
 
 
 def heaviest(amounts: Mapping[str, int]) -> dict[str, int]:
-    """Return the streams with the largest amounts, except those under a tenth of the largest.
+    """Return the names with the largest amounts, except those under a tenth of the largest.
 
-    The empty name, for load without a known stream, is compared but not returned.
+    The empty name, for load without a known owner, is compared but not returned.
     """
     top = heapq.nlargest(NAMED_MAX, amounts, key=amounts.__getitem__)
     return {name: amounts[name] for name in top if name and 10 * amounts[name] > amounts[top[0]]}
@@ -57,6 +58,18 @@ def _overload_notes(view: ClusterInfo) -> Iterator[Finding]:
     reason = f"{view.node} is overloaded: of the requests in the last 30 s, {counts}"
     reason += _listed("heaviest streams:", overload.streams, approx_size)
     yield own_finding(view, "overload", reason, "overload")
+
+
+def _slow_reader_notes(view: ClusterInfo) -> Iterator[Finding]:
+    if (slow := view.slow_readers) is None:
+        return
+    reason = (
+        f"large reads find no room at {view.node}: it holds {approx_size(slow.unsent_bytes)} of"
+        " responses for clients that read slowly or not at all"
+    )
+    reason += _listed("by token:", slow.tokens, approx_size)
+    reason += _listed("by address:", slow.addresses, approx_size)
+    yield own_finding(view, "slow_readers", reason, "overload")
 
 
 def _slot_notes(view: ClusterInfo) -> Iterator[Finding]:

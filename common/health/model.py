@@ -115,6 +115,18 @@ class Overload:
 
 
 @dataclass(frozen=True, slots=True)
+class SlowReaders:
+    """The clients whose unsent responses leave a node no room for other large ones."""
+
+    unsent_bytes: int
+    """Size of all responses that wait for their clients."""
+    tokens: dict[str, int]
+    """That size for the tokens with the most. Only an admin sees other tokens than its own."""
+    addresses: dict[str, int]
+    """That size for the IP addresses with the most; only for an admin."""
+
+
+@dataclass(frozen=True, slots=True)
 class SlotUsage:
     """The use of a node's limit on waiting reads or on connections."""
 

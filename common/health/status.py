@@ -17,6 +17,7 @@ from .model import (
     Finding,
     Overload,
     SlotUsage,
+    SlowReaders,
     SpaceShortage,
     StalledWork,
     StreamUsage,
@@ -266,6 +267,9 @@ class ClusterInfo:
     """Like `expiring_tokens`, for expired tokens in use whose name a newer token has."""
     stalled_work: list[StalledWork] = field(default_factory=list)
     """Up to 20 cases of stalled work at the responding node, in streams the caller may read."""
+    slow_readers: SlowReaders | None = None
+    """Clients that fill the responding node's memory for responses; None unless a read has found
+    no room there in the last 30 s."""
 
     def __post_init__(self) -> None:
         if isinstance(self.feature_level, list):  # in 0.1.0, `nodes` was the seventh field

@@ -70,8 +70,8 @@ class SubscriberConnection(Protocol):
     def push(self, frame: bytes) -> None:
         """Queue a frame for sending; queued frames are coalesced into one write."""
 
-    def push_page(self, request_id: int, payload: bytes) -> None:
-        """Like `push`, for a PAGE."""
+    def push_page(self, read: RequestSummary, request_id: int, payload: bytes) -> None:
+        """Like `push`, for a PAGE of `read`."""
 
     def has_room_for(self, size: int) -> bool:
         """Return whether the response budget can take `size` more bytes for this client."""
@@ -196,7 +196,7 @@ class Subscriber:
         self._credit -= len(payload)
         self.caller.charge(len(payload))
         self.offset = end
-        self._outlet.push_page(self._request_id, payload)
+        self._outlet.push_page(self.summary, self._request_id, payload)
 
     def start_catch_up(self) -> None:
         """Catch up in a separate task, after the shared feed has dropped this subscriber."""

@@ -3,6 +3,9 @@
 The follower learns their size only after the leader has assigned the jobs. If it has no room for
 them, it leaves the body unread and gives them back, so that the refusal costs no attempt. For that
 the leader names the jobs in a header: their lease, and each offset's distance from the one before.
+
+A follower that is already short of room says so, and gets a small response. It also gives back the
+jobs of a worker that has left.
 """
 
 from __future__ import annotations
@@ -17,11 +20,14 @@ import msgspec
 from aiohttp import web
 
 from ..requests.budgets import SMALL_BYTES, ResponseBudget, capped
-from .bodies import JSON
+from ..requests.writes.jobs import BYTES_MAX
+from .bodies import JSON, MSGPACK
 from .leader_watch import NotConnected, ResponseLost
 from .origin import continuation_header
 from .request import Outgoing, Request
 
+SHORT_OF_ROOM: Final = "Cute-Short-Of-Room"
+"""Header with which a follower asks for a small response. Leaders before 0.16.0 ignore it."""
 _JOBS: Final = "Cute-Jobs"
 _JOBS_CHARS_MAX: Final = 3_000
 """Length of that header which a proxy before the leader still accepts."""
@@ -31,16 +37,20 @@ _NOT_RETURNED: Final = "the jobs could be neither delivered nor returned"
 
 def jobs_header(lease: int, offsets: Sequence[int]) -> dict[str, str]:
     """Return the header that lets a follower give back the jobs at the ascending `offsets`."""
-    distances = [offset - before for before, offset in pairwise([0, *offsets])]
-    text = ",".join(map(str, [lease, *distances]))
+    text = _jobs_text(lease, offsets)
     return {_JOBS: text} if len(text) <= _JOBS_CHARS_MAX else {}
+
+
+def _jobs_text(lease: int, offsets: Sequence[int]) -> str:
+    distances = [offset - before for before, offset in pairwise([0, *offsets])]
+    return ",".join(map(str, [lease, *distances]))
 
 
 class UnwantedJobs(Exception):
     """The follower has dropped a response of `size` bytes, with the jobs that `header` names."""
 
     def __init__(self, size: int, header: str) -> None:
-        super().__init__(f"no room for jobs of {size} bytes")
+        super().__init__(f"dropped jobs of {size} bytes")
         self.size = size
         self._header = header
 
@@ -51,6 +61,32 @@ class UnwantedJobs(Exception):
         headers = {"Content-Type": JSON, **continuation_header(request)}
         body = msgspec.json.encode({"returned": [returned]})
         return Outgoing("POST", request.rel_url.raw_path, headers, body)
+
+
+class _Record(msgspec.Struct):
+    offset: int
+
+
+class _Job(msgspec.Struct):
+    record: _Record
+
+
+class _Jobs(msgspec.Struct):
+    """The fields of the leader's response that name its jobs."""
+
+    lease: int | None
+    jobs: list[_Job]
+
+
+def drop_jobs(response: web.Response) -> None:
+    """Raise UnwantedJobs if the leader's response has any."""
+    if response.status != 200 or not isinstance(body := response.body, bytes):
+        return
+    decode = msgspec.msgpack.decode if response.content_type == MSGPACK else msgspec.json.decode
+    found = decode(body, type=_Jobs)
+    if found.lease is not None:
+        offsets = [job.record.offset for job in found.jobs]
+        raise UnwantedJobs(len(body), _jobs_text(found.lease, offsets))
 
 
 async def return_jobs(
@@ -78,6 +114,11 @@ class JobsReply:
     def __init__(self, budget: ResponseBudget) -> None:
         self._budget = budget
         self._held_bytes = 0
+
+    def request_headers(self) -> dict[str, str]:
+        """Return the headers to add to the worker's request."""
+        size = 2 * BYTES_MAX  # with the last record's excess, and that of JSON
+        return {} if self._budget.may_send_before_waiters(size, size) else {SHORT_OF_ROOM: "1"}
 
     async def read(self, reply: aiohttp.ClientResponse) -> bytes:
         """Return the body. Raises UnwantedJobs, and aiohttp's errors.

@@ -9,6 +9,7 @@ from typing import TypeVar
 
 from cute_logger.common.health.status import MEMORY_LIMIT, ClusterInfo, LimitInfo
 
+from ..requests.activity.slow_readers import slow_readers
 from ..requests.admission.access import EXPIRES_SOON_MS, Caller
 from ..requests.admission.load_tally import slot_usage
 from ..requests.context import Context
@@ -67,6 +68,7 @@ def _with_server_facts(status: ClusterInfo, context: Context) -> ClusterInfo:
         short_lived_tokens=context.access.short_lived(expiring),
         replaced_tokens=replaced,
         overload=load.overload(),
+        slow_readers=slow_readers(context.responses, context.activity),
         polls=slot_usage(len(context.readers), config.polls_max, context.readers.streams),
         connections=slot_usage(
             context.connections.count, connections_max, load.connections.values()
@@ -96,6 +98,8 @@ def _visible_to(caller: Caller, status: ClusterInfo) -> ClusterInfo:
             growing=readable(usage.growing),
             without_retention=readable(usage.without_retention),
         )
+    if slow := status.slow_readers:
+        slow = replace(slow, tokens=own(slow.tokens), addresses={})
     overload, polls, connections = status.overload, status.polls, status.connections
     return replace(
         status,
@@ -111,6 +115,7 @@ def _visible_to(caller: Caller, status: ClusterInfo) -> ClusterInfo:
         ],
         stream_usage=usage,
         overload=overload and replace(overload, streams=readable(overload.streams)),
+        slow_readers=slow,
         polls=polls and replace(polls, streams=readable(polls.streams)),
         connections=connections and replace(connections, streams=readable(connections.streams)),
         dead_letters=readable(status.dead_letters),

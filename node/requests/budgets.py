@@ -89,6 +89,7 @@ class NoRoom(Problem):
         self.size = size
         if budget.is_full_of_unsent(size):
             budget.refused_at = clock.now()
+            budget.refusals += 1
 
 
 class ResponseBudget(Budget):
@@ -105,6 +106,8 @@ class ResponseBudget(Budget):
     | size free                            | large ones                                           |
     | room is kept for the first waiting   | by the previous rule, smaller responses would starve |
     | read above `LARGE_BYTES`             | larger ones                                          |
+    | it is not kept from reads that have  | a page grows while it is read, and would be refused  |
+    | had their turn                       | halfway for as long as others wait                   |
     | it is kept only if more can come     | stalled clients free none, so it would stay unused   |
     | an overdraft up to `SMALL_BYTES`     | reports, leases and small reads always pass          |
     | three queues                         | each size has room on other terms, so the first of   |
@@ -128,9 +131,13 @@ class ResponseBudget(Budget):
         """The part of `taken` that waits for clients."""
         self.refused_at = -inf
         """Time at which a response last found no room because of unsent bytes."""
+        self.refusals = 0
+        """Number of those times."""
         self._drained_at = -inf
         self._kept_bytes = 0
         """Room that is kept for the first large read in the queue."""
+        self._served_tasks: set[object] = set()
+        """The tasks that have had their turn in a queue, and are still reading."""
         self._large_queue = asyncio.Lock()
         self._medium_queue = asyncio.Lock()
         self._small_queue = asyncio.Lock()
@@ -176,8 +183,10 @@ class ResponseBudget(Budget):
 
     def _leaves_room(self, free: int, response_bytes: int, is_small: bool) -> bool:
         """Return whether `free` bytes suffice for smaller reads, and for one that has waited."""
-        kept_bytes = self._kept_bytes if response_bytes > LARGE_BYTES and not is_small else 0
-        return free >= self._left_by(response_bytes) + kept_bytes
+        if self._kept_bytes and response_bytes > LARGE_BYTES and not is_small:
+            has_had_turn = asyncio.current_task() in self._served_tasks
+            free -= 0 if has_had_turn else self._kept_bytes
+        return free >= self._left_by(response_bytes)
 
     # ---- counting
 
@@ -264,7 +273,11 @@ class ResponseBudget(Budget):
             turn.callback(queue.release)
             await self._wait_for_room(size)
             turn.callback(asyncio.get_running_loop().call_later(_READ_S, turn.close).cancel)
-            return await read()
+            self._served_tasks.add(asyncio.current_task())
+            try:
+                return await read()
+            finally:
+                self._served_tasks.discard(asyncio.current_task())
 
     def _queue_for(self, size: int) -> asyncio.Lock:
         """Return the queue of a size. Each has room on other terms, so none waits for another."""

@@ -40,6 +40,7 @@ from .admission.time_slices import TimeSlices
 from .admission.traffic import RequestStats
 from .admission.turns import Admission
 from .admission.waiting_readers import PollKind, WaitingReaders
+from .backup_allowance import BackupAllowance
 from .budgets import Budget, ResponseBudget, default_room_bytes
 from .connections import Connections
 from .far_timestamps import FarTimestamps
@@ -98,6 +99,7 @@ class Context:
         self.responses = ResponseBudget(config.answers_bytes_max, self.bodies)
         self.scans = Budget("scans", config.answers_bytes_max // 2)
         """The part of `responses` that filtered reads, searches and counts may hold."""
+        self.backup_allowance = BackupAllowance(self.responses)
         self._system_memory_bytes: int | None = None
         self._size_response_budget()
         self.listings = ListingScheduler(self.responses)
@@ -121,6 +123,7 @@ class Context:
         self.readers = WaitingReaders()
         self.traffic = RequestStats()
         self.activity = Activity(Refusals(lambda: self.config.metrics_names_max, self._has_stream))
+        self.activity.unsent.append(self.connections.unsent_on_binary)
         self.time_slices = TimeSlices()
         self.has_members: Callable[[str], bool] = lambda _: False
         """A function that returns whether a group has Kafka members; always False on followers."""

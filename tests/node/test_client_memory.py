@@ -45,6 +45,8 @@ from .test_departing_clients import http
 pytestmark = [pytest.mark.slow, pytest.mark.interpreter]
 
 VALUE = Random(0).randbytes(25_000).hex()
+LARGE_VALUE = 2 * VALUE
+"""A value that no small response takes."""
 COUNT = 40
 PAGE_BYTES = COUNT * len(VALUE)
 """Size of the one batch of the stream `s`: 2 MB."""
@@ -125,10 +127,10 @@ async def status_of(client: DepartingClient) -> int:
 
 
 @asynccontextmanager
-async def serve(node: Any, ca: Any = None) -> AsyncIterator[Served]:
+async def serve(node: Any, ca: Any = None, value: str = VALUE) -> AsyncIterator[Served]:
     served = Served(node, ca)
     async with served.client() as log:
-        await log.produce("s", [Record(VALUE, key=str(n)) for n in range(COUNT)], create=True)
+        await log.produce("s", [Record(value, key=str(n)) for n in range(COUNT)], create=True)
         await log.produce("small", "a", create=True)
     with served.sockets:
         yield served
@@ -305,9 +307,9 @@ async def test_small_batch_does_not_wait_for_the_decoder(node) -> None:
         await log.produce("s", "small")
         reads = node.replica.reads
         async with reads.decoder._threads, reads.decoder._threads:
-            for _ in range(6):
+            for _ in range(12):
                 await served.send(http("GET", f"{RECORDS}?timestamp=1700000000000&until=0"))
-            await until(reads._decoder_queue.locked)
+            await until(lambda: reads._queued_reads)
             (record,) = (await node.read("s", offset=COUNT, append_time=1))["records"]
             assert record["value"] == "small"
 
@@ -458,7 +460,7 @@ async def test_stalled_tls_consumer_is_closed_only_while_room_is_short(served, m
     await until(lambda: not connections.binary)
 
 
-@pytest.mark.parametrize("name", ["JSON", "batches", "pattern", "filter", "jobs", "backup"])
+@pytest.mark.parametrize("name", ["JSON", "batches", "pattern", "filter"])
 async def test_large_read_without_room_is_refused(node, name) -> None:
     async with serve(node) as served, without_room(served):
         assert await status_of(await served.send(READS[name])) == 429
@@ -535,7 +537,7 @@ async def test_live_subscribers_get_a_large_page_only_within_the_budget(start_no
 @pytest.mark.parametrize("at", [0, 1], ids=["leader", "follower"])
 async def test_job_that_finds_no_room_keeps_its_attempt(cluster, at, accept) -> None:
     node = cluster[at]
-    async with serve(node) as served:
+    async with serve(node, value=LARGE_VALUE) as served:
         taken = await node.call("POST", JOBS, status=200, json={"take": 1, "ttl_ms": 600_000})
         work = {"take": 10, "done": [{"lease": taken["lease"], "offsets": [0]}]}
         headers = {"Accept": accept}
@@ -557,7 +559,7 @@ async def test_follower_repeats_the_return_of_jobs_until_it_connects(cluster, mo
         return await send(self, request, outgoing, *arguments)
 
     monkeypatch.setattr(Forwarder, "_send", send_to_busy_leader)
-    async with serve(follower) as served, without_room(served):
+    async with serve(follower, value=LARGE_VALUE) as served, without_room(served):
         await follower.refused("POST", JOBS, "throttled", json={"take": 10, "ttl_ms": 600_000})
     (job,) = (await leader.call("POST", JOBS, status=200, json={"take": 1}))["jobs"]
     assert (job["record"]["offset"], job["attempt"], failures) == (0, 1, [])
@@ -578,7 +580,11 @@ async def test_return_of_jobs_ends_at_the_timeout_or_with_the_leader(
 
     monkeypatch.setattr(Forwarder, "_send", send_to_lost_leader)
     path = f"{JOBS}?timeout_ms={30_000 if is_deposed else 3_000}"
-    async with serve(follower) as served, without_room(served), asyncio.timeout(DEADLINE_S):
+    async with (
+        serve(follower, value=LARGE_VALUE) as served,
+        without_room(served),
+        asyncio.timeout(DEADLINE_S),
+    ):
         await follower.refused("POST", path, "outcome_unknown", json={"take": 10})
     assert len(returns) == 1 or not is_deposed
 

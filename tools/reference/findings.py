@@ -227,6 +227,11 @@ KINDS: Final = {
         "overload",
         "A node has been refusing, dropping or delaying requests in the last 30 s.",
     ),
+    "slow_readers": Kind(
+        "note",
+        "overload",
+        "Responses for slow or stalled clients have kept a large read waiting in the last 30 s.",
+    ),
     "polls_used": Kind("note", "overload", f"A node uses {load.NEAR:.0%} of `polls_max`."),
     "connections_used": Kind(
         "note", "overload", f"A node uses {load.NEAR:.0%} of `connections_max`."

@@ -6,9 +6,9 @@ They respond with `application/octet-stream`. The client verifies its copy: all 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from functools import partial
-from typing import Annotated, Final, TypeAlias
+from typing import Annotated, Final, TypeAlias, TypeVar
 
 import msgspec
 from aiohttp import web
@@ -18,12 +18,15 @@ from cute_logger.replication.api.backups import PIECE_BYTES
 from cute_logger.replication.state.envelope import RELEASED_LEVEL
 from cute_logger.storage.segments.names import SegmentName
 
-from ...requests.budgets import NoRoom
+from ...requests.budgets import NoRoom, capped
 from ...requests.nulls import Null, NullAsAbsent
+from ...requests.page_budget import PageBudget
 from ...requests.problems import Problem, invalid
 from ...requests.queries import Count, LevelQuery, Query, WriteQuery
 from ..request import Request, wait_for_consistency
-from ..responses import begin_stream, check_room, drain, respond, write_timeout
+from ..responses import begin_stream, drain, has_room, respond, send, write_timeout
+
+T = TypeVar("T")
 
 BYTES: Final = "application/octet-stream"
 CHECKPOINT_S: Final = 30.0
@@ -133,28 +136,43 @@ async def get_checkpoint(request: Request, query: CheckpointQuery) -> web.Stream
 async def _write_next_piece(request: Request, pieces: AsyncIterator[bytes]) -> bool:
     """Write a checkpoint's next piece once there is room for it; return False at its end."""
 
-    async def check_connected() -> None:
-        if request.transport is None:
-            raise ConnectionResetError("the client disconnected")
+    async def write() -> bool:
+        piece = await anext(pieces, b"")
+        await request.writer.write(piece, drain=False)
+        return bool(piece)
 
-    read = partial(_read_counted, request, PIECE_BYTES, partial(anext, pieces, b""))
+    write_counted = partial(_run_counted, request, PIECE_BYTES, write)
+    while request.transport is not None:
+        with suppress(NoRoom):
+            return await write_counted()
+        with suppress(NoRoom):  # other backups hold the allowance
+            return await request.context.responses.retry_once(PIECE_BYTES, write_counted)
+    raise ConnectionResetError("the client disconnected")
+
+
+async def _run_counted(request: Request, size: int, write: Callable[[], Awaitable[T]]) -> T:
+    """Return the result of `write`, which reads and writes about `size` bytes. Raises NoRoom.
+
+    They count against the response budget, and without room there against the backups' allowance.
+    """
+    context = request.context
+    if not context.responses.may_build(capped(size), capped(size)):
+        async with context.backup_allowance.hold(size):
+            result = await write()
+            await drain(request)
+        return result
+    budget = PageBudget(context)
+    budget.hold(size)
     try:
-        piece = await read()
-    except NoRoom:
-        responses = request.context.responses
-        piece = await responses.retry_until_room(PIECE_BYTES, read, check_connected)
-    await request.writer.write(piece, drain=False)
-    return bool(piece)
-
-
-async def _read_counted(request: Request, size: int, read: Callable[[], Awaitable[bytes]]) -> bytes:
-    """Return about `size` bytes from `read`, for the caller to write at once. Raises NoRoom."""
-    responses = request.context.responses
-    responses.take(size, size)
-    try:
-        return await read()
+        return await write()
     finally:
-        responses.give_back(size)
+        budget.release()
+
+
+def _send_bytes(request: Request, data: bytes) -> web.Response:
+    response = web.Response(body=data, content_type=BYTES)
+    send(request, response)
+    return response
 
 
 async def renew_hold(request: Request, query: HoldQuery) -> web.Response:
@@ -181,14 +199,13 @@ async def get_segment(request: Request, query: SegmentQuery) -> web.Response:
     name = SegmentName(query.base_offset, query.generation)
     backups = request.context.live_replica().backups
 
-    async def read() -> bytes:
+    async def write() -> web.Response:
         data = await backups.segment(query.stream, name, query.position, query.max_bytes)
         if data is None:
             raise Problem("not_found", "no such segment on this node; it may have been removed")
-        return data
+        return _send_bytes(request, data)
 
-    data = await _read_counted(request, query.max_bytes, read)
-    return web.Response(body=data, content_type=BYTES)
+    return await _run_counted(request, query.max_bytes, write)
 
 
 async def get_log(request: Request, query: LogQuery) -> web.Response:
@@ -201,13 +218,20 @@ async def get_log(request: Request, query: LogQuery) -> web.Response:
     now_ms = request.context.live_replica().backups.now_ms()
     await wait_for_consistency(request, LevelQuery(consistency="linearizable"))
     backups = request.context.live_replica().backups
+    size = PIECE_BYTES
 
-    async def read() -> bytes:
+    async def write() -> web.Response | None:
+        """Send the entries. If they exceed `size` and have no room, only raise `size`."""
+        nonlocal size
         body = (await backups.log(query.first, now_ms, digest=bool(query.digest))).encode()
-        check_room(request, len(body), PIECE_BYTES)  # one entry can be far larger
-        return body
+        if len(body) <= size or has_room(request, len(body), capped(size)):
+            return _send_bytes(request, body)
+        size = len(body)
+        return None
 
-    return web.Response(body=await _read_counted(request, PIECE_BYTES, read), content_type=BYTES)
+    while (response := await _run_counted(request, size, write)) is None:
+        pass
+    return response
 
 
 async def note_archive(request: Request, query: WriteQuery, body: ArchiveBody) -> web.Response:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import nullcontext
 from functools import partial
-from typing import Annotated, Final, Generic, TypeAlias
+from typing import Annotated, Any, Final, Generic, TypeAlias
 
 import msgspec
 from aiohttp import web
@@ -17,23 +17,29 @@ from cute_logger.replication.errors import UnknownGroup
 from cute_logger.replication.model.open_jobs import JobInfo
 from cute_logger.replication.model.polls import holder_of
 from cute_logger.replication.model.types import LeasedJobs, ReturnedJobs, WorkerRequest
-from cute_logger.storage.batches.record import StoredRecord
 
-from ...requests.budgets import SMALL_BYTES, NoRoom
+from ...requests.budgets import SMALL_BYTES
 from ...requests.listings.body import ListingBody
 from ...requests.names import checked_name
 from ...requests.nulls import Null, NullAsAbsent
 from ...requests.problems import invalid
 from ...requests.queries import Count, StreamQuery, WriteQuery
 from ...requests.reads.freshness import find_or_catch_up, stream_or_catch_up
-from ...requests.reads.pages import R, TextRecord
-from ...requests.writes.jobs import AssignedJobs, DeadLetters, FailedJobs, Polls, WorkerCall
+from ...requests.reads.pages import R
+from ...requests.writes.jobs import (
+    BYTES_MAX,
+    AssignedJobs,
+    DeadLetters,
+    FailedJobs,
+    Polls,
+    WorkerCall,
+)
 from ..bodies import JSON, MSGPACK
-from ..forwarded_jobs import jobs_header
+from ..forwarded_jobs import SHORT_OF_ROOM, jobs_header
 from ..listings import ListingEncoder, respond_with_listing
 from ..origin import FORWARDED
 from ..request import Request, long_poll
-from ..responses import check_room, encode_records, send, send_encoded
+from ..responses import check_room, encode_records, has_room, send, send_encoded
 from .groups import TTL_MS_DEFAULT, TTL_MS_MAX, Member
 from .reads import records_for_response
 
@@ -186,52 +192,72 @@ async def work_jobs(request: Request, query: WriteQuery, body: WorkBody) -> web.
         for each in body.failed
     ]
     wait_s = min(body.wait_ms / 1000, timeout_s / 2) if body.take else 0.0
-    call = WorkerCall(context, work, dead_letters, _polls(request, body, member), timeout_s)
+    polls = _polls(request, body, member)
+    call = WorkerCall(context, work, dead_letters, polls, _Recipient(request), timeout_s)
     with long_poll(request, kind="member") if wait_s else nullcontext():
-        handed = await call.run(failed, wait_s)
-    try:
-        return await _send_jobs(request, handed)
-    except NoRoom as refusal:
-        size = refusal.size
-    finally:
-        context.responses.give_back(handed.held_bytes)
-    taken = handed.taken
-    del handed  # its records are no longer counted
-    await call.return_undelivered(taken)
-    raise NoRoom(size, context.responses)
+        return await call.run(failed, wait_s)
 
 
-async def _send_jobs(request: Request, handed: AssignedJobs) -> web.Response:
-    """Send the response to a worker. Raises NoRoom if its jobs have outgrown their room as JSON."""
-    group, stream = request.match_info["group"], request.match_info["stream"]
-    taken, attempts = handed.taken, dict(handed.taken.jobs)
-    records: Sequence[TextRecord | StoredRecord] = await records_for_response(
-        request, [*handed.records]
-    )
-    jobs = [LeasedJob(attempts[record.offset], record) for record in records]
-    removed = request.context.live_replica().jobs.take_removal_reports(group, stream)
-    described = Jobs(
-        taken.lease if jobs else None,
-        taken.expires_in_ms,
-        jobs,
-        taken.lost,
-        taken.offset,
-        taken.term,
-        taken.index,
-        UNSET if taken.suspects is None else taken.suspects,
-        removed or UNSET,
-        handed.is_ahead or UNSET,
-    )
-    body = await encode_records(request, described, handed.held_bytes)
-    if len(body) <= SMALL_BYTES or not jobs or removed:  # no retry would get `removed`
-        return send_encoded(request, body)
-    check_room(request, len(body), handed.held_bytes)
-    offsets = [record.offset for record in records]
-    headers = jobs_header(taken.lease or 0, offsets) if FORWARDED in request.headers else {}
-    kind = MSGPACK if request.wants_msgpack else JSON
-    response = web.Response(body=body, headers=headers, content_type=kind)
-    send(request, response)
-    return response
+class _Recipient:
+    """The request of a worker, as a `WorkerCall` needs it."""
+
+    def __init__(self, request: Request) -> None:
+        self._request = request
+        self._is_follower_short = SHORT_OF_ROOM in request.headers and FORWARDED in request.headers
+
+    @property
+    def is_short_of_room(self) -> bool:
+        responses = self._request.context.responses
+        return self._is_follower_short or not responses.may_build(BYTES_MAX, BYTES_MAX)
+
+    async def deliver(self, call: WorkerCall[Any], assigned: AssignedJobs) -> web.Response:
+        """Send the response; without room for all jobs, with as many as a small one takes."""
+        request = self._request
+        described = await self._describe(assigned)
+        body = await encode_records(request, described, assigned.held_bytes)
+        # No retry would get `removed`.
+        if len(body) <= SMALL_BYTES or not described.jobs or described.removed:
+            return send_encoded(request, body)
+        if self._is_follower_short or not has_room(request, len(body), assigned.held_bytes):
+            body = await self._shorten(call, described, body)
+        if len(body) <= SMALL_BYTES:
+            return send_encoded(request, body)
+        check_room(request, len(body), assigned.held_bytes)
+        offsets = [job.record.offset for job in described.jobs]
+        headers = jobs_header(described.lease or 0, offsets) if FORWARDED in request.headers else {}
+        kind = MSGPACK if request.wants_msgpack else JSON
+        response = web.Response(body=body, headers=headers, content_type=kind)
+        send(request, response)
+        return response
+
+    async def _describe(self, assigned: AssignedJobs) -> Jobs[Any]:
+        request, taken = self._request, assigned.taken
+        attempts = dict(taken.jobs)
+        records = await records_for_response(request, [*assigned.records])
+        jobs = [LeasedJob(attempts[record.offset], record) for record in records]
+        calls = request.context.live_replica().jobs
+        return Jobs(
+            taken.lease if jobs else None,
+            taken.expires_in_ms,
+            jobs,
+            taken.lost,
+            taken.offset,
+            taken.term,
+            taken.index,
+            UNSET if taken.suspects is None else taken.suspects,
+            calls.take_removal_reports(taken.group, taken.stream) or UNSET,
+            assigned.is_ahead or UNSET,
+        )
+
+    async def _shorten(self, call: WorkerCall[Any], described: Jobs[Any], body: bytes) -> bytes:
+        """Release the last jobs, until the response is small or has only one; return its body."""
+        jobs = described.jobs
+        while len(body) > SMALL_BYTES and (count := len(described.jobs)) > 1:
+            described.jobs = jobs[: max(1, count * SMALL_BYTES // len(body))]
+            body = await encode_records(self._request, described, len(body))
+        rest = [job.record.offset for job in jobs[len(described.jobs) :]]
+        await call.return_undelivered(described.lease or 0, rest)
+        return body
 
 
 def _polls(request: Request, body: WorkBody, member: str) -> Polls:

@@ -22,12 +22,18 @@ RowKey: TypeAlias = tuple[str, Sender, str, AccessKind]
 """The token's name, the sender, the stream without its partition, and the kind of access."""
 
 
+def row_key(request: RequestSummary, stream: str, access: AccessKind) -> RowKey:
+    return request.caller.name, request.sender, base_stream_name(stream[:STREAM_CHARS_MAX]), access
+
+
 class Usage(msgspec.Struct, gc=False):
     requests: int = 0
     errors: int = 0
     last_at: float = 0.0
     """Unix time at which the last request ended."""
     last_error: str | None = None
+    unsent_bytes: int = 0
+    """Bytes that wait for the client; only in reports."""
 
 
 class ClientTable:
@@ -69,8 +75,7 @@ class ClientTable:
                 usage.last_error = code
 
     def _count(self, request: RequestSummary, stream: str, access: AccessKind) -> Usage:
-        whole_stream = base_stream_name(stream[:STREAM_CHARS_MAX])
-        key = request.caller.name, request.sender, whole_stream, access
+        key = row_key(request, stream, access)
         try:
             usage = self.rows[key]
         except KeyError:

@@ -12,7 +12,7 @@ from ..admission.access import STRANGER
 from .clients import ClientTable
 from .refusals import Refusals
 from .request_log import RequestLog
-from .summary import RequestSummary
+from .summary import RequestSummary, UnsentResponse
 
 
 class Activity:
@@ -21,6 +21,8 @@ class Activity:
         self.clients = ClientTable()
         self.open_reads: list[Callable[[], Iterable[RequestSummary]]] = []
         """Functions that list subscriptions and waiting reads, which may not finish for days."""
+        self.unsent: list[Callable[[], Iterable[UnsentResponse]]] = []
+        """Functions that list the connections whose clients have not received all responses."""
         self._log = RequestLog()
 
     def record(self, request: RequestSummary) -> None:
@@ -30,3 +32,6 @@ class Activity:
         if request.errors and (request.access == "write" or request.precedes_appends):
             self.refusals.record(request)
         self._log.record(request)
+
+    def unsent_responses(self) -> list[UnsentResponse]:
+        return [response for source in self.unsent for response in source()]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterable, Sequence
 from fnmatch import fnmatchcase
 from itertools import chain
@@ -14,9 +15,9 @@ from cute_logger.common.client_report import ClientReport, ClientUse, CountingNo
 from cute_logger.replication.model.partitions import base_stream_name
 from cute_logger.replication.runtime.steps import in_steps
 
-from .clients import ClientTable, RowKey, Usage
+from .clients import ClientTable, RowKey, Usage, row_key
 from .recorder import Activity
-from .summary import printable
+from .summary import UnsentResponse, printable
 
 _ROWS_PER_STEP: Final = 200
 _identity_of: Final = attrgetter("stream", "access", "token", "client", "address", "protocol")
@@ -35,6 +36,7 @@ async def node_report(
     # Both are copied in one step, so that a read which ends meanwhile is in one of them.
     rows = list(table.rows.items())
     open_reads = [summary for source in activity.open_reads for summary in source()]
+    unsent_rows = map(_unsent_row, activity.unsent_responses())
     open_table = ClientTable()
     open_uses = ((read, name) for read in open_reads for name in read.streams or [""])
     async for pairs in in_steps(open_uses, _ROWS_PER_STEP):
@@ -42,12 +44,21 @@ async def node_report(
             if is_selected(read.caller.name, name):  # the others could displace it
                 open_table.record(replace(read, streams=[name]))
     uses: list[ClientUse] = []
-    async for step in in_steps(chain(rows, open_table.rows.items()), _ROWS_PER_STEP):
+    async for step in in_steps(chain(rows, open_table.rows.items(), unsent_rows), _ROWS_PER_STEP):
         for key, usage in step:
             used_token, _, used_stream, _ = key
             if is_selected(used_token, used_stream):
                 uses.append(_describe(node, key, usage))
     return ClientReport(uses, open_table.dropped, [counting], [])
+
+
+def _unsent_row(response: UnsentResponse) -> tuple[RowKey, Usage]:
+    """Return a row with only the unsent bytes, to add to that of the request's first stream."""
+    request = response.request
+    stream = "" if request.access == "other" else min(request.streams, default="")
+    began_at = time.time() - (time.perf_counter() - request.began)
+    usage = Usage(last_at=began_at, unsent_bytes=response.size)
+    return row_key(request, stream, request.access if stream else "other"), usage
 
 
 def _overlap(wanted: str, used: str) -> bool:
@@ -81,6 +92,7 @@ def _describe(node: str, key: RowKey, usage: Usage) -> ClientUse:
         last_error=usage.last_error,
         last_at=int(1000 * usage.last_at),
         nodes=[node],
+        unsent_bytes=usage.unsent_bytes,
     )
 
 
@@ -105,6 +117,7 @@ async def _sum_uses(uses: Iterable[ClientUse]) -> list[ClientUse]:
             if total is not use:
                 total.requests += use.requests
                 total.errors += use.errors
+                total.unsent_bytes += use.unsent_bytes
                 total.last_error = total.last_error or use.last_error
                 total.nodes = sorted({*total.nodes, *use.nodes})
     return list(sums.values())

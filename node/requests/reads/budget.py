@@ -1,4 +1,4 @@
-"""The one account of a page: its memory, its turns among scans, and its caller's quota."""
+"""The one account of a scan: its memory, its turns among scans, and its caller's quota."""
 
 from __future__ import annotations
 
@@ -7,15 +7,14 @@ from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
 from typing import Final, TypeVar
 
-from cute_logger.common.type_mismatch import TypeMismatch
 from cute_logger.common.units import KiB
 from cute_logger.replication.streams.search.filter import Filter
 from cute_logger.replication.streams.search.parts import ON_LOOP_BYTES
 from cute_logger.storage.batches.batch import BATCH_BYTES_MAX
 
 from ..admission.access import Caller
-from ..budgets import capped
 from ..context import Context
+from ..page_budget import PageBudget
 
 T = TypeVar("T")
 
@@ -27,32 +26,6 @@ Charging every single-record batch would take as long as reading it.
 SHORT_RECORDS: Final = 2_000
 SHORT_STEPS: Final = 8
 """A page joins the long scans once it has more records to scan, or has taken more steps."""
-
-
-class PageBudget:
-    """The memory of an unfiltered page. Its owner calls `release` once it is written.
-
-    A page that `is_small` is expected to give a small response, even if its batch is large.
-    """
-
-    def __init__(self, context: Context, is_small: bool = False) -> None:
-        self._is_small = is_small
-        self.held_bytes = 0
-        self.mismatches: set[TypeMismatch] = set()
-        """The terms that missed values because of their type; a page's scans all report here."""
-        self._context = context
-
-    def hold(self, size: int) -> None:
-        """Set the bytes that the page holds. Raises NoRoom."""
-        size = capped(size)
-        if (more := size - self.held_bytes) > 0:
-            self._context.responses.take(more, size, is_small=self._is_small)
-        else:
-            self._context.responses.give_back(-more)
-        self.held_bytes += more
-
-    def release(self) -> None:
-        self.hold(0)
 
 
 class ScanBudget(PageBudget):
@@ -69,6 +42,7 @@ class ScanBudget(PageBudget):
         self._queue, self._steps = self._reads.short_scans, 0
         self._share_bytes = 0
         """The part of `held_bytes` that is also charged to the budget of scans."""
+        self._share_bytes_max = BATCH_BYTES_MAX
         self._credit = 0 if is_count or wanted.is_search else ON_LOOP_BYTES
         """Weight of the small steps that may run before the page needs its next slot."""
 
@@ -111,9 +85,14 @@ class ScanBudget(PageBudget):
 
     def hold(self, size: int) -> None:
         scans = self._context.scans
-        if (more := min(size, scans.bytes_max, BATCH_BYTES_MAX) - self._share_bytes) > 0:
+        if (more := min(size, scans.bytes_max, self._share_bytes_max) - self._share_bytes) > 0:
             scans.take(more, size)
         else:
             scans.give_back(-more)
         self._share_bytes += more
         super().hold(size)
+
+    def end_scan(self) -> None:
+        """Leave the budget of scans, which stalled clients would otherwise fill."""
+        self._share_bytes_max = 0
+        self.hold(self.held_bytes)

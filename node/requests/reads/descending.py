@@ -24,8 +24,8 @@ from cute_logger.storage.filesystem import Buffer
 from ..admission.access import Caller
 from ..budgets import SMALL_BYTES
 from ..context import Context
+from ..page_budget import PageBudget
 from ..queries import ReadQuery
-from .budget import PageBudget
 from .freshness import catch_up_before_refusing
 from .pages import (
     Page,

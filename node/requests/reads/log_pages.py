@@ -52,10 +52,11 @@ from cute_logger.storage.filesystem import Buffer
 from ..admission.access import Caller
 from ..admission.time_slices import PAGE_US, SLICE_US, CpuShare
 from ..context import Context
+from ..page_budget import PageBudget
 from ..problems import invalid
 from ..queries import INTEGER_MAX
 from . import pages
-from .budget import UNCOUNTED_BYTES, PageBudget, ScanBudget
+from .budget import UNCOUNTED_BYTES, ScanBudget
 from .log_query import LogQuery, parse_time_ms
 
 ENTRY_BYTES_MAX = 32 * MiB

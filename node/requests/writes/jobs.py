@@ -4,8 +4,9 @@ A record that has used up its attempts becomes a dead letter: one Raft entry app
 stream and marks it done. That happens when its worker reports a failure, or when it would be handed
 out again because its worker timed out.
 
-A job must not lose an attempt with a response. So a retry of a poll first releases the jobs of its
-earlier attempts, and any request releases those of the polls that it lists as abandoned.
+A job must not lose an attempt with a response. Until that is written, the request renews the job's
+lease, and releases the job if it fails. Afterwards only the worker knows: a retry of a poll first
+releases the jobs of its earlier attempts, and any request those of the polls that it has abandoned.
 """
 
 from __future__ import annotations
@@ -16,14 +17,14 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Any, Final, Generic, NamedTuple, Protocol, TypeVar
 
 from cute_logger.common.dead_letters import ERROR_CHARS_MAX, HEADERS, JOB_OFFSET, ORIGIN
 from cute_logger.common.headers import from_stored, to_mapping, to_pairs, to_stored
 from cute_logger.common.moments import NOT_BEFORE, due_header, due_ms, is_not_before
 from cute_logger.common.units import MiB
 from cute_logger.replication.api.decoder import headers_weight
-from cute_logger.replication.api.jobs import without_report
+from cute_logger.replication.api.jobs import only_report, untried, without_report
 from cute_logger.replication.errors import (
     BeyondHighWatermark,
     DiskFull,
@@ -48,14 +49,19 @@ from cute_logger.replication.streams.search.parts import size_of
 from cute_logger.storage.batches.record import Record, StoredRecord, encode_records, record_size
 
 from ..admission.access import Caller
-from ..budgets import TURN_S_MAX, NoRoom, capped
+from ..budgets import SMALL_BYTES, TURN_S_MAX, NoRoom
 from ..context import Context
 from ..names import checked_name
+from ..page_budget import PageBudget
 from ..problems import Problem, invalid
 from .compression import compress_append
+from .lease_renewal import LeaseRenewal
 from .letter_origins import is_origin_trusted, unverified_origin
 
 logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
+T_co = TypeVar("T_co", covariant=True)
 
 CONFIRM_S: Final = 1.0
 """Timeout of the read barrier that confirms that a stream does not exist."""
@@ -108,12 +114,23 @@ class AssignedJobs:
     records: Sequence[StoredRecord]
     """The jobs' records, except those that were removed from the stream."""
     held_bytes: int
-    """Bytes of the response budget that the records hold; the caller releases them."""
-    is_ahead: bool = False
+    """Bytes of the response budget that the records hold."""
+    is_ahead: bool
     """True if the jobs were taken ahead, although the worker did not ask for that."""
 
 
-class WorkerCall:
+class Recipient(Protocol[T_co]):
+    """The connection on which a worker, or its follower, waits for the response."""
+
+    @property
+    def is_short_of_room(self) -> bool:
+        """Whether a large response would now be refused."""
+
+    async def deliver(self, call: WorkerCall[Any], assigned: AssignedJobs) -> T_co:
+        """Write the response. Raises NoRoom or ConnectionResetError if it has written nothing."""
+
+
+class WorkerCall(Generic[T]):
     """One worker request, on the leader.
 
     Applies the worker's reports, hands out new jobs, and turns jobs without attempts left into dead
@@ -126,6 +143,7 @@ class WorkerCall:
         work: WorkerRequest,
         dead_letters: DeadLetters | None,
         polls: Polls,
+        recipient: Recipient[T],
         timeout_s: float,
     ) -> None:
         self._context = context
@@ -133,13 +151,14 @@ class WorkerCall:
         self._work = work
         self._dead_letters = dead_letters
         self._polls = polls
+        self._recipient = recipient
         self._timeout_s = timeout_s
 
-    async def run(self, failed: Sequence[FailedJobs], wait_s: float) -> AssignedJobs:
-        """Apply the worker's reports, and hand out records, waiting up to `wait_s` for the first.
+    async def run(self, failed: Sequence[FailedJobs], wait_s: float) -> T:
+        """Apply the worker's reports, and deliver records, waiting up to `wait_s` for the first.
 
-        Every report is safe to repeat. Raises what `Jobs.report_and_take` raises; UnknownStream,
-        also for the stream of dead letters; Problem `throttled`.
+        Every report is safe to repeat. Raises what `Jobs.report_and_take` and the recipient raise;
+        UnknownStream, also for the stream of dead letters; Problem `throttled`.
         """
         await self._replica.jobs.catch_up(self._timeout_s)
         try:
@@ -169,7 +188,7 @@ class WorkerCall:
         again = partial(self._take, without_report(work), lost, deadline)
         return await self._context.responses.retry_briefly(size, again)
 
-    async def _take(self, work: WorkerRequest, lost: list[int], deadline: float) -> AssignedJobs:
+    async def _take(self, work: WorkerRequest, lost: list[int], deadline: float) -> T:
         """Apply the reports in `work`, and take jobs; add the offsets of lost ones to `lost`."""
         while True:
             left_s = max(0.0, deadline - asyncio.get_running_loop().time())
@@ -178,15 +197,12 @@ class WorkerCall:
             )
             lost += taken.lost
             if self._may_take_ahead(work) and self._has_job_at_risk(taken):
-                offsets = [offset for offset, _ in taken.jobs]
-                untried = ReturnedJobs(taken.lease or 0, offsets, 0, is_tried=False)
-                work = replace(without_report(work), returned=[untried], is_ahead=True)
+                work = replace(without_report(work), returned=[untried(taken)], is_ahead=True)
                 continue
-            handed = await self._load_or_return_jobs(replace(taken, lost=lost))
-            if handed.records and work.is_ahead != self._work.is_ahead:
-                return replace(handed, is_ahead=taken.suspects is not None)
-            if handed.records or not taken.jobs:
-                return handed
+            is_ahead = work.is_ahead != self._work.is_ahead and taken.suspects is not None
+            response = await self._deliver_or_return(replace(taken, lost=lost), is_ahead)
+            if response is not None:
+                return response
             # All of them are gone or dead letters: there may be more.
             work = without_report(work)
 
@@ -240,62 +256,91 @@ class WorkerCall:
             ReturnedJobs(lease, offsets, failed.delay_ms, is_tried=True),
         ]
 
-    async def _load_or_return_jobs(self, taken: TakenJobs) -> AssignedJobs:
-        """Load the jobs, or return them if the request is cancelled first.
-
-        Among many large reads the load may take longer than the worker, or its follower, waits.
-        """
+    async def _deliver_or_return(self, taken: TakenJobs, is_ahead: bool) -> T | None:
+        """Like `_deliver`, but the jobs keep their attempt unless the response is written."""
+        if not taken.jobs:
+            return await self._recipient.deliver(self, AssignedJobs(taken, [], 0, False))
+        calls = self._replica.jobs
+        renewal = LeaseRenewal(calls, self._work, taken)
         try:
-            return await self._load_jobs(taken)
-        except asyncio.CancelledError:
+            try:
+                return await self._deliver(taken, is_ahead)
+            except NoRoom as refusal:
+                refusal.__traceback__ = None  # it refers to the records, which no longer count
+                await self._return_all(taken)
+                raise
+        except (asyncio.CancelledError, ConnectionResetError) as end:
+            end.__traceback__ = None
             with suppress(ReplicationError):  # then their lease expires
-                await self.return_undelivered(taken)
+                await self._return_all(taken)
             raise
+        except ReplicationError:
+            # The delay lets the next request get the jobs after these, which may be unreadable.
+            returned = [untried(taken, self._work.ttl_ms)]
+            calls.submit_report(replace(only_report(self._work), returned=returned))
+            raise
+        finally:
+            renewal.stop()
 
-    async def _load_jobs(self, taken: TakenJobs) -> AssignedJobs:
-        """Read the records of the taken jobs; jobs with no attempts left become dead letters."""
-        lease, jobs, stuck = taken.lease or 0, taken.jobs, list[int]()
-        if self._dead_letters is not None:
-            limit = self._dead_letters.attempts
-            over = [offset for offset, attempt in jobs if attempt > limit]
-            jobs = [(offset, attempt) for offset, attempt in jobs if attempt <= limit]
-            error = "its worker fell silent"
-            stuck = await self._make_dead_letters(
-                self._dead_letters, LeasedJobs(lease, over), error
-            )
+    async def _deliver(self, taken: TakenJobs, is_ahead: bool) -> T | None:
+        """Read the records of the taken jobs, and write the response; None if no job is left.
+
+        Jobs with no attempts left become dead letters. Those beyond the response's size are
+        released; while room is short, that is the size of a small response.
+        """
+        lease = taken.lease or 0
+        jobs, stuck = await self._without_exhausted(lease, taken.jobs)
         offsets = [offset for offset, _ in jobs]
-        records, count = await self._replica.jobs.records(self._work.stream, offsets, BYTES_MAX)
+        bytes_max = SMALL_BYTES if self._recipient.is_short_of_room else BYTES_MAX
+        records, count = await self._replica.jobs.records(self._work.stream, offsets, bytes_max)
         found = {record.offset for record in records}
         gone = [offset for offset in offsets[:count] if offset not in found]
         self._replica.jobs.report_missing(self._work.group, self._work.stream, gone)
-        inspect = partial(_parse_due_times, records)
-        timeless, held_bytes = await self._replica.reads.decoder.run(
-            headers_weight(records), inspect
+        timeless, size = await self._replica.reads.decoder.run(
+            headers_weight(records), partial(_parse_due_times, records)
         )
         if timeless:
             found.difference_update(timeless)
-            jobs = [each for each in jobs if each[0] not in timeless]
             records = [record for record in records if record.offset in found]
             stuck += await self._reject_bad_times(lease, timeless)
-        surplus = offsets[count:]
-        held_bytes = capped(held_bytes)
-        if records and not self._context.responses.may_build(held_bytes, held_bytes):
-            del records, inspect  # they are not counted
-            await self._report_jobs(lease, gone, [*found, *surplus], stuck)
-            raise NoRoom(held_bytes, self._context.responses)
-        if records:
-            self._context.responses.take(held_bytes, held_bytes)
-        if gone or surplus or stuck:
-            try:
-                await self._report_jobs(lease, gone, surplus, stuck)
-            except BaseException:
-                self._context.responses.give_back(held_bytes)
-                raise
-        return AssignedJobs(replace(taken, jobs=jobs), records, held_bytes)
+        # The recipient can cut the response down to its first job.
+        is_small = bool(records) and size_of(records[0]) <= SMALL_BYTES
+        budget = PageBudget(self._context, is_small)
+        try:
+            budget.hold(size)
+        except NoRoom:
+            del records  # they are not counted
+            await self._report_jobs(lease, gone, [], stuck)
+            raise
+        try:
+            await self._report_jobs(lease, gone, offsets[count:], stuck)
+            if not records:
+                return None
+            assigned = AssignedJobs(replace(taken, jobs=jobs), records, budget.held_bytes, is_ahead)
+            return await self._recipient.deliver(self, assigned)
+        finally:
+            budget.release()
 
-    async def return_undelivered(self, taken: TakenJobs) -> None:
-        """Release jobs that were assigned, but cannot be sent; their attempt does not count."""
-        await self._report_jobs(taken.lease or 0, [], [offset for offset, _ in taken.jobs], [])
+    async def _without_exhausted(
+        self, lease: int, jobs: list[tuple[int, int]]
+    ) -> tuple[list[tuple[int, int]], list[int]]:
+        """Make dead letters of the taken jobs that have no attempts left.
+
+        Returns the other jobs, and the offsets that could not become dead letters.
+        """
+        if self._dead_letters is None:
+            return jobs, []
+        limit = self._dead_letters.attempts
+        over = LeasedJobs(lease, [offset for offset, attempt in jobs if attempt > limit])
+        stuck = await self._make_dead_letters(self._dead_letters, over, "its worker fell silent")
+        return [(offset, attempt) for offset, attempt in jobs if attempt <= limit], stuck
+
+    async def _return_all(self, taken: TakenJobs) -> None:
+        await self.return_undelivered(taken.lease or 0, [offset for offset, _ in taken.jobs])
+
+    async def return_undelivered(self, lease: int, offsets: list[int]) -> None:
+        """Release jobs that were assigned, but will not be sent; their attempt does not count."""
+        await self._report_jobs(lease, [], offsets, [])
 
     async def _reject_bad_times(self, lease: int, offsets: list[int]) -> list[int]:
         """Make dead letters of records whose `cute-not-before` is not a valid time.
@@ -309,9 +354,9 @@ class WorkerCall:
         )
         if self._dead_letters is None:
             return offsets
-        untried = self._dead_letters._replace(attempts=0)
+        policy = self._dead_letters._replace(attempts=0)
         error = f"{NOT_BEFORE} is no time: ms since the epoch, or ISO 8601 with a zone"
-        return await self._make_dead_letters(untried, LeasedJobs(lease, offsets), error)
+        return await self._make_dead_letters(policy, LeasedJobs(lease, offsets), error)
 
     async def _report_jobs(
         self, lease: int, gone: list[int], surplus: list[int], stuck: list[int]
@@ -321,12 +366,14 @@ class WorkerCall:
         Jobs in `gone` are marked done. Those in `surplus` are released immediately, and those in
         `stuck` after `AGAIN_MS`.
         """
+        if not (gone or surplus or stuck):
+            return
         returned = [
             ReturnedJobs(lease, surplus, 0, is_tried=False),
             ReturnedJobs(lease, stuck, AGAIN_MS, is_tried=False),
         ]
         done = [LeasedJobs(lease, gone)]
-        work = replace(without_report(self._work), take=0, done=done, returned=returned)
+        work = replace(only_report(self._work), done=done, returned=returned)
         await self._replica.jobs.report_and_take(work, wait_s=0.0, timeout_s=self._timeout_s)
 
     async def _make_dead_letters(self, to: DeadLetters, jobs: LeasedJobs, error: str) -> list[int]:

@@ -72,7 +72,7 @@ def test_only_unsent_bytes_make_a_refusal_count_against_stalled_clients(budget) 
         budget.count_unsent(unsent_bytes)
         with pytest.raises(NoRoom):
             budget.take(4 * MiB, 4 * MiB)
-        assert (budget.refused_at > 0) is is_blamed
+        assert (budget.refused_at > 0, budget.refusals) == (is_blamed, is_blamed)
 
 
 async def test_freed_room_goes_to_large_reads_in_the_order_of_their_arrival(budget) -> None:
@@ -94,6 +94,22 @@ async def test_freed_room_goes_to_large_reads_in_the_order_of_their_arrival(budg
     await waiting
     assert served == [256 * KiB, *sizes]
     assert budget._kept_bytes == 0
+
+
+async def test_read_that_has_had_its_turn_grows_although_the_next_one_waits(budget) -> None:
+    async def read() -> None:
+        budget.take(MiB, MiB)
+        await until(lambda: budget._kept_bytes == 8 * MiB)
+        budget.take(2 * MiB, 3 * MiB)
+
+    budget.take(26 * MiB)
+    growing = asyncio.create_task(budget.retry_once(MiB, read))
+    waiting = asyncio.create_task(budget.retry_once(8 * MiB, asyncio.Event().wait))
+    await growing
+    assert not budget.may_build(MiB, MiB), "a newcomer takes the room of the first in the queue"
+    waiting.cancel()
+    await asyncio.wait([waiting])
+    assert not budget._served_tasks
 
 
 async def test_small_read_does_not_queue_behind_one_that_stalled_clients_keep_out(budget) -> None:

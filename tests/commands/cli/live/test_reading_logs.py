@@ -23,8 +23,7 @@ from cute_logger.replication.levels import NEWEST_LEVEL
 from cute_logger.testing.cluster import CUTE
 from support.command import Finished, cute, cute_here, start_cute
 from support.extent import extent
-
-from .test_terminals import seen
+from support.terminal import seen
 
 NOON = 1_769_860_800_000
 COUNT = 60

@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import os
-import pty
-import subprocess
 
 import pytest
 
 from cute_logger.client import AsyncClient
-from support.command import CUTE, cute, cute_here
+from support.command import cute, cute_here
 from support.dead_letters import fail_jobs
+from support.terminal import seen
 
 RED = "\x1b[31mred\tone\nnext\u009b1m"
 SHOWN = r"\u001b[31mred\tone\nnext\u009b1m"
@@ -26,21 +24,6 @@ async def orders(node):
     path = "/v1/streams/orders/records"
     await node.call("POST", path, status=200, json={"records": [record]})
     return node
-
-
-def seen(*arguments: str) -> str:
-    """Run `cute` on a new pseudo-terminal."""
-    ours, terminal = pty.openpty()
-    with subprocess.Popen([*CUTE, *arguments], stdin=terminal, stdout=terminal, stderr=terminal):
-        os.close(terminal)
-        parts = []
-        while True:
-            try:
-                parts.append(os.read(ours, 65536))
-            except OSError:  # the other end is closed
-                break
-    os.close(ours)
-    return b"".join(parts).decode().replace("\r\n", "\n")
 
 
 async def test_a_terminal_shows_control_characters(orders) -> None:

@@ -1,0 +1,234 @@
+"""Small jobs pass without room, and a job whose response was never written keeps its attempt."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import msgpack
+import pytest
+
+from cute_logger.client import AsyncClient
+from cute_logger.node.http.own_writes import OwnWrites
+from cute_logger.node.requests.budgets import SMALL_BYTES
+from cute_logger.replication.api import jobs as job_calls
+from cute_logger.replication.api import unclaimed, writes
+from cute_logger.replication.engine.batcher import Batcher
+from cute_logger.replication.errors import Unreadable
+from cute_logger.replication.model.types import TakenJobs
+from cute_logger.replication.state.commands import WorkJobs
+from support.departing import DepartingClient
+from support.waiting import DEADLINE_S, until
+
+from ...test_departing_clients import http
+
+pytestmark = pytest.mark.slow
+
+JOBS = "/v1/groups/g/streams/s/jobs"
+WORK = {"take": 10, "ttl_ms": 600_000}
+COUNT = 600
+VALUES = {
+    "1 KB": [b"x" * 1_000],
+    "empty": [b""],
+    "escaped": [b"\1" * 2_000],
+    "binary": [b"\xff" * 3_000],
+    "mixed": [b"x" * 60_000, *[b"x"] * 19],
+}
+
+
+@contextmanager
+def no_room(node: Any) -> Iterator[None]:
+    responses = node.context.responses
+    responses.count_unsent(size := 2 * responses.bytes_max)
+    try:
+        yield
+    finally:
+        responses.count_unsent(-size)
+
+
+async def fill(node: Any, values: list[bytes]) -> None:
+    async with AsyncClient(node.config.http_url, timeout=DEADLINE_S) as log:
+        await log.produce("s", values, create=True)
+
+
+async def attempts_of_next_jobs(node: Any) -> list[tuple[int, int]]:
+    """Take jobs once there are some; return their offsets and attempts."""
+    taken = await node.call("POST", JOBS, status=200, json=WORK | {"wait_ms": 5_000})
+    return [(job["record"]["offset"], job["attempt"]) for job in taken["jobs"]]
+
+
+async def ask_and_keep_open(node: Any, work: dict[str, Any]) -> DepartingClient:
+    worker = DepartingClient()
+    await worker.connect(node.config.http)
+    await worker.send(http("POST", JOBS, work))
+    return worker
+
+
+@pytest.mark.parametrize("at", [0, 1], ids=["leader", "follower"])
+async def test_small_jobs_pass_without_room_in_order_and_in_their_first_attempt(cluster, at):
+    node = cluster[at]
+    for number, (name, values) in enumerate(VALUES.items()):
+        stream, is_packed = f"s{number}", name == "1 KB"
+        async with AsyncClient(node.config.http_url, timeout=DEADLINE_S) as log:
+            await log.produce(stream, values * (COUNT // len(values)), create=True)
+        url, work, found = node.url(f"/v1/groups/g/streams/{stream}/jobs"), {"take": 1_000}, []
+        headers = {"Accept": "application/msgpack"} if is_packed else {}
+        with no_room(node):
+            while len(found) < COUNT:
+                async with node.http.post(url, json=work, headers=headers) as response:
+                    body = await response.read()
+                    assert (response.status, len(body) <= SMALL_BYTES) == (200, True), name
+                    taken = msgpack.unpackb(body) if is_packed else await response.json()
+                assert taken["jobs"], name
+                found += [(job["record"]["offset"], job["attempt"]) for job in taken["jobs"]]
+                offsets = [job["record"]["offset"] for job in taken["jobs"]]
+                work["done"] = [{"lease": taken["lease"], "offsets": offsets}]
+        assert found == [(offset, 1) for offset in range(COUNT)], name
+
+
+async def test_worker_without_room_reads_no_more_than_a_small_response(node, monkeypatch) -> None:
+    await fill(node, VALUES["1 KB"] * COUNT)
+    records, counts = node.replica.jobs.records, []
+
+    async def count_records(*arguments):
+        found, count = await records(*arguments)
+        counts.append(count)
+        return found, count
+
+    monkeypatch.setattr(node.replica.jobs, "records", count_records)
+    with no_room(node):
+        await node.call("POST", JOBS, status=200, json={"take": 1_000})
+    assert counts == [66]
+
+
+async def test_small_job_passes_before_a_large_one_that_has_no_room(node) -> None:
+    await fill(node, [b"small", b"x" * 200_000, b"small"])
+    with no_room(node):
+        assert await attempts_of_next_jobs(node) == [(0, 1)]
+        await node.refused("POST", JOBS, "throttled", json=WORK)
+    assert await attempts_of_next_jobs(node) == [(1, 1), (2, 1)]
+
+
+@pytest.mark.parametrize("way", ["close", "reset"])
+async def test_job_keeps_its_attempt_if_its_worker_has_left_when_it_is_read(node, monkeypatch, way):
+    await fill(node, [b"a", b"b"])
+    records, has_begun, may_read = node.replica.jobs.records, asyncio.Event(), asyncio.Event()
+
+    async def read_later(*arguments):
+        has_begun.set()
+        await may_read.wait()
+        return await records(*arguments)
+
+    monkeypatch.setattr(node.replica.jobs, "records", read_later)
+    worker = await ask_and_keep_open(node, WORK)
+    await until(has_begun.is_set)
+    connections = node.context.connections.count
+    await worker.leave(way)
+    await until(lambda: node.context.connections.count < connections)
+    may_read.set()
+    await until(lambda: not node.context.in_flight)
+    assert await attempts_of_next_jobs(node) == [(0, 1), (1, 1)]
+
+
+async def test_lease_does_not_expire_while_its_jobs_are_read(node, monkeypatch) -> None:
+    await fill(node, [b"a"])
+    calls, may_read = node.replica.jobs, asyncio.Event()
+    records = calls.records
+
+    async def read_later(*arguments):
+        await may_read.wait()
+        return await records(*arguments)
+
+    def expiry() -> int:
+        queue = calls._machine.groups.jobs.find("g", "s")
+        return queue.open[0].free_at if queue and queue.open and queue.open[0].lease else 0
+
+    monkeypatch.setattr(calls, "records", read_later)
+    taking = asyncio.create_task(
+        node.call("POST", JOBS, status=200, json={"take": 1, "ttl_ms": 400})
+    )
+    try:
+        first = await until(expiry)
+        await until(lambda: expiry() > first + 800, deadline_s=DEADLINE_S / 4)
+    finally:
+        may_read.set()
+    assert [job["attempt"] for job in (await taking)["jobs"]] == [1]
+    await until(lambda: not node.context.in_flight)
+    assert await attempts_of_next_jobs(node) == [(0, 2)], "the renewals end with the response"
+
+
+async def test_unreadable_job_keeps_its_attempt_and_lets_later_ones_pass(node, monkeypatch) -> None:
+    await fill(node, [b"a", b"b"])
+
+    async def fail(*_):
+        raise Unreadable("damaged", reason="damaged", stream="s", offset=0)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(node.replica.jobs, "records", fail)
+        await node.refused("POST", JOBS, Unreadable.code, json=WORK | {"take": 1})
+    assert await attempts_of_next_jobs(node) == [(1, 1)]
+    first, _ = (await node.call("GET", JOBS, status=200))["jobs"]
+    assert (first["state"], first["attempts"]) == ("delayed", 0)
+
+
+@pytest.mark.parametrize("moment", ["proposed", "applied"])
+@pytest.mark.parametrize("is_idle", [False, True], ids=["backlog", "with the append"])
+async def test_job_keeps_its_attempt_if_its_request_ends_while_it_is_assigned(
+    node, monkeypatch, is_idle, moment
+) -> None:
+    begin_entry, has_ended = Batcher._begin_entry, asyncio.Event()
+
+    def disconnect() -> None:
+        for poll in node.context.polls.values():
+            poll.task.cancel()
+        has_ended.set()
+
+    def propose_and_disconnect(self, parts, commands, *rest):
+        entry = begin_entry(self, parts, commands, *rest)
+        if any(isinstance(each, WorkJobs) and each.take for each in commands):
+            disconnect()
+        return entry
+
+    def resolve_and_disconnect(future, on_unclaimed, outcome) -> None:
+        unclaimed.hand_over(future, on_unclaimed, outcome)
+        if isinstance(outcome, TakenJobs) and outcome.jobs:
+            disconnect()
+
+    await fill(node, [b"first"])
+    assert await attempts_of_next_jobs(node) == [(0, 1)]
+    if not is_idle:
+        await fill(node, [b"second"])
+    with monkeypatch.context() as patch:
+        if moment == "proposed":
+            patch.setattr(Batcher, "_begin_entry", propose_and_disconnect)
+        else:
+            patch.setattr(job_calls if is_idle else writes, "hand_over", resolve_and_disconnect)
+        worker = await ask_and_keep_open(node, WORK | {"wait_ms": 60_000})
+        with worker.socket:
+            if is_idle:
+                await until(lambda: node.replica.jobs._awaited)
+                await fill(node, [b"second"])
+            await until(has_ended.is_set)
+            await until(lambda: not node.context.in_flight)
+    assert await attempts_of_next_jobs(node) == [(1, 1)]
+
+
+@pytest.mark.parametrize("accept", ["application/json", "application/msgpack"])
+async def test_follower_returns_the_jobs_of_a_worker_that_has_left(cluster, monkeypatch, accept):
+    leader, follower, _ = cluster
+    await fill(leader, [b"a", b"b"])
+    worker, after_writes = DepartingClient(), OwnWrites.after_writes
+
+    async def leave_meanwhile(*arguments):
+        monkeypatch.setattr(OwnWrites, "after_writes", after_writes)
+        (request,) = [each.request for each in follower.server._http._connections if each.request]
+        await worker.leave("reset")
+        await until(lambda: request.has_client_left)
+
+    monkeypatch.setattr(OwnWrites, "after_writes", leave_meanwhile)
+    await worker.connect(follower.config.http)
+    await worker.send(http("POST", JOBS, WORK, Accept=accept))
+    await until(lambda: worker.socket.fileno() < 0 and not follower.context.in_flight)
+    assert await attempts_of_next_jobs(leader) == [(0, 1), (1, 1)]
