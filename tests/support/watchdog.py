@@ -41,6 +41,8 @@ class Watchdog:
     ) -> None:
         self.peak_bytes = Counter[str]()
         """The peak of each node."""
+        self.peak_bytes_with_sockets = Counter[str]()
+        """The peak of each node's anonymous memory and sockets together, at `add_sockets`."""
         self._cluster = cluster
         self._limit_bytes = limit_bytes
         self._peak_of = peak_of
@@ -61,9 +63,21 @@ class Watchdog:
                 process.kill()
                 raise NodeDied(f"{node} was killed at {peak_bytes // MiB} MiB")
 
+    def add_sockets(self, node: str, socket_bytes: int) -> None:
+        """Kill a node that exceeds the limit with its sockets, as cgroup v2 does, and raise."""
+        process = self._cluster.processes.get(node)
+        if process is None or process.poll() is not None:
+            return
+        size = memory_of(process.pid)["RssAnon"] + socket_bytes
+        self.peak_bytes_with_sockets[node] = max(self.peak_bytes_with_sockets[node], size)
+        if size > self._limit_bytes:
+            process.kill()
+            raise NodeDied(f"{node} was killed at {size // MiB} MiB, with its sockets")
+
     def forget_peaks(self) -> None:
         """Measure the peaks from now on."""
         for process in self._cluster.processes.values():
             Path(f"/proc/{process.pid}/clear_refs").write_text("5")
         self.peak_bytes.clear()
+        self.peak_bytes_with_sockets.clear()
         self.check()

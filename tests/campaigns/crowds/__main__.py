@@ -12,8 +12,9 @@ from collections.abc import Callable, Sequence
 from contextlib import aclosing
 from types import ModuleType
 
-from . import crowd, rates, slow, soak, stalled
+from . import crowd, neighbours, rates, slow, soak, stalled
 from .behaviours import BEHAVIOURS, WAYS
+from .loads import LOADS
 from .readers import READERS
 
 
@@ -57,6 +58,12 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
     add("--deadline", type=float, default=300, help="seconds in which clients must then finish")
     add("--state", type=int, default=0, help="percentage of the limit to fill; 100 until refused")
     add("--added-mib", type=int, default=200, help="memory that a node may add")
+
+    add = _add_part(parts, neighbours, 32, [*LOADS], security=["tls"])
+    kinds = neighbours.BEHAVIOURS
+    add("--behaviours", nargs="+", choices=kinds, default=kinds, help="what to run")
+    add("--seconds", type=float, default=20, help="time beside each load")
+    add("--against", metavar="PATH", help="the command of a build whose longer pauses are excused")
 
     _add_part(parts, stalled, 16, [*READERS])
 

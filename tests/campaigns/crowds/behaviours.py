@@ -18,11 +18,12 @@ WAYS: dict[str, type[Client]] = {**READERS, **WRITERS}
 BEHAVIOURS = ("idle", "slow", "stalled", "gone")
 
 
-def link_for(behaviour: str, seconds: float) -> Link:
+def link_for(behaviour: str, seconds: float, number: int) -> Link:
     """Return the link of a client that behaves in this way for the next `seconds`."""
-    if behaviour == "slow":
-        return Link(slow_until=time.monotonic() + seconds)
-    return FAST if behaviour == "idle" else INTERRUPTED
+    if behaviour == "idle":
+        return FAST
+    link = Link(slow_until=time.monotonic() + seconds) if behaviour == "slow" else INTERRUPTED
+    return link._replace(has_default_socket=number % 2 == 1)
 
 
 def keeps_going(behaviour: str) -> bool:

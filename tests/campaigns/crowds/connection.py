@@ -34,6 +34,8 @@ class Link(NamedTuple):
     """The time on the monotonic clock until which the link is slow."""
     is_interrupted: bool = False
     """Whether the client stops after the beginning of a response, or before a request's end."""
+    has_default_socket: bool = False
+    """Whether a slow or interrupted link has loopback's large buffers, as a local proxy does."""
 
 
 FAST = Link()
@@ -49,7 +51,7 @@ class Connection:
         self._socket = socket.socket()
         self._socket.setblocking(False)
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        if link != FAST:  # otherwise the kernel would take megabytes off the node's hands
+        if link != FAST and not link.has_default_socket:
             self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, _ETHERNET_SEGMENT_BYTES)
             self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _SLOW_PIECE_BYTES)
         self._buffer = b""

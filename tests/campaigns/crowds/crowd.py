@@ -10,6 +10,7 @@ import time
 from collections import Counter
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, ExitStack, closing
+from functools import partial
 
 from cute_logger.common.units import MiB
 from support.watchdog import NodeDied
@@ -26,6 +27,8 @@ PHASED = "phased"
 """A behaviour: the readers stall and fill the room, and then all writers come at full speed."""
 _PHASED_EXTRA_MIB = 40
 """Memory that the manual allows beyond its bound for that order."""
+_WITH_SOCKETS_MIB = 512
+"""Bound on the added memory when the kernel's buffers of the clients' sockets count too."""
 _HARM = ("disconnections", "ended subscriptions", "lost attempts")
 """Events that no reader may meet as long as it keeps reading."""
 
@@ -47,7 +50,6 @@ class Cell:
             for number in [number for number, way in self.members.items() if way in WRITERS]:
                 self.witnesses[number] = self.members.pop(number)
         self._clients: dict[int, Client] = {}
-        self._socket_bytes = 0
 
     async def run(self, nodes: Nodes, options: argparse.Namespace) -> tuple[str, list[str]]:
         """Return the figures, and the faults."""
@@ -55,7 +57,7 @@ class Cell:
         watchdog.forget_peaks()
         before = watchdog.peak_bytes.copy()
         try:
-            async with in_background([watchdog.watch(), self._watch_sockets(nodes)]):
+            async with in_background([nodes.watch()]):
                 await self._run_clients(nodes, options)
             watchdog.check()
             faults = self._client_faults()
@@ -66,16 +68,20 @@ class Cell:
         follower_mib = max(added.values(), default=0)
         if max(leader_mib, follower_mib) > (bound_mib := options.added_mib + self._extra_mib):
             faults.append(f"a node added more than {bound_mib} MiB")
+        peaks = watchdog.peak_bytes_with_sockets
+        with_sockets_mib = max((peaks[node] - before[node]) // MiB for node in before)
+        if with_sockets_mib >= _WITH_SOCKETS_MIB:
+            faults.append(f"a node added {_WITH_SOCKETS_MIB} MiB or more with its sockets")
         refusals = sum(client.events["refusals"] for client in self._clients.values())
         figures = (
             f"{before[nodes.leader] // MiB:>5} {leader_mib:>5} {follower_mib if added else '':>8}"
-            f" {self._socket_bytes // MiB:>7} {refusals:>8} {time.monotonic() - began:>4.0f}"
+            f" {with_sockets_mib:>12} {refusals:>8} {time.monotonic() - began:>4.0f}"
         )
         return figures, faults
 
     async def _run_clients(self, nodes: Nodes, options: argparse.Namespace) -> None:
-        link, rng = link_for(self._behaviour, options.seconds), random.Random(0)
-        crowd = {number: WAYS[way](nodes, number, link) for number, way in self.members.items()}
+        link, rng = partial(link_for, self._behaviour, options.seconds), random.Random(0)
+        crowd = {n: WAYS[way](nodes, n, link(n)) for n, way in self.members.items()}
         witnesses = {number: WAYS[way](nodes, number) for number, way in self.witnesses.items()}
         self._clients = crowd | witnesses
         half_s = 0 if self._behaviour == "idle" else options.seconds / 2
@@ -98,11 +104,6 @@ class Cell:
                 for client in crowd.values():
                     client.close()
             await asyncio.wait(awaited, timeout=options.deadline)
-
-    async def _watch_sockets(self, nodes: Nodes) -> None:
-        while True:
-            self._socket_bytes = max(self._socket_bytes, await nodes.socket_bytes())
-            await asyncio.sleep(1)
 
     def _client_faults(self) -> list[str]:
         judged = self.witnesses | (self.members if keeps_going(self._behaviour) else {})
@@ -127,7 +128,7 @@ async def _create_groups(nodes: Nodes, cells: Sequence[Cell]) -> None:
 
 async def run(options: argparse.Namespace) -> AsyncIterator[tuple[str, list[str]]]:
     """Yield each line of the report, with its faults."""
-    yield f"{'':<28} {'MiB: start':>10} added follower sockets refusals    s", []
+    yield f"{'':<28} {'MiB: start':>10} added follower with sockets refusals    s", []
     numbers = itertools.count(step=options.clients + len(WAYS))
     cells = [
         Cell(way, behaviour, next(numbers), options.clients)

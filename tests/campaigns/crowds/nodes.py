@@ -39,6 +39,8 @@ _PATIENT = (
     "--keep-slow-leader",
 )
 """Settings under which a crowd that shares the nodes' cores causes no change of leader."""
+_SOCKETS_S = 0.5
+"""Interval between two measurements of the sockets' memory."""
 _KEY_STREAMS = [f"keys-{number}" for number in range(10)]
 _KEYS_IN_FLIGHT = 1_000
 
@@ -145,7 +147,7 @@ class Nodes:
         async with self.client() as log:
             for stream in _KEY_STREAMS:
                 await log.create_stream(stream, {"dedupe.max.entries": 1_000_000})
-        with closing(await self._connect_to_leader()) as end:
+        with closing(await self.connect_to_leader()) as end:
             await greet_with_frames(end)
             for stream in itertools.cycle(_KEY_STREAMS):
                 self.watchdog.check()
@@ -167,20 +169,26 @@ class Nodes:
 
     async def state_percent(self) -> float:
         """Return the share of its limit that the leader says it needs."""
-        with closing(await self._connect_to_leader()) as end:
+        with closing(await self.connect_to_leader()) as end:
             metrics = b"".join([piece async for piece in body_of(end, get("/metrics", "*/*"))])
         used = re.search(rb'cute_limit_used{limit="memory".*} (\S+)', metrics)
         return 100 * float(used[1]) / self._limit_bytes
 
-    async def _connect_to_leader(self) -> Connection:
+    async def connect_to_leader(self) -> Connection:
         return await Connection.open(self.cluster.http[self.leader], self.trust)
 
-    async def socket_bytes(self) -> int:
-        """Return the kernel's memory for the clients' sockets at the node that has the most."""
-        sizes = []
-        for port in self.cluster.http.values():
-            command = ["ss", "--tcp", "--memory", "--numeric", f"sport = :{port}"]
-            listing = await asyncio.to_thread(subprocess.check_output, command, text=True)
-            queues = re.findall(r"skmem:\(r(\d+),.*?,w(\d+),", listing)
-            sizes.append(sum(int(received) + int(unsent) for received, unsent in queues))
-        return max(sizes)
+    async def watch(self) -> None:
+        """Run the watchdog, with the sockets' memory, until cancelled. Raises NodeDied."""
+        while True:
+            for node, port in self.cluster.http.items():
+                self.watchdog.add_sockets(node, await _socket_bytes(port))
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self.watchdog.watch(), _SOCKETS_S)
+
+
+async def _socket_bytes(port: int) -> int:
+    """Return the kernel's memory for the connections that were accepted at `port`."""
+    command = ["ss", "--tcp", "--memory", "--numeric", f"sport = :{port}"]
+    listing = await asyncio.to_thread(subprocess.check_output, command, text=True)
+    queues = re.findall(r"skmem:\(r(\d+),.*?,w(\d+),", listing)
+    return sum(int(received) + int(unsent) for received, unsent in queues)

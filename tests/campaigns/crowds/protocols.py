@@ -1,4 +1,4 @@
-"""Requests and responses of HTTP and of frames, without holding a large body."""
+"""Requests and responses of HTTP, Kafka and frames, without holding a large body."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import re
 import struct
 from collections.abc import AsyncIterator, Callable
 
-from support import door
+from support import door, kafka
 
 from .connection import Connection
 from .records import WrongResult
@@ -59,6 +59,21 @@ async def call(
         first += piece[: _ENDS_BYTES - len(first)]
         last = (last + piece[-_ENDS_BYTES:])[-_ENDS_BYTES:]
     return first + last
+
+
+def fetch_request(topic: str, offset: int, bytes_max: int) -> bytes:
+    topics = kafka.of(topic, offset=offset, bytes_max=bytes_max)
+    fields = {"replica": -1, "isolation": 0, "wait_ms": 500, "bytes_min": 1}
+    return kafka.request("Fetch", 4, **fields, bytes_max=bytes_max, topics=topics)
+
+
+async def fetch(connection: Connection, topic: str, offset: int, bytes_max: int) -> int:
+    """Send Kafka's Fetch, skip its response, and return that response's size."""
+    await connection.send(fetch_request(topic, offset, bytes_max))
+    size = int.from_bytes(await connection.read(4))
+    async for _ in connection.pieces(size):
+        pass
+    return size
 
 
 async def next_frame(connection: Connection) -> tuple[int, int]:

@@ -11,13 +11,23 @@ from urllib.parse import quote
 import msgpack
 
 from cute_logger.common.units import MiB
-from support import door, kafka
+from support import door
 from support.write_routes import post
 
 from .client import Client
 from .connection import FAST, Connection, Link
 from .nodes import Nodes
-from .protocols import CREDIT, FOLLOW, Refused, body_of, call, get, greet_with_frames, next_frame
+from .protocols import (
+    CREDIT,
+    FOLLOW,
+    Refused,
+    body_of,
+    call,
+    fetch_request,
+    get,
+    greet_with_frames,
+    next_frame,
+)
 from .records import BATCH_RECORDS, INDEX, Tally, WrongResult
 
 PAGE_BYTES = 4 * MiB
@@ -137,11 +147,7 @@ class KafkaConsumer(Reader):
 
     async def _step(self, connection: Connection) -> None:
         name, offset = self._source.name, self._tally.next_offset
-        topics = kafka.of(name, offset=offset, bytes_max=PAGE_BYTES)
-        fields = {"replica": -1, "isolation": 0, "wait_ms": 500, "bytes_min": 1}
-        await connection.send(
-            kafka.request("Fetch", 4, **fields, bytes_max=PAGE_BYTES, topics=topics)
-        )
+        await connection.send(fetch_request(name, offset, PAGE_BYTES))
         size = int.from_bytes(await connection.read(4))
         head = await connection.read(24 + len(name))  # up to the partition's error code
         async for piece in connection.pieces(size - len(head)):

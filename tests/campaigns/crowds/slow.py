@@ -45,9 +45,7 @@ async def _raw(nodes: Nodes, way: type[Reader], options: argparse.Namespace) -> 
                 await reader.run()
 
     numbers = itertools.count()
-    async with in_background(
-        [nodes.watchdog.watch(), *(repeat(each, numbers) for each in readers)]
-    ):
+    async with in_background([nodes.watch(), *(repeat(each, numbers) for each in readers)]):
         await asyncio.sleep(options.seconds)
     size = sum(reader.moved_bytes for passes in readers for reader in passes)
     refused = sum(any(reader.events["refusals"] for reader in passes) for passes in readers)
@@ -76,7 +74,7 @@ async def _read_iter(nodes: Nodes, listener: socket.socket, options: argparse.Na
 
     relaying = relay(listener, nodes.cluster.http[nodes.leader], SLOW)
     readers = map(repeat, range(options.clients))
-    async with in_background([nodes.watchdog.watch(), relaying]), in_background(readers):
+    async with in_background([nodes.watch(), relaying]), in_background(readers):
         await asyncio.sleep(options.seconds)
     size = sum(tally.received_bytes for tally in tallies)
     return Result(size / options.seconds / 1e6, len(throttled), len(timed_out))

@@ -47,7 +47,7 @@ class Soak:
         nodes.watchdog.forget_peaks()
         self._report(f"the state needs {await nodes.state_percent():.0f}% of the limit")
         clients = [self._come_back(way, random.Random(n)) for n, way in enumerate(self._ways)]
-        watchers = [nodes.watchdog.watch(), self._follow_leader(), self._report_each_minute()]
+        watchers = [nodes.watch(), self._follow_leader(), self._report_each_minute()]
         async with in_background(watchers), in_background(clients) as tasks:
             await self._inject_faults(60 * self._options.minutes)
             self._ending.set()
@@ -94,7 +94,7 @@ class Soak:
 
     async def _exchange(self, way: str, behaviour: str, rng: random.Random) -> None:
         number, began = next(self._numbers), time.monotonic()
-        client = WAYS[way](self._nodes, number, link_for(behaviour, _BEHAVIOUR_S))
+        client = WAYS[way](self._nodes, number, link_for(behaviour, _BEHAVIOUR_S, number))
         must_finish = keeps_going(behaviour)
         if must_finish and isinstance(client, Writer):
             client.request = await asyncio.to_thread(encode, client.route, number)

@@ -39,7 +39,7 @@ async def _measure(
         for reader in crowd:
             stack.enter_context(closing(reader))
         stalling = [behave(reader, "stalled", random.Random(0)) for reader in crowd]
-        async with in_background([*stalling, nodes.watchdog.watch()]) as tasks:
+        async with in_background([*stalling, nodes.watch()]) as tasks:
             await asyncio.wait(tasks[:count], timeout=_STALL_S_MAX)
             await asyncio.sleep(1)  # the node fills their sockets
             stalled = sum(task.done() for task in tasks)

@@ -6,6 +6,7 @@ import pytest
 
 from campaigns.crowds import __main__ as crowds
 from campaigns.crowds.behaviours import WAYS
+from campaigns.crowds.neighbours import Result, late_neighbours
 from campaigns.crowds.records import Source, Tally, WrongResult, value_of
 
 pytestmark = pytest.mark.slow
@@ -34,6 +35,19 @@ def test_tally_is_incomplete_with_a_gap() -> None:
 def test_tally_rejects_a_wrong_record(data: bytes) -> None:
     with pytest.raises(WrongResult):
         Tally(SOURCE).feed(data)
+
+
+@pytest.mark.parametrize(
+    ("way", "behaviour", "late"),
+    [
+        ("backups", "fast", ["worker", "backup", "large-page"]),
+        ("frames", "stalled", ["worker", "backup"]),
+        ("backups", "stalled", ["worker"]),
+    ],
+)
+def test_only_large_reads_and_backups_behind_backups_may_wait(way, behaviour, late) -> None:
+    pauses_s = {"append": 5.0, "worker": 5.1, "backup": 20.0, "large-page": 20.0}
+    assert late_neighbours(Result(pauses_s, 0, 0, 0), way, behaviour) == late
 
 
 async def test_each_way_completes_and_added_memory_is_judged() -> None:
