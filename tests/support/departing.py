@@ -35,17 +35,24 @@ class DepartingClient:
             try:
                 self._tls.do_handshake()
             except ssl.SSLWantReadError:
-                await self._send_raw(self._outgoing.read())
+                await self.send_raw(self._outgoing.read())
                 self._incoming.write(await self._receive_raw())
             else:
-                await self._send_raw(self._outgoing.read())
+                await self.send_raw(self._outgoing.read())
                 return
 
+    def encode(self, data: bytes, *, is_last: bool = False) -> bytes:
+        """Return the bytes on the wire for `data`; with `is_last`, a TLS shutdown follows them."""
+        if not self._tls:
+            return data
+        self._tls.write(data)
+        if is_last:
+            with suppress(ssl.SSLWantReadError):
+                self._tls.unwrap()
+        return self._outgoing.read()
+
     async def send(self, data: bytes) -> None:
-        if self._tls:
-            self._tls.write(data)
-            data = self._outgoing.read()
-        await self._send_raw(data)
+        await self.send_raw(self.encode(data))
 
     async def receive(self) -> bytes:
         """Return the next bytes. Raises ConnectionError at the end."""
@@ -74,7 +81,7 @@ class DepartingClient:
                         self._tls.unwrap()
                     self.socket.send(self._outgoing.read())
 
-    async def _send_raw(self, data: bytes) -> None:
+    async def send_raw(self, data: bytes) -> None:
         allowed = data[: self.bytes_left]
         self.bytes_left -= len(allowed)
         await self._loop.sock_sendall(self.socket, allowed)
