@@ -186,8 +186,10 @@ class MeteredTransport(asyncio.Transport, asyncio.Protocol):
 
     def close(self) -> None:
         """Close the connection once the client has received what was written."""
-        if not self._is_closed:
-            self._pass_on_all()
+        if self._is_closed:
+            return
+        self._pass_on_all()
+        if not self._below.is_closing():  # closing an ended TLS transport makes its methods raise
             self._below.close()
 
     def _pass_on_all(self) -> None:
