@@ -57,23 +57,15 @@ async def iterate(count: int) -> None:
         await asyncio.sleep(0)
 
 
-def before_next_step(link: Link, action: Callable[[], None], unsent_max: float = ALL) -> None:
-    """Run `action` once: after the socket had room, and before the transport has used that room.
+def before_next_step(link: Link, action: Callable[[], None]) -> None:
+    """Run `action` once: after the socket had room, and before the transport has used that room."""
 
-    The action waits for a moment with at most `unsent_max` unsent bytes.
-    """
-    transport, resume_writing = link.transport, link.transport.resume_writing
+    def schedule_and_resume() -> None:
+        del link.transport.resume_writing
+        asyncio.get_running_loop().call_soon(action)
+        link.transport.resume_writing()
 
-    def act_if_due() -> None:
-        if link.budget.taken <= unsent_max:
-            del transport.resume_writing
-            action()
-
-    def resume_after_scheduling() -> None:
-        asyncio.get_running_loop().call_soon(act_if_due)
-        resume_writing()
-
-    transport.resume_writing = resume_after_scheduling
+    link.transport.resume_writing = schedule_and_resume
 
 
 # ---- all operations, in a random order
@@ -322,14 +314,24 @@ async def test_more_pieces_than_a_step_takes_all_arrive(link) -> None:
 
 
 @pytest.mark.parametrize("size", [1, MiB])
-@pytest.mark.parametrize("unsent_max", [ALL, 0], ids=["more pieces", "last piece"])
-async def test_write_just_before_a_step_keeps_its_place(link, unsent_max, size) -> None:
+@pytest.mark.parametrize("queued_bytes", [0, MiB])
+async def test_write_just_before_a_step_keeps_its_place(link, queued_bytes, size) -> None:
     count = link.fill_socket(DATA[:PIECE_BYTES])
-    link.transport.write(DATA[:MiB])
-    before_next_step(link, lambda: link.transport.write(DATA[-size:]), unsent_max)
-    expected = DATA[:PIECE_BYTES] * count + DATA[:MiB] + DATA[-size:]
+    link.transport.write(DATA[:queued_bytes])
+    before_next_step(link, lambda: link.transport.write(DATA[-size:]))
+    expected = DATA[:PIECE_BYTES] * count + DATA[:queued_bytes] + DATA[-size:]
     assert await link.read(len(expected)) == expected
     await until(lambda: not (link.is_paused or link.budget.taken))
+
+
+async def test_bytes_of_the_transport_below_do_not_change_the_count(link) -> None:
+    """TLS has messages of its own, which can also fill the socket."""
+    count = link.fill_socket(DATA[:KiB])
+    await link.read(count * KiB)
+    await until(lambda: not link.budget.taken)
+    link.below.write(DATA[:MiB])
+    assert await link.read(MiB) == DATA[:MiB]
+    assert link.budget.taken == 0
 
 
 async def test_writer_pauses_only_above_the_threshold(link) -> None:
@@ -396,6 +398,13 @@ async def test_records_that_openssl_refuses_are_sent_later_in_order(link, event)
         await link.client.send(DATA[:40_000])
     size = 100_000 if event == "write" else 60_000
     assert await link.read(size) == DATA[:size]
+
+
+@only_tls
+async def test_large_read_sends_what_openssl_has_to_send(link) -> None:
+    link.tls._sslobj.write(b"pending")  # like a message of TLS itself, which Python cannot request
+    await link.client.send(DATA[:40_000])
+    assert await link.read(1) == b"pending"
 
 
 # ---- receiving
@@ -522,7 +531,9 @@ async def test_client_that_has_only_stopped_sending_gets_its_response(link, is_s
         Skipper(link.transport, 1)
     link.client.socket.shutdown(socket.SHUT_WR)
     await until(lambda: link.transport._is_closed)  # Python 3.11 hides that from `is_closing`
+    unsent_bytes = link.budget.taken
     link.transport.write(b"too late")
+    assert link.budget.taken == unsent_bytes
     assert await link.read(ALL) == DATA[:MiB]
 
 
@@ -568,6 +579,16 @@ async def test_closing_a_broken_socket_logs_nothing(link, caplog) -> None:
 
     before_next_step(link, break_and_close)
     assert DATA.startswith(await link.read(ALL))
+    await until(lambda: link.is_lost)
+    assert not caplog.messages
+
+
+@only_tls
+@pytest.mark.parametrize("size", [1, RECORD_BYTES + 1, MiB])
+async def test_writes_to_a_broken_socket_log_nothing(link, size, caplog) -> None:
+    link.socket.shutdown(socket.SHUT_WR)
+    for _ in range(20):
+        link.transport.write(DATA[:size])
     await until(lambda: link.is_lost)
     assert not caplog.messages
 
