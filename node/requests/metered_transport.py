@@ -109,7 +109,8 @@ class MeteredTransport(asyncio.Transport, asyncio.Protocol):
         if self._unsent_bytes or len(data) > PIECE_BYTES:
             self._write_in_pieces([data])
             return
-        self._below.write(data)
+        if not self._is_lost:  # asyncio would fail if it had closed the connection in order
+            self._below.write(data)
         if self._is_blocked:
             self._below_bytes = len(data)
             self._count(len(data))

@@ -523,6 +523,18 @@ async def test_closing_delivers_what_is_unsent(link, steady_clock) -> None:
     assert await link.read(ALL) == DATA[:MiB]
 
 
+async def test_writes_after_a_close_with_unsent_bytes_are_discarded(link, steady_clock) -> None:
+    link.limit_socket()
+    link.transport.write(DATA[:MiB])
+    link.transport.close()
+    assert await link.read(ALL) == DATA[:MiB]
+    await link.client.leave("close")
+    await until(lambda: link.is_lost)
+    for size in (1, MiB):
+        link.transport.write(DATA[:size])
+        assert link.budget.taken == 0
+
+
 @pytest.mark.parametrize("is_skipping", [False, True])
 async def test_client_that_has_only_stopped_sending_gets_its_response(link, is_skipping) -> None:
     link.limit_socket()
