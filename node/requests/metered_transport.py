@@ -109,7 +109,8 @@ class MeteredTransport(asyncio.Transport, asyncio.Protocol):
         if self._unsent_bytes or len(data) > PIECE_BYTES:
             self._write_in_pieces([data])
             return
-        self._below.write(data)
+        if not self._is_lost:  # asyncio would fail if it had closed the connection in order
+            self._below.write(data)
         if self._is_blocked:
             self._below_bytes = len(data)
             self._count(len(data))
@@ -186,8 +187,10 @@ class MeteredTransport(asyncio.Transport, asyncio.Protocol):
 
     def close(self) -> None:
         """Close the connection once the client has received what was written."""
-        if not self._is_closed:
-            self._pass_on_all()
+        if self._is_closed:
+            return
+        self._pass_on_all()
+        if not self._below.is_closing():  # closing an ended TLS transport makes its methods raise
             self._below.close()
 
     def _pass_on_all(self) -> None:
