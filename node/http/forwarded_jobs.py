@@ -114,6 +114,8 @@ class JobsReply:
     def __init__(self, budget: ResponseBudget) -> None:
         self._budget = budget
         self._held_bytes = 0
+        self.unread: UnwantedJobs | None = None
+        """The jobs of a response that has begun, for as long as its body has not been read."""
 
     def request_headers(self) -> dict[str, str]:
         """Return the headers to add to the worker's request."""
@@ -126,13 +128,17 @@ class JobsReply:
         Without the header, as from a leader before 0.15.0, it is read even beyond the budget.
         """
         size = capped(reply.content_length or 0)
+        if _JOBS in reply.headers:
+            self.unread = UnwantedJobs(size, reply.headers[_JOBS])
         if size > SMALL_BYTES:
-            if _JOBS in reply.headers and not self._budget.may_send_before_waiters(size, size):
+            if self.unread and not self._budget.may_send_before_waiters(size, size):
                 raise UnwantedJobs(size, reply.headers[_JOBS])
             self._budget.count_unsent(size)
             self._held_bytes = size
         # `reply.read` would keep the body for as long as anything refers to the response.
-        return await reply.content.read()
+        body = await reply.content.read()
+        self.unread = None
+        return body
 
     def release(self) -> None:
         self._budget.count_unsent(-self._held_bytes)

@@ -7,8 +7,8 @@ Python. Stored sizes are no guide: 600 bytes of zstd can hold 16 MiB, or million
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
 from typing import Final, TypeVar
 
 from ...common.headers import HEADER_LIST
@@ -48,9 +48,10 @@ class Decoder:
     def __init__(self, cache: Callable[[], BatchCache]) -> None:
         self._cache = cache
         self._threads = asyncio.Semaphore(_THREADS_MAX)
-        self._heavy_jobs: dict[object, list[Callable[[], None]]] = {}
-        """The tasks whose job runs on a thread or waits for one, with those of their callbacks
-        that `call_when_served` has postponed."""
+        self._heavy_jobs = 0
+        """Number of jobs that run on a thread, or wait for one."""
+        self._waiting_tasks: dict[object, list[Callable[[], None]]] = {}
+        """The tasks that wait for the decoder, with their callbacks of `call_when_served`."""
         self._inline_weight = 0
         """Total weight of the jobs run on the event loop since the decoder last yielded to it."""
 
@@ -62,37 +63,48 @@ class Decoder:
         return job()
 
     async def _run_on_thread(self, job: Callable[[], T]) -> T:
-        task = asyncio.current_task()
-        self._heavy_jobs[task] = []
+        self._heavy_jobs += 1
         try:
-            async with self._threads:
-                return await asyncio.to_thread(job)
+            with self._serving():
+                async with self._threads:
+                    return await asyncio.to_thread(job)
         finally:
-            for callback in self._heavy_jobs.pop(task):
-                self.call_when_served(callback)
+            self._heavy_jobs -= 1
 
     @property
     def is_backlogged(self) -> bool:
         """Whether enough heavy jobs wait, each with its input, to keep the threads busy."""
-        return len(self._heavy_jobs) >= _BACKLOG_MAX
+        return self._heavy_jobs >= _BACKLOG_MAX
 
     def call_when_served(self, callback: Callable[[], None]) -> None:
-        """Call `callback` once the current task ends, or waits for anything but a heavy job."""
+        """Call `callback` once the current task ends, or waits for anything but the decoder."""
         loop = asyncio.get_running_loop()
         loop.call_soon(self._call_or_postpone, asyncio.current_task(), callback)
 
     def _call_or_postpone(self, task: object, callback: Callable[[], None]) -> None:
-        if task in self._heavy_jobs:
-            self._heavy_jobs[task].append(callback)
+        if task in self._waiting_tasks:
+            self._waiting_tasks[task].append(callback)
         else:
             callback()
+
+    @contextmanager
+    def _serving(self) -> Iterator[None]:
+        """Mark the current task as waiting for the decoder, during the block."""
+        task = asyncio.current_task()
+        self._waiting_tasks[task] = []
+        try:
+            yield
+        finally:
+            for callback in self._waiting_tasks.pop(task):
+                self.call_when_served(callback)
 
     async def pace(self, weight: int) -> None:
         """Account for work about to run on the event loop; yield first if the budget is spent."""
         self._inline_weight += weight + _JOB_WEIGHT
         if self._inline_weight > INLINE_WEIGHT:
             self._inline_weight = weight
-            await asyncio.sleep(0)
+            with self._serving():
+                await asyncio.sleep(0)
 
     async def decompress(self, batch: Batch) -> Buffer:
         """Return the batch's decompressed body. Raises CorruptBatch."""

@@ -32,7 +32,14 @@ from ..engine.clocks import Clocks
 from ..engine.engine import TICK_S, Engine
 from ..engine.guards import appends_of
 from ..engine.matching import INLINE_BYTES, small_body
-from ..errors import OffsetTrimmed, OutcomeUnknown, Refused, ReplicationError, unknown_stream
+from ..errors import (
+    OffsetTrimmed,
+    OutcomeUnknown,
+    Refused,
+    ReplicationError,
+    Throttled,
+    unknown_stream,
+)
 from ..model.derived_work import reporting_errors
 from ..model.open_jobs import JobInfo
 from ..model.polls import member_of
@@ -403,11 +410,18 @@ class Jobs:
             asyncio.get_running_loop().call_soon(self.submit_report, report)  # this runs in apply
 
     def submit_report(self, report: WorkerRequest) -> None:
-        """Submit the leader's own report on leased jobs. If it gets lost, their lease expires."""
+        """Submit the leader's own report on leased jobs, once the queue of commands has room.
+
+        If this node stops leading first, their lease expires.
+        """
         if self._find_queue(report) is None:
             return  # it would create the deleted group again
-        with suppress(ReplicationError):
+        try:
             self._writes.submit(self._build_command(report), 0, lambda _: None)
+        except Throttled:
+            asyncio.get_running_loop().call_later(TICK_S, self.submit_report, report)
+        except ReplicationError:
+            pass
 
     def _build_command(self, work: WorkerRequest) -> WorkJobs:
         return WorkJobs(

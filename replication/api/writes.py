@@ -227,6 +227,7 @@ class Writes:
         now = clock.now()
         for pending in [each for each, deadline in self._deadlines.items() if deadline <= now]:
             pending.resolve(_timeout_error(pending))
+            pending.abandon()
         self._is_watching = bool(self._deadlines)
         if self._is_watching:
             asyncio.get_running_loop().call_later(LATE_S, self._expire_overdue)
@@ -365,6 +366,7 @@ class Writes:
         future = asyncio.get_running_loop().create_future()
         permit = self.permits.check()
         pending = self.submit(command, body_bytes, partial(hand_over, future, on_unclaimed), guard)
+        pending.on_unclaimed = on_unclaimed
         if permit is not None:
             permit.pending = pending
         self._track_deadline(clock.now() + timeout_s, pending)
@@ -375,7 +377,7 @@ class Writes:
             raise
         finally:
             del self._deadlines[pending]
-            pending.abandon(on_unclaimed)
+            pending.abandon()
         if isinstance(outcome, ReplicationError):
             raise outcome
         return outcome

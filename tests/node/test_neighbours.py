@@ -21,7 +21,7 @@ from cute_logger.node.kafka.connection import KafkaConnection
 from cute_logger.node.requests import backup_allowance
 from cute_logger.node.requests.backup_allowance import ALLOWANCE_BYTES
 from cute_logger.replication.api.batch_reads import SEARCH_JOBS_MAX
-from cute_logger.replication.api.decoder import HEAVY
+from cute_logger.replication.api.decoder import HEAVY, INLINE_WEIGHT
 from cute_logger.replication.model.raft_entries import RaftEntries
 from cute_logger.replication.streams.search.record_loader import RecordLoader
 from support import kafka
@@ -106,6 +106,7 @@ async def test_reader_keeps_its_allowance_for_as_long_as_it_queues_at_the_decode
         holding.add(number)
         most = max(most, len(holding))
         for _ in range(5):
+            await reads.decoder.run(INLINE_WEIGHT, lambda: None)  # it yields to the event loop
             await reads.decoder.run(HEAVY, lambda: None)
         holding.remove(number)
 

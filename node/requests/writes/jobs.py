@@ -13,8 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final, Generic, NamedTuple, Protocol, TypeVar
@@ -33,6 +32,7 @@ from cute_logger.replication.errors import (
     Refused,
     ReplicationError,
     UnknownStream,
+    Unreadable,
 )
 from cute_logger.replication.model.types import (
     Append,
@@ -60,6 +60,7 @@ from .letter_origins import is_origin_trusted, unverified_origin
 
 logger = logging.getLogger(__name__)
 
+R = TypeVar("R")
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
 
@@ -189,18 +190,25 @@ class WorkerCall(Generic[T]):
         return await self._context.responses.retry_briefly(size, again)
 
     async def _take(self, work: WorkerRequest, lost: list[int], deadline: float) -> T:
-        """Apply the reports in `work`, and take jobs; add the offsets of lost ones to `lost`."""
-        while True:
+        """Apply the reports in `work`, and deliver jobs; add the offsets of lost ones to `lost`."""
+
+        async def report_and_take() -> TakenJobs:
             left_s = max(0.0, deadline - asyncio.get_running_loop().time())
             taken = await self._replica.jobs.report_and_take(
                 work, wait_s=left_s, timeout_s=self._timeout_s
             )
-            lost += taken.lost
+            lost.extend(taken.lost)
+            return replace(taken, lost=lost)
+
+        while True:
+            taken = await report_and_take()
             if self._may_take_ahead(work) and self._has_job_at_risk(taken):
                 work = replace(without_report(work), returned=[untried(taken)], is_ahead=True)
-                continue
+                taken = await self._run_or_return(taken, report_and_take)
+            if not taken.jobs:
+                return await self._recipient.deliver(self, AssignedJobs(taken, [], 0, False))
             is_ahead = work.is_ahead != self._work.is_ahead and taken.suspects is not None
-            response = await self._deliver_or_return(replace(taken, lost=lost), is_ahead)
+            response = await self._run_or_return(taken, partial(self._deliver, taken, is_ahead))
             if response is not None:
                 return response
             # All of them are gone or dead letters: there may be more.
@@ -256,31 +264,38 @@ class WorkerCall(Generic[T]):
             ReturnedJobs(lease, offsets, failed.delay_ms, is_tried=True),
         ]
 
-    async def _deliver_or_return(self, taken: TakenJobs, is_ahead: bool) -> T | None:
-        """Like `_deliver`, but the jobs keep their attempt unless the response is written."""
-        if not taken.jobs:
-            return await self._recipient.deliver(self, AssignedJobs(taken, [], 0, False))
-        calls = self._replica.jobs
-        renewal = LeaseRenewal(calls, self._work, taken)
+    async def _run_or_return(self, taken: TakenJobs, step: Callable[[], Awaitable[R]]) -> R:
+        """Keep the lease on `taken` while `step` runs; if that fails, release the jobs untried.
+
+        An unexpected error may be a job's own, and costs the attempt, so that the job ends.
+        """
+        renewal = LeaseRenewal(self._replica.jobs, self._work, taken)
         try:
-            try:
-                return await self._deliver(taken, is_ahead)
-            except NoRoom as refusal:
-                refusal.__traceback__ = None  # it refers to the records, which no longer count
-                await self._return_all(taken)
-                raise
-        except (asyncio.CancelledError, ConnectionResetError) as end:
-            end.__traceback__ = None
-            with suppress(ReplicationError):  # then their lease expires
-                await self._return_all(taken)
+            return await step()
+        except Unreadable:
+            self._submit_return(untried(taken, self._work.ttl_ms))  # later jobs go first meanwhile
             raise
         except ReplicationError:
-            # The delay lets the next request get the jobs after these, which may be unreadable.
-            returned = [untried(taken, self._work.ttl_ms)]
-            calls.submit_report(replace(only_report(self._work), returned=returned))
+            self._submit_return(untried(taken))  # waiting for it might double the timeout
+            raise
+        except (NoRoom, ConnectionResetError, asyncio.CancelledError) as error:
+            error.__traceback__ = None  # it refers to the records, which no longer count
+            await self._return_before_ending(taken, is_refusal=isinstance(error, NoRoom))
             raise
         finally:
             renewal.stop()
+
+    async def _return_before_ending(self, taken: TakenJobs, *, is_refusal: bool) -> None:
+        """Release the jobs. A refusal promises that, so it gives way to an error here."""
+        try:
+            await self.return_undelivered(taken.lease or 0, [offset for offset, _ in taken.jobs])
+        except (ReplicationError, asyncio.CancelledError) as error:
+            self._submit_return(untried(taken))
+            if is_refusal or isinstance(error, asyncio.CancelledError):
+                raise
+
+    def _submit_return(self, jobs: ReturnedJobs) -> None:
+        self._replica.jobs.submit_report(replace(only_report(self._work), returned=[jobs]))
 
     async def _deliver(self, taken: TakenJobs, is_ahead: bool) -> T | None:
         """Read the records of the taken jobs, and write the response; None if no job is left.
@@ -334,9 +349,6 @@ class WorkerCall(Generic[T]):
         over = LeasedJobs(lease, [offset for offset, attempt in jobs if attempt > limit])
         stuck = await self._make_dead_letters(self._dead_letters, over, "its worker fell silent")
         return [(offset, attempt) for offset, attempt in jobs if attempt <= limit], stuck
-
-    async def _return_all(self, taken: TakenJobs) -> None:
-        await self.return_undelivered(taken.lease or 0, [offset for offset, _ in taken.jobs])
 
     async def return_undelivered(self, lease: int, offsets: list[int]) -> None:
         """Release jobs that were assigned, but will not be sent; their attempt does not count."""

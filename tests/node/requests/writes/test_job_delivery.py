@@ -5,18 +5,20 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager
+from types import SimpleNamespace
 from typing import Any
 
 import msgpack
 import pytest
 
 from cute_logger.client import AsyncClient
+from cute_logger.node.http.forwarded_jobs import JobsReply
 from cute_logger.node.http.own_writes import OwnWrites
 from cute_logger.node.requests.budgets import SMALL_BYTES
 from cute_logger.replication.api import jobs as job_calls
 from cute_logger.replication.api import unclaimed, writes
-from cute_logger.replication.engine.batcher import Batcher
-from cute_logger.replication.errors import Unreadable
+from cute_logger.replication.engine.batcher import Batcher, PendingCommand
+from cute_logger.replication.errors import Throttled, Unreadable
 from cute_logger.replication.model.types import TakenJobs
 from cute_logger.replication.state.commands import WorkJobs
 from support.departing import DepartingClient
@@ -232,3 +234,77 @@ async def test_follower_returns_the_jobs_of_a_worker_that_has_left(cluster, monk
     await worker.send(http("POST", JOBS, WORK, Accept=accept))
     await until(lambda: worker.socket.fileno() < 0 and not follower.context.in_flight)
     assert await attempts_of_next_jobs(leader) == [(0, 1), (1, 1)]
+
+
+async def test_follower_returns_the_jobs_whose_body_is_still_arriving(cluster, monkeypatch) -> None:
+    leader, follower, _ = cluster
+    await fill(leader, [b"x" * 100_000] * 2)
+    read, is_reading = JobsReply.read, asyncio.Event()
+
+    async def wait_for_ever() -> None:
+        is_reading.set()
+        await asyncio.Event().wait()
+
+    def read_slowly(self, reply):
+        content = SimpleNamespace(read=wait_for_ever)
+        fields = {"content_length": reply.content_length, "headers": reply.headers}
+        return read(self, SimpleNamespace(content=content, **fields))
+
+    monkeypatch.setattr(JobsReply, "read", read_slowly)
+    worker = await ask_and_keep_open(follower, WORK)
+    await until(is_reading.is_set)
+    await worker.leave("reset")
+    await until(lambda: not follower.context.in_flight)
+    assert await attempts_of_next_jobs(leader) == [(0, 1), (1, 1)]
+
+
+async def test_last_attempt_is_kept_if_its_poll_ends_before_it_is_taken_ahead(node, monkeypatch):
+    await fill(node, [b"a"])
+    await node.create("letters")
+    calls, is_reading = node.replica.jobs, asyncio.Event()
+    read_ahead = calls._read_ahead
+
+    async def wait_at_the_second_time(dispatcher, work, stream):
+        if work.is_ahead:
+            is_reading.set()
+            await asyncio.Event().wait()
+        return await read_ahead(dispatcher, work, stream)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(calls, "_read_ahead", wait_at_the_second_time)
+        poll = {"poll": "a" * 8, "attempts": 1, "dead_letters": "letters", "wait_ms": 1_000}
+        worker = await ask_and_keep_open(node, WORK | poll)
+        await until(is_reading.is_set)
+        await worker.leave("reset")
+        await until(lambda: not node.context.in_flight)
+    assert await attempts_of_next_jobs(node) == [(0, 1)]
+
+
+async def test_jobs_are_free_at_once_after_a_full_queue_of_commands(node, monkeypatch) -> None:
+    await fill(node, [b"x" * 600_000] * 3)  # the third is released before the response
+    submit, refusals = node.replica.writes.submit, [Throttled("the queue is full")] * 3
+
+    def refuse_returns(command, *arguments):
+        if isinstance(command, WorkJobs) and command.returned and refusals:
+            raise refusals.pop()
+        return submit(command, *arguments)
+
+    monkeypatch.setattr(node.replica.writes, "submit", refuse_returns)
+    await node.refused("POST", JOBS, "throttled", json=WORK)
+    assert await attempts_of_next_jobs(node) == [(0, 1), (1, 1)]
+
+
+async def test_job_keeps_its_attempt_if_its_request_times_out_just_before_apply(node, monkeypatch):
+    await fill(node, [b"a"])
+    calls, on_applied = node.replica.writes, PendingCommand.on_applied
+
+    def time_out_first(self, results, at) -> None:
+        if isinstance(results[at], TakenJobs) and results[at].jobs:
+            monkeypatch.undo()
+            calls._deadlines[self] = 0
+            calls._expire_overdue()
+        on_applied(self, results, at)
+
+    monkeypatch.setattr(PendingCommand, "on_applied", time_out_first)
+    await node.refused("POST", JOBS, "outcome_unknown", json=WORK)
+    assert await attempts_of_next_jobs(node) == [(0, 1)]
