@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import nullcontext
 from functools import partial
+from time import perf_counter
 from typing import Annotated, Any, Final, Generic, TypeAlias
 
 import msgspec
@@ -13,7 +14,7 @@ from msgspec import UNSET, Meta, UnsetType
 
 from cute_logger.common.attempts import ATTEMPT_HEADER, Attempt
 from cute_logger.common.removed_jobs import RemovedJobs
-from cute_logger.replication.errors import UnknownGroup
+from cute_logger.replication.errors import OutcomeUnknown, UnknownGroup
 from cute_logger.replication.model.open_jobs import JobInfo
 from cute_logger.replication.model.polls import holder_of
 from cute_logger.replication.model.types import LeasedJobs, ReturnedJobs, WorkerRequest
@@ -36,6 +37,7 @@ from ...requests.writes.jobs import (
 )
 from ..bodies import JSON, MSGPACK
 from ..forwarded_jobs import SHORT_OF_ROOM, jobs_header
+from ..leader_watch import MARGIN_S
 from ..listings import ListingEncoder, respond_with_listing
 from ..origin import FORWARDED
 from ..request import Request, long_poll
@@ -193,7 +195,7 @@ async def work_jobs(request: Request, query: WriteQuery, body: WorkBody) -> web.
     ]
     wait_s = min(body.wait_ms / 1000, timeout_s / 2) if body.take else 0.0
     polls = _polls(request, body, member)
-    call = WorkerCall(context, work, dead_letters, polls, _Recipient(request), timeout_s)
+    call = WorkerCall(context, work, dead_letters, polls, _Recipient(request, timeout_s), timeout_s)
     with long_poll(request, kind="member") if wait_s else nullcontext():
         return await call.run(failed, wait_s)
 
@@ -201,9 +203,11 @@ async def work_jobs(request: Request, query: WriteQuery, body: WorkBody) -> web.
 class _Recipient:
     """The request of a worker, as a `WorkerCall` needs it."""
 
-    def __init__(self, request: Request) -> None:
+    def __init__(self, request: Request, timeout_s: float) -> None:
         self._request = request
-        self._is_follower_short = SHORT_OF_ROOM in request.headers and FORWARDED in request.headers
+        self._is_forwarded = FORWARDED in request.headers
+        self._is_follower_short = self._is_forwarded and SHORT_OF_ROOM in request.headers
+        self._follower_waits_until = request.began + timeout_s + MARGIN_S
 
     @property
     def is_short_of_room(self) -> bool:
@@ -215,20 +219,25 @@ class _Recipient:
         request = self._request
         described = await self._describe(assigned)
         body = await encode_records(request, described, assigned.held_bytes)
-        # No retry would get `removed`.
-        if len(body) <= SMALL_BYTES or not described.jobs or described.removed:
+        if not described.jobs or described.removed:  # no retry would get `removed`
             return send_encoded(request, body)
-        if self._is_follower_short or not has_room(request, len(body), assigned.held_bytes):
+        if len(body) > SMALL_BYTES and not self._has_room(len(body), assigned.held_bytes):
             body = await self._shorten(call, described, body)
+        if self._is_forwarded and perf_counter() > self._follower_waits_until:
+            # It may hang up while the response is on its way, and then cannot return the jobs.
+            raise OutcomeUnknown("timed out reading the jobs")
         if len(body) <= SMALL_BYTES:
             return send_encoded(request, body)
         check_room(request, len(body), assigned.held_bytes)
         offsets = [job.record.offset for job in described.jobs]
-        headers = jobs_header(described.lease or 0, offsets) if FORWARDED in request.headers else {}
+        headers = jobs_header(described.lease or 0, offsets) if self._is_forwarded else {}
         kind = MSGPACK if request.wants_msgpack else JSON
         response = web.Response(body=body, headers=headers, content_type=kind)
         send(request, response)
         return response
+
+    def _has_room(self, size: int, held_bytes: int) -> bool:
+        return not self._is_follower_short and has_room(self._request, size, held_bytes)
 
     async def _describe(self, assigned: AssignedJobs) -> Jobs[Any]:
         request, taken = self._request, assigned.taken

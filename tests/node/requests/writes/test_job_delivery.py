@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from types import SimpleNamespace
@@ -13,6 +14,7 @@ import pytest
 
 from cute_logger.client import AsyncClient
 from cute_logger.node.http.forwarded_jobs import JobsReply
+from cute_logger.node.http.handlers import jobs as handlers
 from cute_logger.node.http.own_writes import OwnWrites
 from cute_logger.node.requests.budgets import SMALL_BYTES
 from cute_logger.replication.api import jobs as job_calls
@@ -308,3 +310,12 @@ async def test_job_keeps_its_attempt_if_its_request_times_out_just_before_apply(
     monkeypatch.setattr(PendingCommand, "on_applied", time_out_first)
     await node.refused("POST", JOBS, "outcome_unknown", json=WORK)
     assert await attempts_of_next_jobs(node) == [(0, 1)]
+
+
+async def test_leader_sends_no_jobs_when_the_follower_is_about_to_give_up(cluster, monkeypatch):
+    leader, follower, _ = cluster
+    await fill(leader, [b"a"])
+    with monkeypatch.context() as patch:
+        patch.setattr(handlers, "perf_counter", lambda: time.perf_counter() + 11)
+        await follower.refused("POST", JOBS, "outcome_unknown", json=WORK)
+        assert await attempts_of_next_jobs(leader) == [(0, 1)]
