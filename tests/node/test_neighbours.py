@@ -27,6 +27,7 @@ from cute_logger.replication.streams.search.record_loader import RecordLoader
 from support import kafka
 from support.background import until_settled
 from support.departing import DepartingClient
+from support.room import no_room
 from support.waiting import DEADLINE_S, until
 
 from .test_client_memory import (
@@ -202,16 +203,15 @@ async def test_stalled_backups_hold_no_more_than_their_allowance(node, monkeypat
         sent = READS["backup"]
         if route == "log":
             sent = http("GET", f"/v1/backup/log?first={large.index}")
-        served.responses.count_unsent(excess := 2 * served.responses.bytes_max)
-        clients = []
-        while not clients or await status_of(clients[-1]) == 200:
-            assert served.responses.taken - excess <= ALLOWANCE_BYTES
-            clients.append(await served.send(sent))
-        assert served.responses.taken - excess > ALLOWANCE_BYTES // 2
-        await clients[0].leave("reset")
-        await until(lambda: node.context.in_flight == len(clients) - 2)
-        assert await status_of(await served.send(sent)) == 200
-        served.responses.count_unsent(-excess)
+        with no_room(node) as excess:
+            clients = []
+            while not clients or await status_of(clients[-1]) == 200:
+                assert served.responses.taken - excess <= ALLOWANCE_BYTES
+                clients.append(await served.send(sent))
+            assert served.responses.taken - excess > ALLOWANCE_BYTES // 2
+            await clients[0].leave("reset")
+            await until(lambda: node.context.in_flight == len(clients) - 2)
+            assert await status_of(await served.send(sent)) == 200
 
 
 async def test_checkpoint_behind_stalled_backups_continues_once_they_leave(node) -> None:

@@ -22,10 +22,6 @@ RowKey: TypeAlias = tuple[str, Sender, str, AccessKind]
 """The token's name, the sender, the stream without its partition, and the kind of access."""
 
 
-def row_key(request: RequestSummary, stream: str, access: AccessKind) -> RowKey:
-    return request.caller.name, request.sender, base_stream_name(stream[:STREAM_CHARS_MAX]), access
-
-
 class Usage(msgspec.Struct, gc=False):
     requests: int = 0
     errors: int = 0
@@ -75,7 +71,8 @@ class ClientTable:
                 usage.last_error = code
 
     def _count(self, request: RequestSummary, stream: str, access: AccessKind) -> Usage:
-        key = row_key(request, stream, access)
+        whole_stream = base_stream_name(stream[:STREAM_CHARS_MAX])
+        key = request.caller.name, request.sender, whole_stream, access
         try:
             usage = self.rows[key]
         except KeyError:

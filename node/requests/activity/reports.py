@@ -15,7 +15,7 @@ from cute_logger.common.client_report import ClientReport, ClientUse, CountingNo
 from cute_logger.replication.model.partitions import base_stream_name
 from cute_logger.replication.runtime.steps import in_steps
 
-from .clients import ClientTable, RowKey, Usage, row_key
+from .clients import ClientTable, RowKey, Usage
 from .recorder import Activity
 from .summary import UnsentResponse, printable
 
@@ -54,11 +54,12 @@ async def node_report(
 
 def _unsent_row(response: UnsentResponse) -> tuple[RowKey, Usage]:
     """Return a row with only the unsent bytes, to add to that of the request's first stream."""
-    request = response.request
-    stream = "" if request.access == "other" else min(request.streams, default="")
+    request = response.request.for_first_stream()
+    access = request.access if request.streams else "other"
+    stream = "" if access == "other" else base_stream_name(*request.streams)
     began_at = time.time() - (time.perf_counter() - request.began)
     usage = Usage(last_at=began_at, unsent_bytes=response.size)
-    return row_key(request, stream, request.access if stream else "other"), usage
+    return (request.caller.name, request.sender, stream, access), usage
 
 
 def _overlap(wanted: str, used: str) -> bool:

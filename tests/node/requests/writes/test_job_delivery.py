@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
 from types import SimpleNamespace
 from typing import Any
 
@@ -24,6 +22,7 @@ from cute_logger.replication.errors import Throttled, Unreadable
 from cute_logger.replication.model.types import TakenJobs
 from cute_logger.replication.state.commands import WorkJobs
 from support.departing import DepartingClient
+from support.room import no_room
 from support.waiting import DEADLINE_S, until
 
 from ...test_departing_clients import http
@@ -40,16 +39,6 @@ VALUES = {
     "binary": [b"\xff" * 3_000],
     "mixed": [b"x" * 60_000, *[b"x"] * 19],
 }
-
-
-@contextmanager
-def no_room(node: Any) -> Iterator[None]:
-    responses = node.context.responses
-    responses.count_unsent(size := 2 * responses.bytes_max)
-    try:
-        yield
-    finally:
-        responses.count_unsent(-size)
 
 
 async def fill(node: Any, values: list[bytes]) -> None:
