@@ -66,7 +66,10 @@ async def _run_with_grace(work: Coroutine[Any, Any, None]) -> None:
                 await _interrupt(task)
         if task.cancelled():
             raise
-    task.result()
+    try:
+        task.result()
+    finally:
+        del task  # a failure's traceback holds this frame: a cycle with the caller's too
 
 
 async def _interrupt(task: asyncio.Task[None]) -> None:

@@ -13,7 +13,7 @@ from functools import partial
 from os import PathLike
 from time import monotonic
 from traceback import walk_stack
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple, Self, cast
 from weakref import WeakSet
 
 from ..common.log_lines import LOG_STREAM_CONFIG, add_fields
@@ -133,10 +133,14 @@ class _Outcome(SentFuture[int]):
 
     def set_result(self, result: Any) -> None:
         self._on_done(self._count, result if isinstance(result, BaseException) else None)
-        del self._on_done  # the producer keeps failed futures, which must not keep the handler
+        del self._on_done  # the producer keeps its last outcome, which must not keep the handler
         self._outcome = result
         if "_latch" in vars(self):
             self._latch.set()
+
+    def _reference(self) -> Callable[[], Self]:
+        """Return a strong reference, since this outcome's failure is never raised."""
+        return lambda: self
 
     def wait(self, seconds: float) -> bool:
         """Return True as soon as there is an outcome, or False after `seconds`."""

@@ -34,7 +34,8 @@ class SyncProducer:
     Leaving `with` sends every accepted record, and raises the first failure whose future was never
     inspected. A script that ends without closing the producer sends what is left, for 10 s at most,
     and logs how many records are not known to be written. Futures are those of
-    `concurrent.futures`.
+    `concurrent.futures`. A producer that is no longer referenced sends its records, logs the
+    failures that were never inspected, and closes itself.
 
     Records linger in the calling thread and go to the event loop many at a time, because a thread
     switch costs more than all the rest.
@@ -57,16 +58,29 @@ class SyncProducer:
         """Records that the event loop has not taken yet."""
         self._handed_bytes = 0
         """Size of `_handed`. An interrupt may leave it off by a record, until it is empty."""
-        self._last_taken: SentFuture[int] | None = None
+        self._last_taken: Callable[[], SentFuture[int] | None] = lambda: None
         self._round = 0
         """Number of times that the event loop has begun to empty `_handed`."""
         self._lingering_round = self._urgent_round = -1
         """The last rounds whose end is known to be scheduled: after `linger_ms`, and at once."""
         self._batch_bytes = self._producer.config.batch_bytes
         self._linger_s = self._producer.config.linger_ms / 1000
+        self._close_when_dropped()
+
+    def _close_when_dropped(self) -> None:
         weakref.finalize(
-            self, _flush_dropped, self._thread, self._producer, self._make
+            self, _close_dropped, self._thread, self._producer, self._make
         ).atexit = False
+
+    def _resume_after_drop(self) -> None:
+        """Undo the drop for a `__del__` that still uses this producer; runs on the event loop.
+
+        The garbage collector runs the finalizers of weak references before those methods.
+        """
+        if self._producer._is_closed:  # its records have their outcomes, so the order is kept
+            _, self._producer = self._make()
+        self._producer._is_dropped = False
+        self._close_when_dropped()
 
     def send(
         self,
@@ -95,8 +109,9 @@ class SyncProducer:
             size = len(value) + BARE_ROW_BYTES
         else:
             row, size = sized_row(value, json, key, headers, timestamp, delay)
-        if self._producer._is_closed and not self._thread.is_closed:  # by the flush at exit
-            raise ClientUnusable("the producer is closed")
+        producer = self._producer
+        if producer._is_closed and not producer._is_dropped and not self._thread.is_closed:
+            raise ClientUnusable("the producer is closed")  # by the flush at exit
         outcome: SentFuture[int] = SentFuture()
         while not self._enqueue(row, size, outcome):
             self._thread.run(self._wait_for_room(size))
@@ -161,11 +176,14 @@ class SyncProducer:
 
     @property
     def _newest(self) -> SentFuture[int] | None:
-        """The future of the last accepted record; the others are resolved before it."""
+        """The future of the last accepted record; the others are resolved before it.
+
+        It may be None once that future is done.
+        """
         try:
             return self._handed[-1][2]
         except IndexError:
-            return self._last_taken
+            return self._last_taken()
 
     @property
     def _pending_bytes(self) -> int:
@@ -192,9 +210,11 @@ class SyncProducer:
     def take_over(self) -> None:
         """Pass the queued records to the `BatchingProducer`; called on the client's own thread."""
         self._round += 1  # first, so that a later sender schedules another call
+        if self._producer._is_dropped:
+            self._resume_after_drop()
         queued = [*self._handed]
         if queued:
-            self._last_taken = queued[-1][2]
+            self._last_taken = queued[-1][2]._reference()
         take = _refuse if self._producer._is_closed else self._producer.take
         for _ in queued:
             try:
@@ -277,13 +297,18 @@ def _refuse(row: RecordRow | bytes, size: int, outcome: SentFuture[int]) -> None
     outcome.set_exception(ClientUnusable("the producer is closed"))
 
 
-def _flush_dropped(thread: LoopThread, producer: BatchingProducer, owner: object) -> None:
-    """Flush a garbage-collected producer, keeping `owner` (and through it the client) alive until
+def _close_dropped(thread: LoopThread, producer: BatchingProducer, owner: object) -> None:
+    """Close a garbage-collected producer, keeping `owner` (and through it the client) alive until
     the buffered records are sent.
     """
 
-    async def flush(*_kept: object) -> None:
-        await producer.flush()
+    async def close(*_kept: object) -> None:
+        await producer._close_dropped()
 
+    if producer._is_closed or thread.is_closed:
+        return
+    producer._is_dropped = True
     if thread.is_running:
-        thread.submit(flush(thread, owner))
+        thread.submit(close(thread, owner))
+    else:
+        producer._close_unused()

@@ -112,7 +112,10 @@ class TermCalls(Calls):
         """
         is_about_ids = "stream_id" in f"{refusal.facts.get('field')} {refusal.detail}"
         if not is_about_ids or not any(wanted for _, wanted in ids):
-            raise refusal
+            try:
+                raise refusal
+            finally:
+                del refusal  # its traceback holds this frame: a cycle that would keep the body
         found: dict[str, str | None] = {}
         for at, (stream, wanted) in enumerate(ids):
             if wanted is not None and stream not in found:

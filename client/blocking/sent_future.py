@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import concurrent.futures
 import threading
+import weakref
 from collections.abc import Callable
 from concurrent.futures._base import FINISHED, LOGGER, PENDING
 from functools import partial
@@ -38,6 +39,8 @@ class SentFuture(concurrent.futures.Future[T]):
     """None until a caller waits or adds a callback, which for most records is never."""
     _log_traceback = True
     """True until the outcome is inspected, like the attribute of asyncio's futures."""
+    _unchecked_in: dict[Any, Any] | None = None
+    """The producer's table of unchecked failures, which has this future as a key until then."""
 
     def __init__(self) -> None:
         pass
@@ -75,6 +78,10 @@ class SentFuture(concurrent.futures.Future[T]):
             listener.deliver(lambda: None)  # under gevent it keeps the hub alive until it is used
         return listener is not None
 
+    def _reference(self) -> Callable[[], Self | None]:
+        """Return a weak reference: once a failure is raised, it holds the program's frames."""
+        return weakref.ref(self)
+
     def add_done_callback(self, fn: Callable[[Self], object]) -> None:
         self._add_listener(object(), partial(self._run_callback, fn), is_callback=True)
 
@@ -93,7 +100,10 @@ class SentFuture(concurrent.futures.Future[T]):
     def result(self, timeout: float | None = None) -> T:
         failure = self.exception(timeout)
         if failure is not None:
-            raise failure
+            try:
+                raise failure
+            finally:
+                del failure, self  # the traceback holds this frame: a cycle with the caller's too
         outcome: T = self._outcome
         return outcome
 
@@ -102,14 +112,24 @@ class SentFuture(concurrent.futures.Future[T]):
             waiter = threading.Lock()
             waiter.acquire()
             try:
-                self._add_listener(waiter, waiter.release)
+                self._add_listener(waiter, partial(self._wake, waiter))
                 acquire_interruptibly(waiter, -1 if timeout is None else max(0, timeout))
             finally:
                 self._remove_listener(waiter)
             if self._outcome is _OPEN:
                 raise TimeoutError
-        self._log_traceback = False
+        self._mark_checked()
         return self._outcome if isinstance(self._outcome, CuteError) else None
+
+    def _wake(self, waiter: threading.Lock) -> None:
+        """Wake a caller of `exception`. The outcome counts as checked before that thread runs."""
+        self._mark_checked()
+        waiter.release()
+
+    def _mark_checked(self) -> None:
+        self._log_traceback = False
+        if self._unchecked_in is not None:
+            self._unchecked_in.pop(self, None)
 
     def __getattr__(self, name: str) -> Any:
         """Provide the attributes that `concurrent.futures.wait`, `as_completed` and `repr` use."""
@@ -120,7 +140,7 @@ class SentFuture(concurrent.futures.Future[T]):
                 return FINISHED if _WaitAdapter(self).is_done else PENDING
             case "_result":
                 # Of a failed future, only `asyncio.wrap_future` reads this, since Python 3.15.
-                self._log_traceback = False
+                self._mark_checked()
                 return self._outcome
             case "_exception":
                 return self._outcome if isinstance(self._outcome, CuteError) else None

@@ -19,6 +19,7 @@ from ..errors import CuteError, MixedOutcome, Refused
 from ..json_values import is_pydantic, to_json
 from ..protocol.batches import BARE_ROW_BYTES, RecordRow, row_size, to_row
 from ..record import Data, Record, build_records, check_one_source
+from .stored_failures import copy_for_future
 from .unchecked_failures import AnyFuture
 
 Outcome: TypeAlias = range | CuteError
@@ -76,7 +77,7 @@ class Bulk:
     @property
     def next_size(self) -> int:
         """Size in bytes of the next record to put into a batch; 0 if none is left."""
-        if self._taken == len(self._rows):
+        if self._taken == len(self._ends) - 1:
             return 0
         return self._ends[self._taken + 1] - self._ends[self._taken]
 
@@ -100,6 +101,12 @@ class Bulk:
         _, _, part = self.take_part(len(self._rows), self._ends[-1])
         part.fail(refusal)
 
+    def release_records(self) -> None:
+        """Forget the records, when no more are taken: the batches have their own references."""
+        self._rows = ()
+        if self.next_size:  # the call was interrupted, so no part will be the last
+            self._parts = []
+
     def finish_part(self) -> None:
         """Count one part as finished, and resolve the future after the last one."""
         self._settled_count += 1
@@ -116,7 +123,7 @@ class Bulk:
         if not failures:
             self.future.set_result([*chain.from_iterable(offsets)])
         elif not offsets and len({isinstance(failure, Refused) for failure in failures}) == 1:
-            self.future.set_exception(failures[0])
+            self.future.set_exception(copy_for_future(failures[0]))
         else:
             counts = [part.count for part in parts]
             self.future.set_exception(MixedOutcome([*zip(counts, outcomes, strict=True)]))

@@ -5,11 +5,21 @@ from __future__ import annotations
 import asyncio
 import os
 import sys
+from collections import Counter
+from collections.abc import Collection
 from contextlib import suppress
 from typing import Final, NamedTuple, Protocol
 
 from ..blocking.process_end import Hooks, process_end
 from ..blocking.stderr import write_line
+from ..loggers import get_logger
+
+_log = get_logger(__name__)
+
+SURPLUS_MAX: Final = 100
+"""Number of a client's open producers beyond one for each stream from which it warns."""
+OPEN_MAX: Final = 1_000
+"""Most open producers of a client without a warning: one for each partition of a large topic."""
 
 
 class OpenProducer(Protocol):
@@ -66,6 +76,22 @@ def report_unclosed() -> None:
     for producer in _in_this_process():
         discard(producer)
         producer.log_unseen()
+
+
+def warn_if_many(producers: Collection[OpenProducer]) -> bool:
+    """Warn and return True if an `AsyncClient` has so many producers that they seem to leak."""
+    if len(producers) < SURPLUS_MAX:
+        return False
+    counts = Counter(producer.stream for producer in producers)
+    if len(producers) - len(counts) < SURPLUS_MAX and len(producers) <= OPEN_MAX:
+        return False
+    _log.warning(
+        "this client has %d open producers (stream %s has %d), and each stays in memory until it "
+        "is closed: reuse one producer for each stream, or use it in `async with`",
+        len(producers),
+        *counts.most_common(1)[0],
+    )
+    return True
 
 
 def warn_of_pool_task(stream: str) -> None:

@@ -27,11 +27,14 @@ from .bulk import Bulk, listed_values
 from .pending_batch import PendingBatch
 from .producer_pool import RegisteredProducer
 from .send_window import SendBatch, SendWindow
+from .stored_failures import is_same_failure
 from .unchecked_failures import UncheckedFailures
 
 _log = get_logger(__name__)
 
 BATCH_RECORDS_MAX = 10_000
+CHECKING_S = 0.25
+"""Time that a program gets to check the futures of a dropped producer, before it logs failures."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,6 +128,8 @@ class BatchingProducer:
         self._settling: asyncio.Future[None] | None = None
         self._is_turn_due = False
         self._is_closed = False
+        self._is_dropped = False
+        """True if the `SyncProducer` that owns this one has been finalized."""
         self._loop: asyncio.AbstractEventLoop | None = None
         self._runner: asyncio.Task[None] | None = None
         self._window = SendWindow(
@@ -224,6 +229,12 @@ class BatchingProducer:
 
     async def take_many(self, bulk: Bulk) -> None:
         """Add the validated records of `bulk` to batches, waiting while the buffer is full."""
+        try:
+            await self._take_parts(bulk)
+        finally:
+            bulk.release_records()
+
+    async def _take_parts(self, bulk: Bulk) -> None:
         self.check_fits(bulk.row_bytes_max)
         self._check_open()
         if self._loop is None:
@@ -346,14 +357,20 @@ class BatchingProducer:
     def _on_resolved(self, batch: PendingBatch) -> None:
         self._buffered_bytes -= batch.size
         self._settled_count += 1
+        self._wake_waiters()
+        if self._is_due:
+            self.end_linger()
+        loop = self._loop
+        if self._unseen.earn_sweep(batch.size) and loop is not None and loop.is_running():
+            loop.call_soon(self._unseen.sweep)  # after the tasks that await this batch's futures
+
+    def _wake_waiters(self) -> None:
         if self._settling is not None:
             self._settling.set_result(None)
             self._settling = None
-        if self._is_due:
-            self.end_linger()
 
     async def _wait_for_outcome(self) -> None:
-        """Wait until the next batch has an outcome."""
+        """Wait until the next batch has an outcome, or the producer is closed."""
         if self._settling is None:
             self._settling = asyncio.get_running_loop().create_future()
         await asyncio.shield(self._settling)
@@ -386,7 +403,21 @@ class BatchingProducer:
         await self.abort()
         _, failure = self._unseen.take()
         if failure is not None:
-            raise failure
+            try:
+                raise failure
+            finally:
+                del failure  # its traceback holds this frame: a cycle with the caller's too
+
+    async def _close_dropped(self) -> None:
+        """Flush without a time limit, log unchecked failures and close, unless it is used again."""
+        await self.flush()
+        if self._unacknowledged_count and not self._is_closed:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(CHECKING_S):
+                    await self._wait_for_outcome()
+        if self._is_dropped and not self._buffered_bytes and not self._is_closed:
+            self.log_unseen()
+            await self.abort()
 
     async def end(self, seconds: float) -> None:
         """Close within `seconds`, and log failures, since there is no caller to raise them to."""
@@ -422,14 +453,25 @@ class BatchingProducer:
 
     async def abort(self) -> None:
         """Accept nothing more; records that are still pending fail with OutcomeUnknown."""
-        self._is_closed = True
-        open_producers.discard(self)
-        self._on_close(self)
+        self._mark_closed()
         self.close_batch()
         if self._runner is not None:
             self._runner.cancel()
             await asyncio.gather(self._runner, return_exceptions=True)
         await self._window.close()
+        self._runner = None  # the traceback of its cancellation may hold a batch
+        self._window.detach()
+        self._wake_waiters()
+
+    def _mark_closed(self) -> None:
+        self._is_closed = True
+        open_producers.discard(self)
+        self._on_close(self)
+
+    def _close_unused(self) -> None:
+        """Close a producer that has never accepted a record, which needs no event loop."""
+        self._mark_closed()
+        self._window.detach()
 
     async def __aenter__(self) -> Self:
         return self
@@ -452,7 +494,7 @@ def add_failure(error: BaseException, failure: CuteError) -> None:
     """Attach the producer's `failure` as a note to `error`, the exception that is leaving the
     producer's `with` block and would otherwise hide the failure.
     """
-    if failure is not error:
+    if not is_same_failure(error, failure):
         error.add_note(f"Also, records sent earlier were refused or lost: {failure}")
     if isinstance(error, asyncio.CancelledError | GeneratorExit):  # their notes are never printed
         _log.error("records sent before a cancellation were refused or lost: %s", failure)

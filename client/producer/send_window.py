@@ -38,6 +38,7 @@ from ..transport.progress import UPLOAD_BYTES_MIN
 from ..transport.retry import Attempts, is_retryable, outcome_unknown, refusal_or_unknown
 from .pending_batch import PendingBatch
 from .producer_pool import PRODUCER_LOST, RegisteredProducer
+from .stored_failures import without_tracebacks
 from .unchecked_failures import UncheckedFailures
 
 _LOSSES_MAX = 3
@@ -60,7 +61,7 @@ class _InFlightBatch:
     started_at: float
     attempts: Attempts
     is_oldest: asyncio.Event = field(default_factory=asyncio.Event)
-    task: asyncio.Task[Receipt] | None = None
+    task: asyncio.Task[Receipt | CuteError] | None = None
     is_held: bool = False
     """True while the batch waits to be resent, because it has overtaken an earlier one."""
 
@@ -69,7 +70,8 @@ class _InFlightBatch:
         task = self.task
         if task is None or not task.done() or task.cancelled() or task.exception() is not None:
             return None
-        return task.result()
+        outcome = task.result()
+        return None if isinstance(outcome, CuteError) else outcome
 
 
 class SendWindow:
@@ -147,6 +149,11 @@ class SendWindow:
         """Fail all unresolved batches with OutcomeUnknown. `run` must not be running."""
         await self._abandon(OutcomeUnknown("the producer was closed before a response arrived"))
 
+    def detach(self) -> None:
+        """Forget the closed producer, which is then freed without the garbage collector."""
+        self._close_open_batch = lambda: None
+        self._on_resolved = lambda _: None
+
     async def _fill_window(self) -> None:
         if self._producer is not None and self._producer.is_inherited and not self._flights:
             self._producer = None
@@ -167,7 +174,7 @@ class SendWindow:
             self._sequence += 1
             self._flights.append(flight)
             self._flights[0].is_oldest.set()
-            flight.task = asyncio.create_task(self._send_with_retries(flight))
+            flight.task = asyncio.create_task(self._send(flight))
             flight.task.add_done_callback(lambda _: self._wake.set())
 
     async def _register_producer(self) -> bool:
@@ -177,11 +184,24 @@ class SendWindow:
         started_at = monotonic()
         try:
             self._producer = await self._register(started_at + self._timeout_s)
-        except CuteError as failure:
-            self._fail_waiting(started_at, failure)
-            return False
-        self._sequence = 0
-        return True
+        except CuteError as error:
+            failure = error
+        else:
+            self._sequence = 0
+            return True
+        self._fail_waiting(started_at, without_tracebacks(failure))
+        return False
+
+    async def _send(self, flight: _InFlightBatch) -> Receipt | CuteError:
+        """Return a batch's receipt, or its failure in the form that futures may keep."""
+        try:
+            return await self._send_with_retries(flight)
+        except CuteError as error:
+            failure = error
+        except asyncio.CancelledError:
+            # A cancelled task keeps the traceback, whose frames hold the batch and the task itself.
+            return OutcomeUnknown("the request was cancelled before a response arrived")
+        return without_tracebacks(failure)
 
     async def _send_with_retries(self, flight: _InFlightBatch) -> Receipt:
         """Send a batch until its outcome is final. If it arrives ahead of an earlier batch
@@ -208,27 +228,26 @@ class SendWindow:
     async def _resolve_oldest(self) -> None:
         flight = self._flights[0]
         assert flight.task is not None
-        try:
-            receipt = flight.task.result()
-        except PRODUCER_LOST as lost:
-            if _is_sequence_taken(flight, lost):
-                await self._resolve_taken(flight, lost)
+        outcome = flight.task.result()
+        if isinstance(outcome, PRODUCER_LOST):
+            if _is_sequence_taken(flight, outcome):
+                await self._resolve_taken(flight, outcome)
             else:
-                await self._resolve_lost(flight, lost)
-        except Refused as refusal:
-            failure = refusal_or_unknown(refusal, unanswered=flight.attempts.unanswered)
+                await self._resolve_lost(flight, outcome)
+        elif isinstance(outcome, Refused):
+            failure = refusal_or_unknown(outcome, unanswered=flight.attempts.unanswered)
             if isinstance(failure, OutcomeUnknown):
                 await self._abandon(failure)
             else:
-                await self._resolve_refused(flight, refusal)
-        except OutcomeUnknown as failure:
-            await self._abandon(failure)
+                await self._resolve_refused(flight, outcome)
+        elif isinstance(outcome, CuteError):
+            await self._abandon(outcome_unknown(outcome))
         else:
             self._width = min(self._width + 1 / _WIDENING_BATCHES, self._in_flight)
             self._flights.popleft()
             if self._flights:
                 self._flights[0].is_oldest.set()
-            flight.batch.succeed(receipt)
+            flight.batch.succeed(outcome)
             self._on_resolved(flight.batch)
 
     async def _resolve_refused(self, flight: _InFlightBatch, refusal: Refused) -> None:
@@ -311,6 +330,7 @@ class SendWindow:
         grounded = []
         for flight in flights:
             receipt = flight.receipt()
+            flight.task = None  # if it was cancelled before its start, it refers to the flight
             if receipt is None:
                 grounded.append(flight)
             else:

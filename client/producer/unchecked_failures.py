@@ -17,7 +17,10 @@ WARN_AFTER_S = 5.0
 """Age of an unchecked failure at which a send warns, and the shortest interval of warnings."""
 FUTURES_MAX = 10_000
 """Maximum number of failed futures kept; the records of further ones are only counted."""
-
+_SWEPT_PER_BATCH = 100
+"""Number of futures that sweeps may look at for each resolved batch."""
+_BYTES_PER_SWEPT = 100
+"""Bytes of resolved batches for which sweeps may look at one more future."""
 
 AnyFuture: TypeAlias = asyncio.Future[Any] | SentFuture[Any]
 
@@ -30,8 +33,16 @@ class _Failed(NamedTuple):
 
 
 class UncheckedFailures:
+    """The failed futures of one producer, until they are checked.
+
+    A checked future must leave: its exception has been raised, and refers to the program's frames.
+    A `SentFuture` removes itself. asyncio's futures have no hook for that, so `sweep` finds them.
+    """
+
     def __init__(self) -> None:
-        self._failed: list[_Failed] = []
+        self._failed: dict[AnyFuture, _Failed] = {}
+        """The futures, oldest first. Any thread may remove one."""
+        self._sweep_credit = 0
         self._left_out = 0
         """Number of failed records whose futures were not kept."""
         self.warn_at: float | None = None
@@ -40,13 +51,44 @@ class UncheckedFailures:
     def add(self, failed: Iterable[tuple[AnyFuture, int]], failure: CuteError) -> None:
         """Remember failed futures, each with its number of records."""
         now = monotonic()
-        self._failed += [_Failed(future, count, failure, now) for future, count in failed]
+        for future, count in failed:
+            self._keep(_Failed(future, count, failure, now))
         if len(self._failed) > 2 * FUTURES_MAX:
-            unseen = self._unchecked()
-            self._left_out += sum(each.record_count for each in unseen[FUTURES_MAX:])
-            self._failed = unseen[:FUTURES_MAX]
+            self.sweep()
+            for entry in [*self._failed.values()][FUTURES_MAX:]:
+                if self._failed.pop(entry.future, None) is not None:
+                    self._left_out += entry.record_count
         if self.warn_at is None:
             self.warn_at = now + WARN_AFTER_S
+
+    def _keep(self, entry: _Failed) -> None:
+        future = entry.future
+        if (earlier := self._failed.get(future)) is not None:  # a `send_many` in several batches
+            entry = earlier._replace(record_count=earlier.record_count + entry.record_count)
+        self._failed[future] = entry
+        if isinstance(future, SentFuture):
+            future._unchecked_in = self._failed
+        if _is_checked(future):  # last: another thread may be checking it
+            self._failed.pop(future, None)
+
+    def earn_sweep(self, batch_bytes: int) -> bool:
+        """Count a resolved batch, and return whether a sweep is due.
+
+        With many unchecked futures, sweeps become rarer, so that they cost a small part of sending.
+        """
+        if not self._failed:
+            return False
+        self._sweep_credit += _SWEPT_PER_BATCH + batch_bytes // _BYTES_PER_SWEPT
+        if self._sweep_credit < len(self._failed):
+            return False
+        self._sweep_credit = 0
+        return True
+
+    def sweep(self) -> None:
+        """Forget the futures that have been checked."""
+        for future in [*self._failed]:
+            if _is_checked(future):
+                self._failed.pop(future, None)
 
     def warn_if_due(self, stream: str) -> None:
         """Warn if a failure has stayed unchecked: a service's producer may not end for months.
@@ -78,13 +120,18 @@ class UncheckedFailures:
         """Return the number of uninspected failed records and the first failure; forget them."""
         count, _ = self.peek()
         failures = [each.future.exception() for each in self._unchecked()]
-        self._failed, self._left_out = [], 0
+        self._failed.clear()
+        self._left_out = 0
         first = failures[0] if failures else None
         assert first is None or isinstance(first, CuteError)
         return count, first
 
     def _unchecked(self) -> list[_Failed]:
-        return [each for each in self._failed if _is_unchecked(each.future)]
+        return [each for each in [*self._failed.values()] if _is_unchecked(each.future)]
+
+
+def _is_checked(future: AnyFuture) -> bool:
+    return future.done() and not future._log_traceback
 
 
 def _is_unchecked(future: AnyFuture) -> bool:

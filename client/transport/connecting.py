@@ -96,9 +96,14 @@ async def _resolve_host(host: str, port: int) -> Sequence[AddrInfoType]:
 
 
 async def _connect_to_one(addresses: Sequence[AddrInfoType]) -> socket.socket:
-    connection = await start_connection(
-        addresses, happy_eyeballs_delay=NEXT_ADDRESS_S, socket_factory=_new_socket
-    )
+    try:
+        connection = await start_connection(
+            addresses, happy_eyeballs_delay=NEXT_ADDRESS_S, socket_factory=_new_socket
+        )
+    except OSError as error:
+        # The library's frame holds the error: a cycle that would keep the callers' request body.
+        error.__traceback__ = None
+        raise
     enable_keepalive(connection, **_KEEPALIVE)
     return connection
 
