@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import Iterator, Sequence
 from contextlib import closing
 from functools import partial
@@ -28,8 +28,7 @@ def check(
     Raises BadBackup.
     """
     with closing(load_state(location, backup)) as state:
-        for _ in read_segments(location, backup, state, progress, known):
-            pass
+        deque(read_segments(location, backup, state, progress, known), maxlen=0)  # keeps no piece
 
 
 def check_digests(
@@ -97,6 +96,7 @@ def read_segments(
             known[name] = (before, chain.link)
             progress.advance(len(data))
             yield stream, segment, data
+            del data  # before more pieces are read
         seams = {each.base_offset: each for each in logs[stream].compacted}
         last = names[-1] if names else f"stream {stream}, {segment}"  # an empty one has no piece
         chain.end_segment(seams.get(segment.base_offset), last)

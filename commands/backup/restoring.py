@@ -153,6 +153,7 @@ def _restore_files(
         with closing(state):
             for stream, segment, data in read_segments(location, backup, state, progress, {}):
                 _append(files, folder.stream_folder(stream), segment, data)
+                del data  # before more pieces are read
         Wal.open(folder.wal_folder, files=files).close()
     return open_folder(ReplicaConfig(id=node, data=path, raft_address=address, peers={}), files)
 

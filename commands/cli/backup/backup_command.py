@@ -26,6 +26,7 @@ from ...backup.catalog import (
     load_manifest,
     time_text,
 )
+from ...backup.heap import reuse_freed_memory
 from ...backup.location import parse_location
 from ..connect import (
     async_command,
@@ -50,6 +51,7 @@ def backup(ctx: click.Context) -> None:
     """Back up the whole cluster to a folder or object storage (s3://…), and restore it."""
     if ctx.invoked_subcommand != "unfollow":  # which only talks to the cluster
         require_unix(f"`cute backup {ctx.invoked_subcommand}`")
+        reuse_freed_memory()
 
 
 backup.add_command(verify)
