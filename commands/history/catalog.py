@@ -413,7 +413,7 @@ def _partition_of(path: str) -> int | None:
 def file_checksum(file: IO[bytes]) -> str:
     file.seek(0)
     digest = xxhash.xxh3_128()
-    while part := file.read(1 << 20):
+    while part := file.read(64 << 10):
         digest.update(part)
     return digest.hexdigest()
 

@@ -7,6 +7,7 @@ files stay in memory while the partition's share allows that, which halves their
 
 from __future__ import annotations
 
+import mmap
 import os
 import weakref
 from bisect import bisect_left, bisect_right
@@ -18,7 +19,7 @@ from functools import cached_property, partial
 from io import BytesIO
 from itertools import pairwise, repeat
 from operator import attrgetter
-from typing import IO, Any
+from typing import IO, Any, cast
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -39,6 +40,8 @@ _COLUMNS = [name for name in SCHEMA.names if name not in ("partition", "generati
 _ALTERNATIVES = {"key": "key_bytes", "value": "value_bytes", "timestamp": "timestamp_ms"}
 _RECORD_BYTES, _HEADER_BYTES = 250, 250
 """Memory of a decoded record, and of a header, beyond their content."""
+_MAPPED_BYTES_MIN = 128 << 10
+"""Size from which a file that is fetched ahead gets a `_MappedCopy`."""
 
 
 @dataclass
@@ -52,12 +55,25 @@ class _Block:
     """Pairs of a file, as `_opened` takes it, and a row group's number."""
 
 
+class _MappedCopy(mmap.mmap):
+    """A file's bytes in memory that returns to the system when it is freed.
+
+    glibc would keep the freed buffers of each prefetching thread in a heap of their own, and a
+    library must not change that for its whole process.
+    """
+
+    def writelines(self, parts: Iterable[bytes]) -> None:
+        """Raises ValueError if the parts exceed the map."""
+        for part in parts:
+            self.write(part)
+
+
 class Downloads:
     """The downloads of one partition's files."""
 
     def __init__(self, catalog: Catalog, prefetcher: Prefetcher, scratch: Scratch) -> None:
         self._catalog, self._prefetcher, self.scratch = catalog, prefetcher, scratch
-        self._ahead: dict[DataFile, Future[bytes | None]] = {}
+        self._ahead: dict[DataFile, Future[bytes | _MappedCopy | None]] = {}
         self._expiries: list[Expiry] = []
 
     def fetch_ahead(self, files: Iterable[DataFile]) -> None:
@@ -98,8 +114,12 @@ class Downloads:
         return False
 
 
-def _content(catalog: Catalog, file: DataFile) -> bytes | None:
+def _content(catalog: Catalog, file: DataFile) -> bytes | _MappedCopy | None:
     with suppress(MissingFile):
+        if file.size >= _MAPPED_BYTES_MIN:
+            mapped = _MappedCopy(-1, file.size, access=mmap.ACCESS_COPY)
+            catalog.download_to(file, cast("IO[bytes]", mapped))
+            return mapped
         catalog.download_to(file, content := BytesIO())
         return content.getvalue()
     return None

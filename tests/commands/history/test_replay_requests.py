@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import tempfile
 import threading
 from collections.abc import Iterator
@@ -18,6 +19,7 @@ from cute_logger.client.api.read_options import ReadOptions
 from cute_logger.commands.backup.location import READ_AHEAD_BYTES, Folder, UnreachableLocation
 from cute_logger.commands.history import expiring
 from cute_logger.commands.history.catalog import Catalog
+from cute_logger.commands.history.replay import files
 from cute_logger.commands.history.replay.client import HistoryPages
 from cute_logger.commands.history.replay.prefetch import Prefetcher
 from cute_logger.commands.history.replay.scratch import Scratch
@@ -145,6 +147,31 @@ async def test_adjacent_expired_files_are_one_gap(tmp_path: Path) -> None:
             await location.replay(order)
         assert (gap.value.start, gap.value.end) == (0, 100)
         assert sum(not name.endswith(".json") for name in location.requests) <= HOURS + 2
+
+
+@pytest.mark.parametrize("change", [0, -9, 9], ids=["intact", "shorter", "longer"])
+async def test_large_files_are_fetched_ahead_into_maps_and_checked(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, change: int
+) -> None:
+    mapped = []
+
+    class Counted(files._MappedCopy):
+        def writelines(self, parts: Iterator[bytes]) -> None:
+            mapped.append(len(self))
+            super().writelines(parts)
+
+    monkeypatch.setattr(files, "_MAPPED_BYTES_MIN", 1)
+    monkeypatch.setattr(files, "_MappedCopy", Counted)
+    location = Location(tmp_path)
+    if change:
+        path = tmp_path / location.catalog.commit(40).files[0].name
+        os.truncate(path, path.stat().st_size + change)
+        with pytest.raises(Gap, match="damaged"):
+            await location.replay()
+    else:
+        assert await location.replay() == [*range(len(TIMES))]
+        assert sum(name.endswith(".parquet") for name in location.requests) == HOURS
+    assert len(mapped) > HOURS / 2
 
 
 async def test_prefetched_bytes_are_bounded_until_they_are_dropped() -> None:
