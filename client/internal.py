@@ -17,6 +17,7 @@ if TYPE_CHECKING:  # a command imports only the parts of the client that it uses
     from .api.dead_letters import DeadLetterCalls, Selection
     from .api.groups import GroupCalls
     from .api.partial_results import PartialResults
+    from .async_client import AsyncClient
     from .errors import Refused
     from .models.dead_letters import LetterPage, OpenLetters
     from .models.groups import GroupInfo
@@ -36,6 +37,11 @@ def caller_of(client: Calls) -> ClusterCaller:
 def blocking_caller_of(client: Client) -> ClusterCaller:
     """Return the `caller_of` a blocking client, to configure it before its first call."""
     return client._client._caller
+
+
+def allow_many_producers(client: AsyncClient) -> None:
+    """Turn off the client's warning of many open producers."""
+    client._warns_of_producers = False
 
 
 def default_timeout_s(client: Calls) -> float:

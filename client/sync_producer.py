@@ -310,5 +310,5 @@ def _close_dropped(thread: LoopThread, producer: BatchingProducer, owner: object
     producer._is_dropped = True
     if thread.is_running:
         thread.submit(close(thread, owner))
-    else:
+    elif not thread.is_closed:  # it has never started; another thread may just have closed it
         producer._close_unused()

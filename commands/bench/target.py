@@ -8,6 +8,7 @@ from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanage
 from typing import Protocol
 
 from cute_logger.client import AsyncClient, BatchingProducer
+from cute_logger.client.internal import allow_many_producers
 
 from .case import Case
 
@@ -58,6 +59,7 @@ class CuteTarget:
         self._client = AsyncClient(
             servers, ca=os.environ.get("CUTE_CA"), application_name="cute bench"
         )
+        allow_many_producers(self._client)
         self._case = case
 
     def values_per_send(self, value_bytes: int) -> int:

@@ -130,7 +130,7 @@ async def test_many_open_async_producers_get_one_warning(
     async with AsyncClient([node.url]) as log:
         for number in range(count):
             log.producer(f"s{number % streams}")
-    assert caplog.text.count("open producers (stream s0 has") == warnings
+    assert caplog.text.count("open producers (stream s") == warnings
 
 
 async def test_closed_and_blocking_producers_get_no_warning(
