@@ -79,6 +79,7 @@ LOADS = {
     "replay-year": Load("benchmarks.loads.replay_year", "--hours 24"),
     "history": Load("benchmarks.loads.history", "--mib 24 --step-mib 8 --lines 20000 --rounds 1"),
     "handler": Load("benchmarks.loads.handler", "--lines 500 --rounds 1"),
+    "buffers": Load("benchmarks.loads.buffers", "--mib 1"),
     "sends": Load("benchmarks.loads.appends", "--records 5000 --rounds 1"),
     "restarts": Load("benchmarks.loads.appends", "--rounds 1 --rate 20 --quiet-s 1"),
     "freeze": Load("benchmarks.loads.freeze", "--nodes 3 --clients 20 --seconds 8 --rounds 1"),
