@@ -106,6 +106,7 @@ class Bulk:
         self._rows = ()
         if self.next_size:  # the call was interrupted, so no part will be the last
             self._parts = []
+            self.future.cancel()  # nobody has it, and `UncheckedFailures` keeps pending ones
 
     def finish_part(self) -> None:
         """Count one part as finished, and resolve the future after the last one."""

@@ -252,3 +252,21 @@ def test_unchecked_failures_keep_their_count_and_first_cause(
     (line,) = (line for line in caplog.messages if "not acknowledged" in line)
     assert "record_too_large" in line
     assert "not acknowledged: 10 (" in line
+
+
+async def test_cancelled_calls_do_not_displace_unchecked_failures(
+    remote: ScriptedNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(unchecked_failures, "FUTURES_MAX", 1)
+    remote.plays = [MISSING] * 3
+    async with AsyncClient([remote.url]) as log:
+        producer = log.producer("s", buffer_bytes=1500)
+        for _ in range(2):
+            sending = asyncio.create_task(producer.send_many([b"x" * 1000] * 2))
+            while not producer._buffered_bytes:  # until the second value waits for room
+                await asyncio.sleep(0)
+            sending.cancel()
+            await producer.flush()
+        await producer.send("unchecked")
+        with pytest.raises(UnknownStream):
+            await producer.close()
