@@ -366,11 +366,16 @@ class Catalog:
 
     def download_to(self, file: DataFile, copy: IO[bytes]) -> None:
         """Write a published file to the empty `copy`. Raises MissingFile, HistoryError."""
+        digest = xxhash.xxh3_128()
         try:
-            copy.writelines(self.location.parts(file.name, file.size))
+            for part in self.location.parts(file.name, file.size):
+                copy.write(part)
+                digest.update(part)
+                del part  # before the next one is read
         except FileNotFoundError:
             raise MissingFile(f"{file.name} is missing") from None
-        if file_checksum(copy) != file.checksum:
+        copy.flush()  # a full disk must fail here, not in the file's reader
+        if digest.hexdigest() != file.checksum:
             raise HistoryError(f"{file.name} is damaged: checksum mismatch")
 
 
@@ -413,7 +418,7 @@ def _partition_of(path: str) -> int | None:
 def file_checksum(file: IO[bytes]) -> str:
     file.seek(0)
     digest = xxhash.xxh3_128()
-    while part := file.read(64 << 10):
+    while part := file.read(1 << 20):
         digest.update(part)
     return digest.hexdigest()
 

@@ -41,7 +41,11 @@ _ALTERNATIVES = {"key": "key_bytes", "value": "value_bytes", "timestamp": "times
 _RECORD_BYTES, _HEADER_BYTES = 250, 250
 """Memory of a decoded record, and of a header, beyond their content."""
 _MAPPED_BYTES_MIN = 128 << 10
-"""Size from which a file that is fetched ahead gets a `_MappedCopy`."""
+"""Size from which a file that is fetched ahead gets an anonymous map, which returns to the system.
+
+glibc would keep the freed buffers of each prefetching thread in a heap of their own, and a library
+must not change that for its whole process.
+"""
 
 
 @dataclass
@@ -55,25 +59,12 @@ class _Block:
     """Pairs of a file, as `_opened` takes it, and a row group's number."""
 
 
-class _MappedCopy(mmap.mmap):
-    """A file's bytes in memory that returns to the system when it is freed.
-
-    glibc would keep the freed buffers of each prefetching thread in a heap of their own, and a
-    library must not change that for its whole process.
-    """
-
-    def writelines(self, parts: Iterable[bytes]) -> None:
-        """Raises ValueError if the parts exceed the map."""
-        for part in parts:
-            self.write(part)
-
-
 class Downloads:
     """The downloads of one partition's files."""
 
     def __init__(self, catalog: Catalog, prefetcher: Prefetcher, scratch: Scratch) -> None:
         self._catalog, self._prefetcher, self.scratch = catalog, prefetcher, scratch
-        self._ahead: dict[DataFile, Future[bytes | _MappedCopy | None]] = {}
+        self._ahead: dict[DataFile, Future[bytes | mmap.mmap | None]] = {}
         self._expiries: list[Expiry] = []
 
     def fetch_ahead(self, files: Iterable[DataFile]) -> None:
@@ -114,11 +105,11 @@ class Downloads:
         return False
 
 
-def _content(catalog: Catalog, file: DataFile) -> bytes | _MappedCopy | None:
+def _content(catalog: Catalog, file: DataFile) -> bytes | mmap.mmap | None:
     with suppress(MissingFile):
         if file.size >= _MAPPED_BYTES_MIN:
-            mapped = _MappedCopy(-1, file.size, access=mmap.ACCESS_COPY)
-            catalog.download_to(file, cast("IO[bytes]", mapped))
+            mapped = mmap.mmap(-1, file.size, access=mmap.ACCESS_COPY)
+            catalog.download_to(file, cast("IO[bytes]", mapped))  # ValueError if it is longer
             return mapped
         catalog.download_to(file, content := BytesIO())
         return content.getvalue()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import mmap
 import os
 import tempfile
 import threading
@@ -153,15 +154,10 @@ async def test_adjacent_expired_files_are_one_gap(tmp_path: Path) -> None:
 async def test_large_files_are_fetched_ahead_into_maps_and_checked(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, change: int
 ) -> None:
-    mapped = []
-
-    class Counted(files._MappedCopy):
-        def writelines(self, parts: Iterator[bytes]) -> None:
-            mapped.append(len(self))
-            super().writelines(parts)
-
+    mapped = Mock(wraps=mmap)
+    mapped.ACCESS_COPY = mmap.ACCESS_COPY
     monkeypatch.setattr(files, "_MAPPED_BYTES_MIN", 1)
-    monkeypatch.setattr(files, "_MappedCopy", Counted)
+    monkeypatch.setattr(files, "mmap", mapped)
     location = Location(tmp_path)
     if change:
         path = tmp_path / location.catalog.commit(40).files[0].name
@@ -171,7 +167,7 @@ async def test_large_files_are_fetched_ahead_into_maps_and_checked(
     else:
         assert await location.replay() == [*range(len(TIMES))]
         assert sum(name.endswith(".parquet") for name in location.requests) == HOURS
-    assert len(mapped) > HOURS / 2
+    assert mapped.mmap.call_count > HOURS / 2
 
 
 async def test_prefetched_bytes_are_bounded_until_they_are_dropped() -> None:
