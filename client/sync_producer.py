@@ -290,7 +290,7 @@ class SyncProducer:
         except CuteError as failure:
             if error is None:
                 raise
-            add_failure(error, failure)
+            add_failure(error, trace, failure)
 
 
 def _refuse(row: RecordRow | bytes, size: int, outcome: SentFuture[int]) -> None:

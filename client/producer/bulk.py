@@ -19,7 +19,7 @@ from ..errors import CuteError, MixedOutcome, Refused
 from ..json_values import is_pydantic, to_json
 from ..protocol.batches import BARE_ROW_BYTES, RecordRow, row_size, to_row
 from ..record import Data, Record, build_records, check_one_source
-from .stored_failures import copy_for_future
+from .stored_failures import set_earlier_failure
 from .unchecked_failures import AnyFuture
 
 Outcome: TypeAlias = range | CuteError
@@ -124,7 +124,7 @@ class Bulk:
         if not failures:
             self.future.set_result([*chain.from_iterable(offsets)])
         elif not offsets and len({isinstance(failure, Refused) for failure in failures}) == 1:
-            self.future.set_exception(copy_for_future(failures[0]))
+            set_earlier_failure(self.future, failures[0])
         else:
             counts = [part.count for part in parts]
             self.future.set_exception(MixedOutcome([*zip(counts, outcomes, strict=True)]))

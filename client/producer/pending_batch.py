@@ -12,7 +12,6 @@ from ..errors import CuteError
 from ..models.streams import Receipt
 from ..protocol.batches import PackedBody, RecordRow, pack_rows_in_thread
 from .bulk import BulkPart
-from .stored_failures import copy_for_future
 from .unchecked_failures import AnyFuture
 
 
@@ -38,7 +37,7 @@ class _SingleRecords:
     def fail(self, failure: CuteError) -> None:
         for future in self.futures:
             if not future.done():
-                future.set_exception(copy_for_future(failure))
+                future.set_exception(failure)
 
     def outcomes(self) -> Iterable[tuple[AnyFuture, int]]:
         """Return the futures, each with its number of records."""

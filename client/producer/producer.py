@@ -27,7 +27,6 @@ from .bulk import Bulk, listed_values
 from .pending_batch import PendingBatch
 from .producer_pool import RegisteredProducer
 from .send_window import SendBatch, SendWindow
-from .stored_failures import is_same_failure
 from .unchecked_failures import UncheckedFailures
 
 _log = get_logger(__name__)
@@ -487,14 +486,16 @@ class BatchingProducer:
         except CuteError as failure:
             if error is None:
                 raise
-            add_failure(error, failure)
+            add_failure(error, trace, failure)
 
 
-def add_failure(error: BaseException, failure: CuteError) -> None:
+def add_failure(error: BaseException, trace: TracebackType | None, failure: CuteError) -> None:
     """Attach the producer's `failure` as a note to `error`, the exception that is leaving the
-    producer's `with` block and would otherwise hide the failure.
+    producer's `with` block with the traceback `trace`, and would otherwise hide the failure.
     """
-    if not is_same_failure(error, failure):
+    if failure is error:
+        error.__traceback__ = trace  # closing has added the caller's frame, which holds it: a cycle
+    else:
         error.add_note(f"Also, records sent earlier were refused or lost: {failure}")
     if isinstance(error, asyncio.CancelledError | GeneratorExit):  # their notes are never printed
         _log.error("records sent before a cancellation were refused or lost: %s", failure)

@@ -6,8 +6,11 @@ program that raises the failure again, whatever it has sent.
 
 from __future__ import annotations
 
+import asyncio
 import sys
+from typing import Any
 
+from ..blocking.sent_future import SentFuture
 from ..errors import CuteError
 
 
@@ -28,21 +31,14 @@ def without_tracebacks(failure: CuteError) -> CuteError:
     return failure
 
 
-def copy_for_future(failure: CuteError) -> CuteError:
-    """Return an exception for one future, which shares everything but its traceback with `failure`.
+def set_earlier_failure(future: asyncio.Future[Any] | SentFuture[Any], failure: CuteError) -> None:
+    """Fail `future` with an exception that the program may have raised from another future.
 
-    The producer keeps unchecked futures. With one exception for all, they would keep the frames of
-    a program that checks only the last future of a batch.
+    asyncio's futures save the traceback of the exception that they get, where no sweep reaches it.
     """
-    kind = type(failure)
-    copy = kind.__new__(kind, *failure.args)
-    copy.__dict__ = failure.__dict__
-    copy.__cause__ = failure.__cause__
-    copy.__context__ = failure.__context__
-    copy.__suppress_context__ = failure.__suppress_context__
-    return copy
-
-
-def is_same_failure(error: BaseException, failure: CuteError) -> bool:
-    """Return whether both are the same exception, or copies of it."""
-    return error.__dict__ is failure.__dict__
+    if isinstance(future, SentFuture):
+        future.set_exception(failure)
+        return
+    trace = failure.__traceback__
+    future.set_exception(failure.with_traceback(None))
+    failure.__traceback__ = trace

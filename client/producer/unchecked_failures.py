@@ -10,6 +10,7 @@ from typing import Any, NamedTuple, TypeAlias
 from ..blocking.sent_future import SentFuture
 from ..errors import CuteError
 from ..loggers import get_logger
+from .stored_failures import without_tracebacks
 
 _log = get_logger(__name__)
 
@@ -17,6 +18,8 @@ WARN_AFTER_S = 5.0
 """Age of an unchecked failure at which a send warns, and the shortest interval of warnings."""
 FUTURES_MAX = 10_000
 """Maximum number of failed futures kept; the records of further ones are only counted."""
+TRACEBACKS_MAX = 4
+"""Number of raised failures whose tracebacks a sweep leaves: the program may be handling them."""
 _SWEPT_PER_BATCH = 100
 """Number of futures that sweeps may look at for each resolved batch."""
 _BYTES_PER_SWEPT = 100
@@ -37,6 +40,7 @@ class UncheckedFailures:
 
     A checked future must leave: its exception has been raised, and refers to the program's frames.
     A `SentFuture` removes itself. asyncio's futures have no hook for that, so `sweep` finds them.
+    The unchecked futures of its batch share that exception, so `sweep` also removes tracebacks.
     """
 
     def __init__(self) -> None:
@@ -85,10 +89,14 @@ class UncheckedFailures:
         return True
 
     def sweep(self) -> None:
-        """Forget the futures that have been checked."""
+        """Forget the futures that have been checked, and the older tracebacks of the others."""
         for future in [*self._failed]:
             if _is_checked(future):
                 self._failed.pop(future, None)
+        failures = dict.fromkeys(entry.cause for entry in [*self._failed.values()])
+        raised = [failure for failure in failures if failure.__traceback__ is not None]
+        for failure in raised[:-TRACEBACKS_MAX]:
+            without_tracebacks(failure)
 
     def warn_if_due(self, stream: str) -> None:
         """Warn if a failure has stayed unchecked: a service's producer may not end for months.

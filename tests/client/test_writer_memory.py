@@ -8,6 +8,7 @@ import gc
 import logging
 import socket
 import sys
+import traceback
 import tracemalloc
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -27,12 +28,14 @@ from cute_logger.client import (
     UnknownStream,
 )
 from cute_logger.client.producer import unchecked_failures
+from cute_logger.client.producer.unchecked_failures import TRACEBACKS_MAX
 from support.scripted_node import Plays, ScriptedNode
 from support.waiting import until, until_blocking
 
 pytestmark = [pytest.mark.slow, pytest.mark.interpreter]
 
 SIZE = 300_000
+BATCHES = 30
 MISSING = Plays.refuse(404, "unknown_stream")
 FAULTS = {
     "missing stream": MISSING,
@@ -87,12 +90,13 @@ def test_blocking_producer_keeps_no_failed_records(failing: str, held: Callable[
     with Client([failing], timeout=0.2) as log:
         producer = log.producer("s", batch_bytes=3 * SIZE, linger_ms=50)
         futures = [producer.send(Record(large(), b"k")), producer.send_many([large()] * 7)]
-        check_only_the_last()
         producer.flush()
         until_blocking(lambda: held() == 0)
         assert all(isinstance(future.exception(), CuteError) for future in futures)
+        check_only_the_last()
         with pytest.raises(CuteError):
             producer.close()
+        until_blocking(lambda: held() == 0)
 
 
 async def test_async_producer_keeps_no_failed_records(
@@ -107,12 +111,60 @@ async def test_async_producer_keeps_no_failed_records(
     async with AsyncClient([failing], timeout=0.2) as log:
         producer = log.producer("s", batch_bytes=3 * SIZE, linger_ms=50)
         futures = [await producer.send(large()), await producer.send_many([large()] * 7)]
-        await check_only_the_last()
         await producer.flush()
         await until(lambda: held() == 0)
         assert all(isinstance(future.exception(), CuteError) for future in futures)
+        await check_only_the_last()
         with pytest.raises(CuteError):
             await producer.close()
+        await until(lambda: held() == 0)
+
+
+def test_blocking_producer_keeps_the_frames_of_few_raised_failures(
+    remote: ScriptedNode, held: Callable[[], int]
+) -> None:
+    def check_only_the_last() -> None:
+        value = large()
+        producer.send(value[:1])
+        futures = [producer.send("last")]
+        producer.flush()
+        with suppress(UnknownStream):
+            futures.pop().result()
+
+    remote.plays = [MISSING] * BATCHES
+    with Client([remote.url]) as log:
+        producer = log.producer("s", batch_records=2, linger_ms=60_000)
+        for _ in range(BATCHES):
+            check_only_the_last()
+        until_blocking(lambda: held() <= TRACEBACKS_MAX + 1)
+        with pytest.raises(UnknownStream):
+            producer.close()
+        until_blocking(lambda: held() == 0)
+
+
+@pytest.mark.parametrize("unchecked_count", [1, 3], ids=["one batch", "two batches"])
+async def test_async_producer_keeps_the_frames_of_few_raised_failures(
+    remote: ScriptedNode, held: Callable[[], int], unchecked_count: int
+) -> None:
+    """With two batches, the future of `send_many` gets a failure that has been raised already."""
+
+    async def check_only_one() -> None:
+        value = large()
+        futures = [await producer.send(value[:1])]
+        await producer.send_many(["unchecked"] * unchecked_count)
+        with suppress(UnknownStream):
+            await futures.pop()
+
+    remote.plays = [MISSING] * 2 * BATCHES
+    async with AsyncClient([remote.url]) as log:
+        producer = log.producer("s", batch_records=2, in_flight=1)
+        for _ in range(BATCHES):
+            await check_only_one()
+            await producer.flush()
+        await until(lambda: held() <= TRACEBACKS_MAX + 1)
+        with pytest.raises(UnknownStream):
+            await producer.close()
+        await until(lambda: held() == 0)
 
 
 def test_single_appends_keep_no_failed_records(failing: str, held: Callable[[], int]) -> None:
@@ -192,6 +244,53 @@ async def test_futures_that_are_checked_late_are_forgotten_with_the_next_batch(
 
 
 # --- the failures themselves
+
+
+def test_blocking_futures_share_the_failure_that_closing_raises(remote: ScriptedNode) -> None:
+    remote.plays = [MISSING]
+    with Client([remote.url]) as log:
+        producer = log.producer("s", linger_ms=60_000)
+        futures = [producer.send("a"), producer.send("b"), producer.send_many(["c", "d"])]
+        with pytest.raises(UnknownStream) as raised:
+            producer.close()
+    assert all(future.exception() is raised.value for future in futures)
+
+
+async def test_async_futures_share_the_failure_that_closing_raises(remote: ScriptedNode) -> None:
+    remote.plays = [MISSING]
+    async with AsyncClient([remote.url]) as log:
+        producer = log.producer("s", linger_ms=60_000)
+        futures = [await producer.send("a"), await producer.send_many(["b", "c"])]
+        with pytest.raises(UnknownStream) as raised:
+            await producer.close()
+    assert all(future.exception() is raised.value for future in futures)
+
+
+def test_failure_that_leaves_the_block_keeps_its_traceback_until_it_is_handled(
+    remote: ScriptedNode, held: Callable[[], int]
+) -> None:
+    """Many batches fail after it was raised, and closing raises it again."""
+
+    def check_the_first() -> None:
+        value = large()
+        with log.producer("s", batch_records=2, linger_ms=60_000) as producer:
+            futures = [producer.send(value[:1])]
+            producer.send("unchecked")
+            producer.flush()
+            try:
+                futures.pop().result()
+            finally:
+                producer.send_many(["later"] * 2 * BATCHES)
+
+    remote.plays = [MISSING] * 10 * BATCHES
+    functions = []
+    with Client([remote.url]) as log:
+        try:
+            check_the_first()
+        except UnknownStream as failure:
+            functions = [frame.name for frame in traceback.extract_tb(failure.__traceback__)]
+        assert functions[-2:] == ["check_the_first", "result"]
+        until_blocking(lambda: held() == 0)
 
 
 def test_each_future_has_the_failure_with_its_details(remote: ScriptedNode) -> None:
