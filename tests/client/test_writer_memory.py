@@ -281,6 +281,7 @@ def test_failure_that_leaves_the_block_keeps_its_traceback_until_it_is_handled(
                 futures.pop().result()
             finally:
                 producer.send_many(["later"] * 2 * BATCHES)
+                producer.flush()
 
     remote.plays = [MISSING] * 10 * BATCHES
     functions = []
