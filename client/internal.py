@@ -6,7 +6,8 @@ in any release. Commands call them instead of using private attributes, which `m
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from functools import partial
+from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:  # a command imports only the parts of the client that it uses
     from collections.abc import AsyncGenerator
@@ -17,14 +18,17 @@ if TYPE_CHECKING:  # a command imports only the parts of the client that it uses
     from .api.dead_letters import DeadLetterCalls, Selection
     from .api.groups import GroupCalls
     from .api.partial_results import PartialResults
+    from .async_client import AsyncClient
     from .errors import Refused
     from .models.dead_letters import LetterPage, OpenLetters
     from .models.groups import GroupInfo
     from .models.indexes import IndexInfo
     from .models.log import LogGap, LogPage
-    from .models.streams import Receipt
+    from .models.streams import Page, Receipt
     from .models.tokens import TokenInfo
+    from .read_budget import PageDecoder
     from .sync_client import Client
+    from .tail.tail import OnGap
     from .transport.caller import ClusterCaller
 
 
@@ -154,6 +158,36 @@ async def mark_dead_letters(
 ) -> None:
     """Mark the dead letters at `offsets` as dismissed, or as resent without resending them."""
     await client._mark_letters(stream, offsets, as_resent=as_resent)
+
+
+def tail_partition(
+    client: AsyncClient,
+    decoder: PageDecoder,
+    stream: str,
+    start: int | None,
+    *,
+    on_gap: OnGap,
+    stream_id: str | None,
+    append_time: bool,
+    key: str | None = None,
+    **filters: Any,
+) -> AsyncGenerator[Page, None]:
+    """Like `tail_pages`, within the budget of `decoder`. A page counts until the next is wanted."""
+    from .api.record_filter import record_filter
+    from .tail.partition_tail import catch_up_and_follow
+
+    names = "contains", "ignore_case", "where", "level", "excludes"
+    wanted = record_filter(*map(filters.get, names))
+    new_tail = partial(
+        client._new_tail,
+        stream,
+        key,
+        on_gap,
+        wanted=wanted,
+        append_time=append_time,
+        decoder=decoder,
+    )
+    return catch_up_and_follow(new_tail, stream_id, start)
 
 
 def all_gaps(page: LogPage) -> list[LogGap]:

@@ -70,6 +70,8 @@ class SyncIterator(Generic[T]):
                 if (page := await anext(self._pages.source, None)) is None:
                     return False
                 self._unread = iter(self._items(page))
+                if self._is_closed:  # by another thread, meanwhile
+                    self._unread = iter(())
         return True
 
     def close(self) -> None:

@@ -14,12 +14,16 @@ from ..errors import Refused
 from ..loggers import get_logger
 from ..models.streams import Page
 from ..protocol import wire
+from ..read_budget import PageDecoder
 from ..record import utf8
+from ..record_memory import RECORD_BYTES
 from .record_filter import RecordFilter
 
 CONSISTENCIES = ("local", "bounded", "linearizable")
 ORDERS = ("asc", "desc")
 PAGE_RECORDS = 5000
+PARTITION_PAGE_RECORDS = 500
+"""Records in the page of one among many partitions; enough to be served as stored batches."""
 
 _log = get_logger("cute_logger.client.calls.read_options")  # the released name
 _told: set[str] = set()
@@ -58,6 +62,8 @@ class ReadOptions:
     """A smaller `max_bytes` for the node alone; the client still decompresses up to `max_bytes`."""
     is_subscription: bool = False
     """True for a page of a tail or consumer, which a learner with `keep_readers` may keep."""
+    decoder: PageDecoder | None = None
+    """The decoder that keeps a response's batches, and returns them as the next few pages."""
 
     def __post_init__(self) -> None:
         if self.offset is not None:
@@ -98,6 +104,17 @@ class ReadOptions:
         if self.wait_ms and is_after_wait and not page.records:
             return options  # what arrives during the wait is still in time
         return replace(options, until=end)
+
+    def within_budget(self) -> ReadOptions:
+        """Return the options for a page that suits the budget of `decoder`, if it has one."""
+        if self.decoder is None or (budget := self.decoder.budget) is None:
+            return self
+        if not self.wait_ms:  # such requests take turns
+            return replace(self, limit=PARTITION_PAGE_RECORDS)
+        limit = self.limit
+        if not self.takes_batches:  # the response is decoded as it arrives
+            limit = min(limit, budget.request_bytes // RECORD_BYTES)
+        return replace(self, limit=limit, max_bytes=budget.request_bytes)
 
     @property
     def key_bytes(self) -> bytes | None:

@@ -24,7 +24,7 @@ from ..models.groups import Lease, TxAppend, TxCommit, TxReceipt
 from ..partitions import consumer_context
 from ..record import Record
 from ..uptime import uptime_s
-from .held_lease import NOTICE_S, HeldLease
+from .held_lease import NOTICE_S, HeldLease, Standby
 
 _log = get_logger(__name__)
 
@@ -66,7 +66,8 @@ class Consumer:
     the same `member` name takes it from the older one. Asking for the next record marks the current
     one as done. Progress is committed ten times a second and on leaving, so after a crash the last
     records are redelivered; records appended with `transact` are written exactly once. A consumer
-    survives every failover. It pauses while a broken connection may have cost it the lease.
+    survives every failover and outage, and so does a standby. It pauses while a broken connection
+    may have cost it the lease.
 
     The loop raises LeaseLost if another member has taken over, Gap if records were removed before
     they were read, UnknownStream if the stream was deleted (with `replaced_by` if it was recreated
@@ -113,7 +114,17 @@ class Consumer:
         """True only if `until_empty` has ended the loop, and not `stop` or an error."""
 
     async def __aenter__(self) -> Self:
-        self._lease = lease = await self._held.acquire(lambda: self.is_stopped)
+        standby = Standby(self._group, lambda: self.is_stopped)
+        while True:
+            try:
+                await self._enter(standby)
+                return self
+            except CuteError as failure:
+                await standby.pause_after(failure)
+
+    async def _enter(self, standby: Standby) -> None:
+        """Acquire the lease and begin to renew it. After a failure, nothing is renewed."""
+        self._lease = lease = await self._held.acquire(standby)
         if lease.offset is None and self._find_end is not None:
             self._lease = lease = await self._start_at_end(lease, self._find_end)
         self._done = self._committed = None
@@ -129,7 +140,6 @@ class Consumer:
         except BaseException as error:
             await self.__aexit__(type(error), error, error.__traceback__)
             raise
-        return self
 
     async def _start_at_end(self, lease: Lease, end: Callable[[Lease], Awaitable[int]]) -> Lease:
         """Commit the end of the stream as a new group's offset, and return the updated lease.
@@ -154,15 +164,15 @@ class Consumer:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        (keeping, committing), page = self._upkeep, self._next_page
-        self._upkeep, self._next_page = [], None
+        keeping, committing = self._upkeep
+        self._upkeep = []
         is_idle = not self._unread and self._in_hand is None and not keeping.done()
-        self._unread.clear()
-        self._in_hand = None
+        self._drop_records()
         try:
             try:
-                await cancel_tasks(committing, *([page] if page else []))
-                await self._pages.aclose()
+                committing.cancel()
+                await self._close_pages()
+                await cancel_tasks(committing)
                 if is_idle:
                     await self._skip_filtered_records()
                 await self._commit_last()
@@ -173,6 +183,16 @@ class Consumer:
             if error is None:
                 raise
             error.add_note(f"Also failed to commit the latest progress: {failure}")
+
+    def _drop_records(self) -> None:
+        self._unread.clear()
+        self._in_hand = None
+
+    async def _close_pages(self) -> None:
+        fetch, self._next_page = self._next_page, None
+        if fetch is not None:
+            await cancel_tasks(fetch)
+        await self._pages.aclose()
 
     def __aiter__(self) -> Self:
         return self

@@ -13,23 +13,25 @@ import asyncio
 import math
 import re
 import secrets
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from os import getpid
 from socket import gethostname
-from typing import Any, NoReturn
+from typing import Any, NoReturn, TypeVar
 
 from ...common.leases import AWAY_S
 from ..api.groups import GroupCalls
 from ..cancellation import shielded_cleanup
 from ..errors import CuteError, InvalidRequest, LeaseLost, OutcomeUnknown, Throttled, UnknownStream
 from ..iterators import mark_retrieved
-from ..loggers import get_logger
+from ..loggers import OUTAGE_REPEAT_S, WarningLimit, get_logger
 from ..models.groups import Lease
 from ..transport.numbering import CallIdentity
 from ..uptime import earliest_expiry, uptime_s
 
 _log = get_logger(__name__)
+
+T = TypeVar("T")
 
 TTL_MS = 15_000
 """Lifetime of the lease if the process dies unnoticed by any node, as when its machine fails."""
@@ -84,37 +86,90 @@ def holder_in(failure: CuteError) -> str | None:
     return str(failure.facts.get("member") or "another member")
 
 
-class _Standby:
-    """The deadlines of one wait for a lease."""
+class Standby:
+    """One consumer's wait to enter its block: the holder that it has seen, and its deadlines."""
 
-    def __init__(self, group: str, stream: str, is_stopped: Callable[[], bool]) -> None:
+    def __init__(self, group: str, is_stopped: Callable[[], bool]) -> None:
         self._group = group
-        self._stream = stream
         self._is_stopped = is_stopped
+        self._stream = ""
+        self._holder: str | None = None
         self._warn_at = uptime_s() + STANDBY_WARNING_S
         self._give_up_at = math.inf
+        self._outage_warnings = WarningLimit(OUTAGE_REPEAT_S)
 
-    def check(self, holder: str) -> None:
+    def note_holder(self, stream: str, holder: str) -> None:
+        self._stream = stream
+        self._holder = holder
+
+    def check(self) -> None:
         """Warn once of a long wait. Raises LeaseLost `STOPPING_S` after the consumer's stop."""
+        if self._holder is None:
+            return
         now = uptime_s()
         if self._is_stopped():
             # One more poll finds a lease that was released at the last moment.
             self._give_up_at = min(self._give_up_at, now + STOPPING_S + POLL_S)
         if now >= self._give_up_at:
-            raise LeaseLost(
-                f"the consumer of group {self._group} on stream {self._stream} was stopped"
-                f" while {holder} held the lease",
-                facts={"member": holder},
-            )
+            raise self._stopped_error()
         if now >= self._warn_at:
             self._warn_at = math.inf
             _log.warning(
                 "consumer of group %s on stream %s is a standby: %s holds the lease",
                 self._group,
                 self._stream,
-                holder,
-                extra={"member": holder},
+                self._holder,
+                extra={"member": self._holder},
             )
+
+    async def wait_for(self, work: Coroutine[Any, Any, T], *, grace_s: float = 0.0) -> T:
+        """Run `work` in a task, so that an unreachable cluster does not delay a stop.
+
+        A stop does not interrupt its first `grace_s`. Raises as `work` and `check` do.
+        """
+        if self._holder is None:
+            return await work
+        grace_ends_at = uptime_s() + grace_s
+        task = asyncio.create_task(work)
+        task.add_done_callback(mark_retrieved)
+        try:
+            while not task.done():
+                try:
+                    self.check()
+                except LeaseLost:
+                    if uptime_s() >= grace_ends_at:
+                        raise
+                await asyncio.wait({task}, timeout=POLL_S)
+            return task.result()
+        finally:
+            task.cancel()
+
+    async def pause_after(self, failure: CuteError) -> None:
+        """Wait before another attempt to enter, if this is a standby and `failure` may pass.
+
+        A node without a leader shows a lease as expired, so a standby requests it in an outage.
+        Raises `failure` otherwise, and LeaseLost if the consumer was stopped.
+        """
+        if self._holder is None or not failure.retryable:
+            raise failure
+        if self._is_stopped():
+            raise self._stopped_error() from failure
+        if self._outage_warnings.take():
+            _log.warning(
+                "standby of group %s on stream %s cannot request the lease, retrying: %s",
+                self._group,
+                self._stream,
+                failure.detail,
+                extra={"error": failure.detail},
+            )
+        await asyncio.sleep(POLL_S)
+
+    def _stopped_error(self) -> LeaseLost:
+        return LeaseLost(
+            f"the consumer of group {self._group} on stream {self._stream} was stopped"
+            f" while {self._holder} held the lease",
+            facts={"member": self._holder},
+        )
 
 
 class HeldLease:
@@ -130,8 +185,6 @@ class HeldLease:
         self._stream = stream
         self._name = member or default_member()
         self._holder = f"{self._name}#{secrets.token_hex(4)}"
-        self._seen_holder = ""
-        """The lease's holder according to the latest response."""
         self._granted: dict[str, Lease] = {}
         """The latest lease in each stream, until it is released."""
         self._requested: dict[str, tuple[CallIdentity, int]] = {}
@@ -184,32 +237,38 @@ class HeldLease:
                 async with asyncio.timeout(POLL_S):
                     await self._renewed.wait()
 
-    async def acquire(self, is_stopped: Callable[[], bool] = lambda: False) -> Lease:
+    async def acquire(self, standby: Standby) -> Lease:
         """Wait until no other member holds the lease, then acquire it.
 
-        Raises LeaseLost if it is still taken `STOPPING_S` after `is_stopped` became true, and the
-        other errors of the `lease` call.
+        Raises as `Standby.check` does, and the other errors of the `lease` call.
         """
-        standby = _Standby(self._group, self._stream, is_stopped)
         pause_s = _WATCHED_POLL_S
         while True:
-            asked_at = uptime_s()
-            try:
-                lease = await self._request(self._stream, _first_ttl_ms())
-                self._ends_at = earliest_expiry(asked_at, _first_ttl_ms() / 1000)
-                return lease
-            except CuteError as failure:
-                if (older := holder_in(failure)) is None:
-                    raise
-            self._seen_holder = older
-            standby.check(older)
+            outcome = await standby.wait_for(self._try_to_acquire(), grace_s=TRY_S)
+            if isinstance(outcome, Lease):
+                return outcome
+            older = outcome
+            standby.note_holder(self._stream, older)
+            standby.check()
             if self._is_same_member(older):
                 await self._end_lease_of(older, self._stream)
             else:
                 # While a worker holds a job, the lease is refused although it looks free.
                 await asyncio.sleep(pause_s)
                 pause_s = min(2 * pause_s, POLL_S)
-                await self._wait_until_free(standby)
+                await standby.wait_for(self._wait_until_free(standby))
+
+    async def _try_to_acquire(self) -> Lease | str:
+        """Return the lease, or else the name of its holder."""
+        asked_at = uptime_s()
+        try:
+            lease = await self._request(self._stream, _first_ttl_ms())
+        except CuteError as failure:
+            if (holder := holder_in(failure)) is None:
+                raise
+            return holder
+        self._ends_at = earliest_expiry(asked_at, _first_ttl_ms() / 1000)
+        return lease
 
     async def _request(
         self, stream: str, ttl_ms: int, identity: CallIdentity | None = None, **options: Any
@@ -259,22 +318,9 @@ class HeldLease:
         with suppress(CuteError):  # the next attempt to acquire it reports a failure
             await self._log.lease(self._group, stream, member=holder, ttl_ms=1)
 
-    async def _wait_until_free(self, standby: _Standby) -> None:
-        """Poll in a separate task, so that an unreachable cluster does not delay a stop."""
-
-        async def poll() -> None:
-            while await self._is_taken():
-                await asyncio.sleep(POLL_S)
-
-        polling = asyncio.create_task(poll())
-        polling.add_done_callback(mark_retrieved)
-        try:
-            while not polling.done():
-                standby.check(self._seen_holder)
-                await asyncio.wait({polling}, timeout=POLL_S)
-            polling.result()
-        finally:
-            polling.cancel()
+    async def _wait_until_free(self, standby: Standby) -> None:
+        while await self._is_taken(standby):
+            await asyncio.sleep(POLL_S)
 
     async def wait_for_renewal(self, keeping: asyncio.Task[Any]) -> None:
         """Wait, for at most `TRY_S`, until the first lease renewal is in its long poll at the
@@ -296,23 +342,26 @@ class HeldLease:
             self._stream, TTL_MS, hold_ms=hold_ms, resend=not hold_ms, timeout=TRY_S
         )
 
-    async def _is_taken(self) -> bool:
+    async def _is_taken(self, standby: Standby) -> bool:
         """Return whether any member holds the lease; a read, so polling adds no Raft entries."""
         try:
-            return await self._expires_in_ms() > 0
+            position = await self._log._fetch_position(self._group, self._stream, "local")
         except UnknownStream:
             return False  # the attempt to acquire the lease reports it
         except CuteError as failure:
             if not failure.retryable:
                 raise
             return True
+        if position is None or position.lease is None:
+            return False
+        standby.note_holder(self._stream, position.lease.member)
+        return position.lease.expires_in_ms > 0
 
     async def _expires_in_ms(self) -> int:
         """Return the time left on the lease, whoever holds it, else 0. Raises UnknownStream."""
         position = await self._log._fetch_position(self._group, self._stream, "local")
         if position is None or position.lease is None:
             return 0
-        self._seen_holder = position.lease.member
         return position.lease.expires_in_ms
 
     async def keep_renewing(self, lease: Lease) -> NoReturn:

@@ -14,29 +14,27 @@ from dataclasses import replace
 from functools import partial
 from itertools import islice
 from operator import attrgetter
-from typing import Any, NamedTuple, Self
+from typing import Any, NamedTuple
 
 from ..api.groups import GroupCalls
 from ..api.topic import Topic
 from ..arguments import checked_count
 from ..concurrency import for_each
-from ..errors import CuteError
+from ..errors import CuteError, Gap
 from ..loggers import get_logger
 from ..models.groups import Lease, TxCommit
 from ..partitions import no_partition_warning
 from ..record import Record
 from ..tail.tail import Tail
 from .consumer import LEAVING_S, Consumer, Progress, RecordPage
-from .held_lease import POLL_S
+from .held_lease import POLL_S, Standby
 from .topic_lease import TopicLease
-from .topic_pages import OpenTail, TopicPages
+from .topic_pages import OpenTail, TopicPages, with_partition
 
 _log = get_logger(__name__)
 
 COMMITS_MAX = 100
 """Number of commits that a node accepts in one transaction, and so of partitions in a batch."""
-UNWATCHED_PAGE_RECORDS = 500
-"""Records in a page of an unwatched partition, of which there may be a thousand."""
 
 _place_of = attrgetter("stream", "offset")
 
@@ -87,13 +85,12 @@ class TopicConsumer(Consumer):
 
     # ---- leases
 
-    async def __aenter__(self) -> Self:
+    async def _enter(self, standby: Standby) -> None:
         with no_partition_warning():
-            while (taken := await self._try_to_enter()) is not None:
-                await self._held.wait_for_partition(taken, lambda: self.is_stopped)
-        return self
+            while (taken := await self._try_to_enter(standby)) is not None:
+                await self._held.wait_for_partition(taken, standby)
 
-    async def _try_to_enter(self) -> str | None:
+    async def _try_to_enter(self, standby: Standby) -> str | None:
         """Acquire all leases, or else none, and return a partition that another member holds.
 
         That member may itself be waiting for one of the other partitions.
@@ -101,14 +98,14 @@ class TopicConsumer(Consumer):
         self._uncommitted.clear()
         self._skipped.clear()
         self._taken = self._received
-        await super().__aenter__()
+        await super()._enter(standby)
         try:
             await self._topic.refresh()
             await self._held.acquire_missing()
             if not (missing := self._held.missing):
                 is_new = all(lease.offset is None for lease in self._held.leases.values())
                 if is_new and self._starts_at_end:
-                    await self._commit_starts([*self._held.leases], at_end=True)
+                    await self._commit_ends()
                 return None
         except BaseException as error:
             await self.__aexit__(type(error), error, error.__traceback__)
@@ -116,22 +113,51 @@ class TopicConsumer(Consumer):
         await self.__aexit__(None, None, None)
         return missing[0]
 
-    async def _commit_starts(self, partitions: list[str], *, at_end: bool = False) -> None:
+    async def _commit_ends(self) -> None:
+        positions = await self._topic.positions("linearizable")
+        found = filter(None, map(positions.get, self._held.leases))
+        await self._start_at({position.stream: position.high_watermark for position in found})
+
+    async def _commit_starts(self, partitions: list[str]) -> None:
         """Commit the group's first offsets, without which its positions would end with the leases.
 
-        Where records are being trimmed, the beginning is left to the first read.
+        A start above 0 needs a read, which reports the removed records, or finds them in history.
         """
-        positions, leases = await self._topic.positions("linearizable"), self._held.leases
-        commits = []
-        for position in filter(None, map(positions.get, partitions)):
-            start = position.high_watermark if at_end else position.log_start_offset
-            if start in (0, position.high_watermark):
-                commits.append(self._commit_of(position.stream, start))
-        for first in range(0, len(commits), COMMITS_MAX):
-            part = commits[first : first + COMMITS_MAX]
-            await self._log.transact(commits=part)
-            for commit in part:
-                leases[commit.stream] = replace(leases[commit.stream], offset=commit.offset)
+        positions = await self._topic.positions("linearizable")
+        found = [*filter(None, map(positions.get, partitions))]
+        await self._start_at({each.stream: 0 for each in found if not each.log_start_offset})
+        starts: dict[str, int] = {}
+        retained_starts: dict[str, int] = {}
+
+        async def confirm(partition: str) -> None:
+            tail = self._open_tail(self._held.leases[partition], waits=False, page_records=1)
+            try:
+                page = await tail.confirm_start()
+            except Gap as gap:
+                raise with_partition(gap, partition) from None
+            if not page.records:
+                starts[partition] = page.next_offset
+            elif tail.offset is not None:  # it has skipped a hole in history
+                starts[partition] = tail.offset
+            else:
+                retained_starts[partition] = page.records[0].offset
+
+        await for_each([each.stream for each in found if each.log_start_offset], confirm)
+        await self._start_at(starts)
+        # These readers find their beginning again: a trim before their first page is not a gap.
+        await self._commit_offsets(retained_starts)
+
+    async def _start_at(self, offsets: dict[str, int]) -> None:
+        """Commit first offsets, and make the partitions' readers begin there."""
+        leases = self._held.leases
+        for part in _parts_of(offsets):
+            await self._commit_offsets(part)
+            for name, offset in part.items():
+                leases[name] = replace(leases[name], offset=offset)
+
+    async def _commit_offsets(self, offsets: dict[str, int]) -> None:
+        for part in _parts_of(offsets):
+            await self._log.transact(commits=[self._commit_of(*each) for each in part.items()])
 
     async def __aexit__(self, *error: Any) -> None:
         with no_partition_warning():
@@ -160,8 +186,8 @@ class TopicConsumer(Consumer):
             await self._merged.close()
             await asyncio.gather(refreshing, return_exceptions=True)
 
-    def _open_partition(self, lease: Lease, waits: bool) -> Tail:
-        tail = self._open_tail(lease, waits)
+    def _open_partition(self, lease: Lease, **options: Any) -> Tail:
+        tail = self._open_tail(lease, **options)
         tail.on_skip = partial(self._note_skipped_gap, lease.stream)
         return tail
 
@@ -295,3 +321,9 @@ class TopicConsumer(Consumer):
         super()._mark_committed(done)
         for _ in range(self._uncommitted_count(done)):
             self._uncommitted.popleft()
+
+
+def _parts_of(offsets: dict[str, int]) -> list[dict[str, int]]:
+    """Split offsets by partition into the parts that one transaction can commit."""
+    items = [*offsets.items()]
+    return [dict(items[at : at + COMMITS_MAX]) for at in range(0, len(items), COMMITS_MAX)]

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable
 from contextlib import suppress
 from typing import NoReturn
 
@@ -19,7 +18,7 @@ from ..concurrency import cancel_tasks, for_each, run_together
 from ..errors import CuteError, LeaseLost
 from ..models.groups import Lease
 from ..uptime import earliest_expiry, uptime_s
-from .held_lease import POLL_S, TTL_MS, HeldLease, holder_in
+from .held_lease import POLL_S, TTL_MS, HeldLease, Standby, holder_in
 
 TTL_MS_PER_PARTITION = 120
 """Growth of the other leases' lifetime, which limits their renewals to about 25 a second."""
@@ -38,6 +37,7 @@ class TopicLease(HeldLease):
         """The leases by partition, as they were granted."""
         self._others_end_at = math.inf
         """Earliest expiry of a lease but the first."""
+        self._standby: Standby
         self._changing = asyncio.Lock()
         self._renewing: asyncio.Task[None] | None = None
         """The task that renews the other leases."""
@@ -59,8 +59,9 @@ class TopicLease(HeldLease):
     def _others_ttl_s(self) -> float:
         return max(TTL_MS, TTL_MS_PER_PARTITION * len(self._topic.partitions)) / 1000
 
-    async def acquire(self, is_stopped: Callable[[], bool] = lambda: False) -> Lease:
-        lease = await super().acquire(is_stopped)
+    async def acquire(self, standby: Standby) -> Lease:
+        lease = await super().acquire(standby)
+        self._standby = standby
         self.leases, self._others_end_at = {self._stream: lease}, math.inf
         return lease
 
@@ -83,14 +84,15 @@ class TopicLease(HeldLease):
                 self._others_end_at = min(self._others_end_at, earliest_expiry(asked_at, ttl_s))
                 return
             if not (holder.endswith(_MARK) or self._is_same_member(holder)):
+                self._standby.note_holder(partition, holder)
                 return
             await self._end_lease_of(holder, partition)
 
-    async def wait_for_partition(self, partition: str, is_stopped: Callable[[], bool]) -> None:
+    async def wait_for_partition(self, partition: str, standby: Standby) -> None:
         """Wait as a standby until no other member holds `partition`. Raises as `acquire` does."""
-        standby = HeldLease(self._log, self._group, partition, self._name)
-        await standby.acquire(is_stopped)
-        await standby.release(TTL_MS / 1000)
+        single = HeldLease(self._log, self._group, partition, self._name)
+        await single.acquire(standby)
+        await single.release(TTL_MS / 1000)
 
     async def _request_other(self, partition: str, ttl_s: float) -> Lease:
         return await self._request(partition, math.ceil(ttl_s * 1000))

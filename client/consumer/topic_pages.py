@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Coroutine
+from collections.abc import Coroutine
 from contextlib import aclosing
 from dataclasses import dataclass, field
 from time import monotonic
-from typing import Any
+from typing import Any, Protocol
 
 from msgspec.structs import replace
 
@@ -18,6 +18,7 @@ from ..errors import Gap
 from ..loggers import WarningLimit
 from ..models.groups import Lease
 from ..models.streams import Page
+from ..read_budget import PageDecoder, ReadBudget
 from ..record import Record
 from ..tail.tail import Tail
 
@@ -26,12 +27,19 @@ ROUND_RECORDS_MAX = 500
 ROUND_S = 0.02
 """Time that the program should need for a round."""
 BUFFERED_BYTES_MAX = 32 * MiB
-"""Size of the unwatched partitions' buffered pages at which no further one is requested."""
-_RECORD_BYTES = 200
-"""Approximate memory of a record without its key, value and headers."""
+"""Memory of the decoded records of all partitions; see `ReadBudget`."""
 
-OpenTail = Callable[[Lease, bool], Tail]
-"""A function that returns a tail from a lease's offset on; with True, it waits for records."""
+
+class OpenTail(Protocol):
+    def __call__(
+        self,
+        lease: Lease,
+        *,
+        waits: bool,
+        page_records: int = ...,
+        decoder: PageDecoder | None = ...,
+    ) -> Tail:
+        """Return a tail from the lease's offset on, whose requests wait for records or not."""
 
 
 @dataclass(slots=True)
@@ -55,7 +63,7 @@ class _Unwatched:
 
 
 class TopicPages:
-    """A reader and one buffered page for each partition; used on the event loop."""
+    """A reader and its decoded records for each partition; used on the event loop."""
 
     def __init__(self, open_tail: OpenTail) -> None:
         self._open_tail = open_tail
@@ -64,9 +72,7 @@ class TopicPages:
         self._unwatched: dict[str, _Unwatched] = {}
         self._buffers: deque[_Buffer] = deque()
         """The partitions that have records, the next to be served first."""
-        self._buffered_bytes = 0
-        self._has_room = asyncio.Event()
-        self._requests = asyncio.Semaphore(REQUESTS_MAX)
+        self._budget = ReadBudget(BUFFERED_BYTES_MAX)
         self._changed = asyncio.Event()
         self._failure: BaseException | None = None
         self._round_records = 1
@@ -82,7 +88,7 @@ class TopicPages:
 
     def add(self, lease: Lease, *, is_watched: bool) -> None:
         """Read a partition from the lease's offset on; if it is not watched, up to `set_end`."""
-        tail = self._open_tail(lease, is_watched)
+        tail = self._open_tail(lease, waits=is_watched, decoder=self._budget.add_partition())
         tail.retry_warnings = self._retry_warnings
         if is_watched:
             self._start_reader(lease.stream, self._follow(tail, lease.stream))
@@ -133,6 +139,8 @@ class TopicPages:
         self._changed.set()
 
     async def close(self) -> None:
+        for buffer in self._buffers:
+            buffer.records.clear()  # the traceback of its cancelled reader refers to it
         self._buffers.clear()
         self._unwatched.clear()  # a reader that has just ended must not start another
         readers = [*self._readers.values()]
@@ -149,7 +157,7 @@ class TopicPages:
             if (error := reader.exception()) is None:
                 self.set_end(partition, 0)  # the end may have moved since the reader returned
             else:
-                self.fail(_with_partition(error, partition))
+                self.fail(with_partition(error, partition))
 
         self._readers[partition] = asyncio.create_task(read)
         self._readers[partition].add_done_callback(on_end)
@@ -160,22 +168,15 @@ class TopicPages:
                 await self._offer(partition, page)
 
     async def _catch_up(self, state: _Unwatched, partition: str) -> None:
-        while state.offset < state.end:
-            async with self._requests, aclosing(state.tail.pages(until_empty=True)) as pages:
-                while self._buffered_bytes >= BUFFERED_BYTES_MAX:
-                    self._has_room.clear()
-                    await self._has_room.wait()
-                page = await anext(pages, None)
-            if page is None:  # the records were removed, or the node lags
-                state.offset = state.end = state.tail.offset or 0
-                return
-            state.offset = page.next_offset
-            state.end = max(state.end, page.high_watermark)
-            size = sum(map(_memory_of, page.records))
-            self._buffered_bytes += size
-            await self._offer(partition, page)
-            self._buffered_bytes -= size
-            self._has_room.set()
+        async with aclosing(state.tail.pages(until_empty=True)) as pages:
+            while state.offset < state.end:
+                if (page := await anext(pages, None)) is None:
+                    # The records were removed, or the node lags.
+                    state.offset = state.end = state.tail.offset or 0
+                    return
+                state.offset = page.next_offset
+                state.end = max(state.end, page.high_watermark)
+                await self._offer(partition, page)
 
     async def _offer(self, partition: str, page: Page) -> None:
         """Queue a page's records, and wait until all are taken."""
@@ -186,14 +187,7 @@ class TopicPages:
         await buffer.drained.wait()
 
 
-def _memory_of(record: Record) -> int:
-    size = _RECORD_BYTES + len(record.key or b"") + len(record.value or b"")
-    if record.headers:
-        size += sum(len(name) + len(value or "") for name, value in record.header_list)
-    return size
-
-
-def _with_partition(error: BaseException, partition: str) -> BaseException:
+def with_partition(error: BaseException, partition: str) -> BaseException:
     """Name the partition in a Gap, whose offsets mean nothing without it."""
     if not isinstance(error, Gap):
         return error

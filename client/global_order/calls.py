@@ -1,4 +1,8 @@
-"""The calls that read many streams in the order in which their records were committed."""
+"""The calls that read many streams in the order in which their records were committed.
+
+A generator deletes each page after yielding it. Otherwise the page would last through the next
+wait, and in the traceback of a failure.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +27,7 @@ from ..arguments import (
 )
 from ..consumer.consumer import Consumer, Start, starts_at_end
 from ..errors import CuteError
-from ..iterators import ResumablePages, each_record
+from ..iterators import ResumablePages, dropped_on_failure, each_record
 from ..models.groups import Lease
 from ..models.log import LogPage
 from ..record import Record
@@ -181,8 +185,10 @@ class LogCalls(GroupCalls):
                     trimmed.update(_trims_in(page))
                     emptied.extend(page.emptied)
                     if order == "asc":
-                        await check_start()
+                        with dropped_on_failure(page):
+                            await check_start()
                     yield in_time_range(page, since, before)
+                    del page
 
         async def check_start() -> None:
             times = to_epoch_ms("timestamp", timestamp), before
@@ -197,6 +203,7 @@ class LogCalls(GroupCalls):
             async with aclosing(reader.pages_to_end()) as pages:
                 async for page in pages:
                     yield page
+                    del page
             await check_start()  # a descending read has only now reached it
 
         if limit is None:
@@ -256,6 +263,7 @@ class LogCalls(GroupCalls):
                             continue
                     options, checked_at = options.next_options(page), monotonic()
                     yield page
+                    del page
 
         return ResumablePages(resume)
 
@@ -332,10 +340,12 @@ class LogCalls(GroupCalls):
         since = to_epoch_ms("timestamp", options.timestamp)
         async with aclosing(self._source.log_pages(options)) as pages:
             async for page in pages:
-                await self._partial.check(streams, _trims_in(page), (since, None))
-                await self._partial.check_emptied(streams, page.emptied, since)
+                with dropped_on_failure(page):
+                    await self._partial.check(streams, _trims_in(page), (since, None))
+                    await self._partial.check_emptied(streams, page.emptied, since)
                 since = None
                 yield page
+                del page
 
     def _leave_node(self) -> None:
         self._caller.subscriptions.leave_leaderless_node()
@@ -402,5 +412,6 @@ def _limit_records(
                 begun = records[-1].index if records and page.within else begun
                 if left <= 0 and page.within is None:
                     return
+                del page, records
 
     return resume_limited

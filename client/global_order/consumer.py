@@ -72,6 +72,10 @@ class LogConsumer(Consumer):
         began, within = (int(found[1]), found[2]) if found else (0, None)
         return self._reader(lease, began, within, waits)
 
+    def _drop_records(self) -> None:
+        super()._drop_records()
+        self._received.clear()
+
     def _receive(self, page: Any) -> None:
         if not self._unread and self._in_hand is None:
             self._received.clear()

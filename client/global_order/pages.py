@@ -43,6 +43,7 @@ class LogPages:
                 yield self._advance(page)
                 if not page.more:
                     return
+                del page  # the traceback of a failed request would keep it
 
     async def follow(
         self, leave_node: Callable[[], None], *, until_empty: bool = False
@@ -65,6 +66,7 @@ class LogPages:
                         yield self._advance(page)
                         if until_empty and not (page.records or page.more):
                             return
+                        del page  # a wait may follow, or a failure whose traceback would keep it
             except Refused as failure:
                 if not is_retryable(failure):
                     raise
@@ -89,6 +91,7 @@ class LogPages:
                     "If this resumes a read from 0, the removal may be older than that read: store"
                     " a page's `cursor`, not its `next`."
                 )
+            page.records.clear()  # the traceback refers to the page
             raise error
         if gaps:
             _log.warning("skipping removed records: %s", _gap_error(gaps, options.after).detail)

@@ -96,6 +96,7 @@ class NodePages:
                 page = await read(replace(options, times=(None, before)))
             yield page
             options = options.next_options(page)
+            del page  # a wait may follow, or a failure whose traceback would keep it
 
     async def log_page(self, options: LogOptions, timeout: float | None = None) -> LogPage:
         """Request one page of the global order."""
@@ -124,7 +125,9 @@ class NodePages:
         attempts.cluster = options.cluster
         attempts.is_patient = options.is_endless
         report = partial(self.report_mismatches, options.streams)
-        decode = partial(log_page_from, is_down=options.order == "desc", report=report)
+        is_down = options.order == "desc"
+        splits_entry = not (is_down or options.is_single)
+        decode = partial(log_page_from, is_down=is_down, splits_entry=splits_entry, report=report)
         token = session.index
         min_index = max(token, options.min_index)
         seen = min_index if min_index > options.after else None

@@ -10,9 +10,15 @@ import msgspec
 
 from ...common.headers import from_stored
 from ...common.type_mismatch import TypeMismatch
+from ...common.units import MiB
 from ..protocol.wire import MalformedResponse
 from ..record import NO_HEADERS, Record
+from ..record_memory import RECORD_BYTES, headers_memory
 
+ENTRY_BYTES_MAX = 32 * MiB
+"""Memory of one Raft entry's records above which an iterator splits it across pages. Nodes apply
+the same limit to the entry's rows, which are far smaller if its records are tiny.
+"""
 TRIMMED_PART, TRIMMED_ENTRY = "part", "entry"
 """The marks of a record from history: the nodes may have other records of its entry, or not."""
 
@@ -138,7 +144,8 @@ class _Response(msgspec.Struct):
     """
 
     names: list[tuple[str, str]]
-    parts: list[tuple[int, int, int, int, int, list[_Row]]]
+    parts: list[tuple[int, int, int, int, int, msgspec.Raw]]
+    """Each ends with a list of `_Row`."""
     next: int
     more: bool
     gaps: list[_Gap]
@@ -156,17 +163,32 @@ class _Response(msgspec.Struct):
 
 
 _decoder = msgspec.msgpack.Decoder(_Response)
+_rows_decoder = msgspec.msgpack.Decoder(list[_Row])
 
 
 def log_page_from(
-    body: Any, *, is_down: bool, report: Callable[[list[TypeMismatch]], None] | None = None
+    body: Any,
+    *,
+    is_down: bool,
+    splits_entry: bool = False,
+    report: Callable[[list[TypeMismatch]], None] | None = None,
 ) -> LogPage:
-    """Return a response's page, and `report` its mismatches. Raises MalformedResponse."""
+    """Return a response's page, and `report` its mismatches. Raises MalformedResponse.
+
+    With `splits_entry`, an ascending page of one entry ends once it exceeds `ENTRY_BYTES_MAX`.
+    """
+    memory = 0
     records: list[Record] = []
     batches: list[tuple[int, str]] = []
     try:
         answer = _decoder.decode(body)
+        may_split = splits_entry and answer.parts and answer.parts[0][1] == answer.parts[-1][1]
         for name, index, number, base, timestamp, rows in answer.parts:
+            if memory > ENTRY_BYTES_MAX:
+                answer.next = index - 1
+                answer.more = True
+                answer.within = ".".join(map(str, position_after(records[-1], batches[-1])))
+                break
             stream, stream_id = answer.names[name]
             found = [
                 Record(
@@ -179,10 +201,12 @@ def log_page_from(
                     stream,
                     index,
                 )
-                for offset, row in enumerate(rows, base)
+                for offset, row in enumerate(_rows_decoder.decode(rows), base)
             ]
             records += reversed(found) if is_down else found
             batches += [(number, stream_id)] * len(found)
+            if may_split:
+                memory += len(rows) + RECORD_BYTES * len(found) + headers_memory(found)
     except (msgspec.MsgspecError, IndexError, TypeError, ValueError) as error:
         raise MalformedResponse(f"malformed /v1/log response: {error}") from error
     if answer.type_mismatches and report is not None:

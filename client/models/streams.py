@@ -8,6 +8,7 @@ from typing import Any
 
 from ...common.signals import reraise_if_from_handler
 from ..protocol.batches import Cut, decode_batches
+from ..protocol.undecoded import UndecodedBatches
 from ..protocol.wire import (
     INDEX_HEADER,
     STREAM_ID_HEADER,
@@ -117,6 +118,10 @@ class StoredBatches:
     headers: Mapping[str, str]
     body: bytes
 
+    def offsets(self) -> tuple[int, int]:
+        """Return the offset at which the read began, and that of the next page."""
+        return self.number("Cute-Offset"), self.number("Cute-Next-Offset")
+
     def number(self, name: str) -> int:
         try:
             return int(self.headers[name])
@@ -125,6 +130,35 @@ class StoredBatches:
             raise MalformedResponse(
                 f"malformed response: missing or invalid header {name}"
             ) from error
+
+
+@dataclass(slots=True)
+class StoredPage:
+    """A page whose records are decoded later, and perhaps as several pages."""
+
+    stream: str
+    batches: UndecodedBatches
+    log_start_offset: int
+    high_watermark: int
+    index: int
+    term: int
+    lag_ms: int
+    stream_id: str | None
+    why: str | None = None
+
+    def page_of(self, records: list[Record], next_offset: int) -> Page:
+        return Page(
+            self.stream,
+            records,
+            next_offset,
+            self.log_start_offset,
+            self.high_watermark,
+            self.index,
+            self.term,
+            self.lag_ms,
+            self.why,
+            self.stream_id,
+        )
 
 
 def parse_page(
@@ -139,31 +173,32 @@ def parse_page(
 
     Raises MalformedResponse.
     """
-    if isinstance(shape, StoredBatches):
-        return _page_from_batches(shape, stream, limit, bytes_max, append_time)
-    return _page_from(shape)
+    if not isinstance(shape, StoredBatches):
+        return _page_from(shape)
+    start, end = shape.offsets()
+    cut = Cut(start, end, limit, bytes_max or READ_BYTES, append_time)
+    records, next_offset = decode_batches(shape.body, cut)
+    return _stored_page(shape, stream).page_of(records, next_offset if shape.body else end)
 
 
-def _page_from_batches(
-    answer: StoredBatches, stream: str, limit: int | None, bytes_max: int | None, append_time: bool
-) -> Page:
-    cut = Cut(
-        answer.number("Cute-Offset"),
-        answer.number("Cute-Next-Offset"),
-        limit,
-        bytes_max or READ_BYTES,
-        append_time,
-    )
-    records, next_offset = decode_batches(answer.body, cut)
-    return Page(
+def parse_page_lazily(shape: Any, *, stream: str, append_time: bool = False) -> Page | StoredPage:
+    """Like `parse_page`, but only verify stored batches. Raises MalformedResponse."""
+    if not isinstance(shape, StoredBatches):
+        return _page_from(shape)
+    stored = _stored_page(shape, stream, append_time=append_time)
+    stored.batches.verify()
+    return stored
+
+
+def _stored_page(answer: StoredBatches, stream: str, *, append_time: bool = False) -> StoredPage:
+    return StoredPage(
         stream=stream,
-        records=records,
-        next_offset=next_offset if answer.body else cut.end,
+        batches=UndecodedBatches(answer.body, *answer.offsets(), append_time=append_time),
         log_start_offset=answer.number("Cute-Log-Start-Offset"),
         high_watermark=answer.number("Cute-High-Watermark"),
         index=answer.number(INDEX_HEADER),
         term=answer.number(TERM_HEADER),
         lag_ms=answer.number("Cute-Lag-Ms"),
-        why=answer.headers.get("Cute-Why"),
         stream_id=answer.headers.get(STREAM_ID_HEADER),
+        why=answer.headers.get("Cute-Why"),
     )

@@ -15,12 +15,13 @@ from __future__ import annotations
 import asyncio
 import struct
 import sys
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from bisect import bisect_left
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache
 from itertools import repeat
-from typing import Any, TypeAlias, cast
+from typing import Any, TypeAlias, TypeVar, cast
 
 import msgspec
 
@@ -55,11 +56,15 @@ _SparseRow: TypeAlias = tuple[
     bytes | None, bytes | None, dict[str, str] | None, int | None, int
 ]  # fmt: skip
 
+T = TypeVar("T")
+
 _encoder = msgspec.msgpack.Encoder()
 # Typed decoding stops at the first byte that does not fit: time and memory depend on a body's size,
 # whatever lengths it claims.
 _decoder = msgspec.msgpack.Decoder(list[_PackedRow])
 _sparse_decoder = msgspec.msgpack.Decoder(list[_SparseRow])
+_sparse_row_decoder = msgspec.msgpack.Decoder(_SparseRow)
+_raw_decoder = msgspec.msgpack.Decoder(list[msgspec.Raw])
 
 
 # --- sending
@@ -214,22 +219,16 @@ def decode_batches(batches: bytes, cut: Cut) -> tuple[list[Record], int]:
     view = memoryview(batches)
     limit = sys.maxsize if cut.limit is None else cut.limit
     while position < len(view) and len(records) < limit:
-        try:
-            header = _HEADER.unpack_from(view, position)
-        except struct.error as error:
-            raise MalformedResponse("truncated batch data") from error
-        data = view[position : position + header[4]]
-        _check_batch(header, data)
-        if header[7] + header[6] <= cut.start:  # an earlier call has decoded it
-            position += header[4]
+        batch = ReceivedBatch(view, position)
+        position += batch.size
+        if batch.next_offset <= cut.start:  # an earlier call has decoded it
             continue
-        body = _decompress_body(header[3], data[HEADER_SIZE:], header[5])
+        body = batch.body()
         if looked_at and looked_at + len(body) > cut.bytes_max:
             return records, next_offset
         looked_at += len(body)
-        position += header[4]
-        records += _select_records(header, body, cut)
-        next_offset = min(header[7] + header[6], cut.end)
+        records += batch.records(body, cut)
+        next_offset = min(batch.next_offset, cut.end)
     if len(records) > limit:
         first_left = records[limit].offset
         assert first_left is not None
@@ -243,6 +242,81 @@ def first_offset_of(batches: bytes) -> int | None:
     return _HEADER.unpack_from(batches)[7] if len(batches) >= HEADER_SIZE else None
 
 
+class ReceivedBatch:
+    """One of the stored batches in a response. Every method raises MalformedResponse."""
+
+    __slots__ = ("_base", "_codec", "_data", "_timestamp", "count", "next_offset", "size")
+
+    def __init__(self, batches: memoryview, position: int, *, is_checked: bool = False) -> None:
+        """Parse the header at `position`, and verify the batch unless it `is_checked` already."""
+        try:
+            header = _HEADER.unpack_from(batches, position)
+        except struct.error as error:
+            raise MalformedResponse("truncated batch data") from error
+        self._codec: int = header[3]
+        self.size: int = header[4]
+        self.count: int = header[5]
+        self._base: int = header[7]
+        self.next_offset: int = header[7] + header[6]
+        self._timestamp: int = header[8]
+        self._data = batches[position : position + self.size]
+        if not is_checked:
+            _check_batch(header, self._data)
+
+    def body(self) -> bytes | memoryview:
+        """Return the decompressed body."""
+        return _decompress_body(self._codec, self._data[HEADER_SIZE:], self.count)
+
+    def records(self, body: bytes | memoryview, cut: Cut) -> list[Record]:
+        """Return the records of `body` whose offsets are in the range of `cut`."""
+        return self._select(body, 0, self.count, cut)
+
+    def split_rows(self, body: bytes | memoryview) -> list[msgspec.Raw]:
+        """Return the rows of `body` without decoding them."""
+        rows = _decode_with(_raw_decoder, body)
+        _check_count(self.count, len(rows))
+        return rows
+
+    def rows_before(self, rows: list[msgspec.Raw], offset: int) -> int:
+        """Return the number of those rows whose offsets are below `offset`."""
+        delta = offset - self._base
+        if self._base + self.count == self.next_offset:
+            return max(0, delta)
+        return bisect_left(rows, delta, key=lambda row: _decode_with(_sparse_row_decoder, row)[4])
+
+    def records_of_rows(self, rows: list[msgspec.Raw], first: int, cut: Cut) -> list[Record]:
+        """Like `records`, for consecutive rows, of which the first has the number `first`."""
+        return self._select(_encoder.encode(rows), first, len(rows), cut)
+
+    def _select(self, body: bytes | memoryview, first: int, count: int, cut: Cut) -> list[Record]:
+        base, timestamp = self._base, self._timestamp
+        if base + self.count == self.next_offset:
+            rows = _decode_with(_decoder, body)
+            offsets: Sequence[int] = range(base + first, base + first + count)
+        else:
+            sparse = _decode_with(_sparse_decoder, body)
+            rows, offsets = [row[:4] for row in sparse], [base + row[4] for row in sparse]
+        _check_count(count, len(rows))
+        if offsets and (offsets[0] < cut.start or self.next_offset > cut.end):
+            kept = [at for at, offset in enumerate(offsets) if cut.start <= offset < cut.end]
+            offsets, rows = [offsets[at] for at in kept], [rows[at] for at in kept]
+        append_time = timestamp if cut.append_time else None
+        return [
+            Record(
+                value,
+                key,
+                from_stored(headers) if headers else NO_HEADERS,
+                timestamp if own is None else own,
+                offset,
+                None,  # positional arguments are faster
+                None,
+                None,
+                append_time,
+            )
+            for (key, value, headers, own), offset in zip(rows, offsets, strict=True)
+        ]
+
+
 def _check_batch(header: tuple[Any, ...], data: memoryview) -> None:
     crc, magic, version, _, size = header[:5]
     if (magic, version) != (_MAGIC, _VERSION) or not HEADER_SIZE <= size == len(data):
@@ -253,40 +327,17 @@ def _check_batch(header: tuple[Any, ...], data: memoryview) -> None:
         raise MalformedResponse("batch checksum mismatch")
 
 
-def _select_records(
-    header: tuple[Any, ...], body: bytes | memoryview, cut: Cut
-) -> Iterable[Record]:
-    count, span, base, timestamp = header[5:9]
+def _check_count(expected: int, count: int) -> None:
+    if count != expected:
+        raise MalformedResponse(f"expected {expected} records in the batch, got {count}")
+
+
+def _decode_with(decoder: msgspec.msgpack.Decoder[T], data: bytes | memoryview | msgspec.Raw) -> T:
     try:
-        if count == span:
-            rows = _decoder.decode(body)
-            offsets: Sequence[int] = range(base, base + span)
-        else:
-            sparse = _sparse_decoder.decode(body)
-            rows, offsets = [row[:4] for row in sparse], [base + row[4] for row in sparse]
-    except (msgspec.MsgspecError, ValueError) as error:
+        return decoder.decode(data)
+    except (msgspec.MsgspecError, ValueError, RecursionError) as error:
         reraise_if_from_handler(error)
         raise MalformedResponse(f"cannot decode the batch's records: {error}") from error
-    if len(rows) != count:
-        raise MalformedResponse(f"expected {count} records in the batch, got {len(rows)}")
-    if base < cut.start or base + span > cut.end:
-        kept = [at for at, offset in enumerate(offsets) if cut.start <= offset < cut.end]
-        offsets, rows = [offsets[at] for at in kept], [rows[at] for at in kept]
-    append_time = timestamp if cut.append_time else None
-    return [
-        Record(
-            value,
-            key,
-            from_stored(headers) if headers else NO_HEADERS,
-            timestamp if own is None else own,
-            offset,
-            None,  # positional arguments are faster
-            None,
-            None,
-            append_time,
-        )
-        for (key, value, headers, own), offset in zip(rows, offsets, strict=True)
-    ]
 
 
 # --- codecs

@@ -9,22 +9,15 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
-from msgspec.structs import replace
-
-from ...common.units import MiB
 from ..errors import OffsetTrimmed, SessionLost, UnknownStream
-from ..models.streams import Page
+from ..models.streams import Page, StoredPage
 from ..partitions import warn_of_partitions
-from ..protocol.batches import Cut, decode_batches
 from ..protocol.frames import PageHead
+from ..protocol.undecoded import UndecodedBatches
+from ..read_budget import PageDecoder
 from ..transport.caller import ClusterCaller
 from ..transport.framed import Subscription
 from ..transport.freshness import SESSION
-
-_UNPACKED_BYTES_MAX = 4 * MiB
-"""Limit on the decompressed size of one page. Nodes size pushed pages by their stored bytes, so the
-client may split a pushed page into several.
-"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,10 +43,13 @@ class PushedPages:
         *,
         poll: Callable[[ReadPosition], Awaitable[Page]],
         polls_only: bool,
+        decoder: PageDecoder,
+        waits: bool = True,
         min_index: int = 0,
     ) -> None:
         """Create the page source. `poll` fetches the page at a position with a long poll, and is
-        used when the node does not push pages. The node must have applied `min_index`.
+        used when the node does not push pages. Unless it `waits` for records, it takes its turn in
+        the budget of `decoder`. The node must have applied `min_index`.
         """
         self._caller = caller
         self.stream = stream
@@ -65,50 +61,70 @@ class PushedPages:
         self._polls_only = polls_only
         self._subscription: Subscription | None = None
         self._next_offset: int | None = None
-        self._rest: tuple[PageHead, bytes] | None = None
-        """The pushed page of which only a part was decoded, with the offset of the rest."""
+        self._decoder = decoder
+        self._waits = waits
+
+    @property
+    def stream_id(self) -> str | None:
+        """Id of the stream, once a page has shown it."""
+        return self._stream_id
 
     async def page(self, offset: int | None, consistency: str = "local") -> Page:
-        """Return the page at `offset`: the next one pushed, or the first of a new subscription."""
-        page = (
-            None
-            if self._polls_only or consistency != "local"
-            else await self._next_pushed_page(offset)
-        )
+        """Return the page at `offset`: the next one pushed, or the first of a new subscription.
+
+        The records of the previous page no longer count in the decoder's budget.
+        """
+        self._decoder.release()
+        has_polled_rest = self._subscription is None and self._decoder.has_rest_at(offset)
+        page = None
+        if not (self._polls_only or has_polled_rest) and consistency == "local":
+            page = await self._next_pushed_page(offset)
         if page is None:
             position = ReadPosition(offset, self._stream_id, self._required_index(), consistency)
-            page = await self._poll(position)
+            page = await self._polled_page(position)
+        self._decoder.count(page.records)
         self._stream_id = page.stream_id
         self._seen = page.index
         return page
+
+    async def _polled_page(self, position: ReadPosition) -> Page:
+        decoder = self._decoder
+        if decoder.has_rest_at(position.offset):
+            return await self._poll(position)
+        decoder.drop_rest()
+        if self._waits or decoder.budget is None:
+            return await self._poll(position)
+        async with decoder.turn():
+            return await self._poll(position)
 
     async def _next_pushed_page(self, offset: int | None) -> Page | None:
         """Return the pushed page at `offset`, subscribing first if necessary; None if no
         subscription can be opened at the preferred node, or if that lags behind the session.
         """
-        session = self._caller.session
+        session, budget = self._caller.session, self._decoder.budget
         after = 0
         preferred_index = session.index_to_prefer(SESSION) if self._seen is None else 0
         try:
             if self._subscription is None or offset is None or offset != self._next_offset:
                 self.close()
                 after = self._required_index() or max(session.index, self._min_index)
+                credit_bytes = None if budget is None else budget.request_bytes
                 self._subscription = await self._caller.subscriptions.follow(
-                    self.stream, offset, after or None, self._stream_id
+                    self.stream, offset, after or None, self._stream_id, credit_bytes
                 )
                 if self._subscription is None:
                     return None
-            head, batches = self._rest or await self._caller.subscriptions.next_page(
-                self._subscription, after
-            )
-            if head.index < preferred_index:
-                self.close()
-                return None
-            warn_of_partitions(self.stream, head.partitions, self._caller.partitioned)
-            page = _decode_page(self.stream, head, batches)
-            self._rest = None
-            if page.next_offset < head.next_offset:
-                self._rest = replace(head, offset=page.next_offset), batches
+            if not self._decoder.has_rest_at(offset):
+                self._subscription.prefetches = budget is None or budget.allows_prefetch
+                head, batches = await self._caller.subscriptions.next_page(
+                    self._subscription, after
+                )
+                if head.index < preferred_index:
+                    self.close()
+                    return None
+                warn_of_partitions(self.stream, head.partitions, self._caller.partitioned)
+                self._decoder.begin(_stored_page(self.stream, head, batches))
+            page = await self._decoder.next_page()
         except SessionLost:
             self.close()
             if self._seen is None:
@@ -147,23 +163,22 @@ class PushedPages:
             self.close()
 
     def close(self) -> None:
-        """Cancel the subscription at the node."""
-        subscription, self._subscription, self._rest = self._subscription, None, None
+        """Cancel the subscription at the node, and drop what was received but not returned."""
+        self._decoder.drop_rest()
+        self._decoder.release()
+        subscription, self._subscription = self._subscription, None
         if subscription is not None:
             subscription.close()
 
 
-def _decode_page(stream: str, head: PageHead, batches: bytes) -> Page:
-    cut = Cut(head.offset, head.next_offset, None, _UNPACKED_BYTES_MAX)
-    records, next_offset = decode_batches(batches, cut)
-    return Page(
+def _stored_page(stream: str, head: PageHead, batches: bytes) -> StoredPage:
+    return StoredPage(
         stream,
-        records,
-        next_offset if batches else head.next_offset,
+        UndecodedBatches(batches, head.offset, head.next_offset),
         head.log_start_offset,
         head.high_watermark,
         head.index,
         head.term,
         head.lag_ms,
-        stream_id=head.id,
+        head.id,
     )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable
+from math import inf
 from time import monotonic
 from typing import Literal, get_args
 
@@ -14,6 +15,7 @@ from ..errors import (
     OffsetTrimmed,
     Refused,
 )
+from ..iterators import dropped_on_failure
 from ..loggers import OUTAGE_REPEAT_S, WarningLimit, get_logger
 from ..models.streams import Page
 from ..transport.retry import Backoff, is_retryable
@@ -25,6 +27,10 @@ OnGap = Literal["raise", "skip"]
 
 LAG_MS_MAX = 5000
 """Time without leader contact after which a node that has nothing new is abandoned for another."""
+MOVE_S = 0.7
+"""Shortest time between two such moves; just below a node's heartbeat interval. If no node has a
+leader, the tail waits in its subscription, where the next record reaches it at once.
+"""
 PROGRESS_S = 2.5
 """Time without matching records after which a tail yields an empty page to report its new position.
 It is shorter than one long poll.
@@ -52,6 +58,7 @@ class Tail:
         self._check_start = check_start
         self._backoff = Backoff()
         self._consistency = "local"
+        self._moved_at = -inf
         self._outage_warnings = WarningLimit(OUTAGE_REPEAT_S)
         self.retry_warnings: WarningLimit | None = None
         """A further limit on those warnings, shared with other tails."""
@@ -63,6 +70,22 @@ class Tail:
         """The offset of the next page; before the first one, the tail's `start`."""
         return self._offset
 
+    @property
+    def stream_id(self) -> str | None:
+        """Id of the stream, once a page has shown it."""
+        return self._source.stream_id
+
+    async def confirm_start(self) -> Page:
+        """Return the first page by a linearizable read, and end the tail. Raises as `pages` does.
+
+        `offset` then differs from `start` only if a gap was skipped.
+        """
+        self._consistency = "linearizable"
+        try:
+            return await self._checked_page()
+        finally:
+            self._source.close()
+
     async def pages(
         self, *, progress: bool = False, until_empty: bool = False
     ) -> AsyncGenerator[Page, None]:
@@ -71,19 +94,10 @@ class Tail:
         With `progress`, also yield an empty page when the position has advanced without records.
         Raises Gap, and every refusal that is not worth retrying.
         """
-        failures, reported, reported_at = 0, self._offset, monotonic()
+        reported, reported_at = self._offset, monotonic()
         try:
             while True:
-                page = await self._next_page()
-                if page is None:
-                    await asyncio.sleep(self._backoff.pause_s(failures))
-                    failures += 1
-                    continue
-                failures = 0
-                self._outage_warnings.reset()
-                if self._check_start is not None:
-                    await self._check_start(page)
-                    self._check_start = None
+                page = await self._checked_page()
                 self._offset, self._consistency = page.next_offset, "local"
                 is_due = progress and monotonic() - reported_at >= PROGRESS_S
                 if page.records or (is_due and page.next_offset != reported):
@@ -91,10 +105,35 @@ class Tail:
                     yield page
                 elif until_empty and page.next_offset >= page.high_watermark:
                     return
-                elif page.lag_ms > LAG_MS_MAX:
+                elif page.lag_ms > LAG_MS_MAX and monotonic() >= self._moved_at + MOVE_S:
+                    self._moved_at = monotonic()
                     self._source.leave_leaderless_node()
+                del page  # a wait may follow, or a failure whose traceback would keep it
         finally:
             self._source.close()
+
+    async def _checked_page(self) -> Page:
+        """Return the next page, however many retries that takes."""
+        failures = 0
+        while (page := await self._next_page()) is None or not await self._passes_check(page):
+            await asyncio.sleep(self._backoff.pause_s(failures))
+            failures += 1
+        self._outage_warnings.reset()
+        return page
+
+    async def _passes_check(self, page: Page) -> bool:
+        """Pass the first page to `check_start`; return False if it must be requested again."""
+        if self._check_start is not None:
+            try:
+                with dropped_on_failure(page):
+                    await self._check_start(page)
+            except Refused as failure:
+                if not is_retryable(failure):
+                    raise
+                self._warn_of_retry(failure)
+                return False
+            self._check_start = None
+        return True
 
     async def _next_page(self) -> Page | None:
         """Return the next page, or None if the request must be retried."""
@@ -110,15 +149,18 @@ class Tail:
         except Refused as failure:
             if not is_retryable(failure):
                 raise
-            is_due = self._outage_warnings.take()
-            if is_due and (self.retry_warnings is None or self.retry_warnings.take()):
-                _log.warning(
-                    "tail of stream %s failed, retrying: %s",
-                    self._source.stream,
-                    failure.detail,
-                    extra={"stream": self._source.stream, "error": failure.detail},
-                )
+            self._warn_of_retry(failure)
         return None
+
+    def _warn_of_retry(self, failure: Refused) -> None:
+        is_due = self._outage_warnings.take()
+        if is_due and (self.retry_warnings is None or self.retry_warnings.take()):
+            _log.warning(
+                "tail of stream %s failed, retrying: %s",
+                self._source.stream,
+                failure.detail,
+                extra={"stream": self._source.stream, "error": failure.detail},
+            )
 
     def _skip_gap(self, trimmed: OffsetTrimmed) -> None:
         """Move to the oldest kept record. Raises Gap if `on_gap` is "raise"."""

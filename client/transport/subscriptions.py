@@ -53,7 +53,12 @@ class Subscriptions:
         self._first_rotation = first_rotation
 
     async def follow(
-        self, stream: str, offset: int | None, after: int | None, stream_id: str | None
+        self,
+        stream: str,
+        offset: int | None,
+        after: int | None,
+        stream_id: str | None,
+        credit_bytes: int | None = None,
     ) -> Subscription | None:
         """Subscribe to a stream; return None if the best node lacks the framed protocol, or seems
         to belong to another cluster.
@@ -63,7 +68,7 @@ class Subscriptions:
         self._lifetime.check_loop()
         if self._watch.needs_discovery:
             await self._watch.discover(CONNECT_S)
-        subscribe = partial(self._subscribe, stream, offset, after, stream_id)
+        subscribe = partial(self._subscribe, stream, offset, after, stream_id, credit_bytes)
         return await self._site.send(after or 0, subscribe)
 
     async def _subscribe(
@@ -72,6 +77,7 @@ class Subscriptions:
         offset: int | None,
         after: int | None,
         stream_id: str | None,
+        credit_bytes: int | None,
         learner: str | None,
     ) -> Subscription | None:
         nodes = selection.confirmed_nodes(self._endpoints, rotation=self._rotation_of(stream))
@@ -93,7 +99,7 @@ class Subscriptions:
                         tried.append(f"{node}: not ready: {unfit}")
                         self._site.record_failure(node)
                         continue
-                return connection.follow(node, stream, offset, after, stream_id)
+                return connection.follow(node, stream, offset, after, stream_id, credit_bytes)
             except NotSent as error:
                 self._endpoints.record_failure(node, monotonic())
                 self._site.record_failure(node)

@@ -98,6 +98,10 @@ class SuspectQueue:
         self.is_active = True
         self.wake()
 
+    def clear(self) -> None:
+        self.waiting.clear()
+        self.set_aside.clear()
+
     def give_up(self) -> list[Job]:
         """Dequeue the waiting jobs, except a first one that a loop wants: its wait is bounded."""
         count = len(self.waiting) - (self._has_asked or self._keeps_last_try())

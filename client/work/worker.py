@@ -13,6 +13,7 @@ from types import TracebackType
 from typing import Self, TypeVar
 
 from ...common.removed_jobs import BEFORE_FIRST_WORKER, RemovedJobs
+from ...common.units import MiB
 from ..api.jobs import JobCalls
 from ..cancellation import shielded_cleanup
 from ..errors import ClientUnusable, CuteError, Gap
@@ -20,6 +21,7 @@ from ..generated_keys import GeneratedKey
 from ..loggers import get_logger
 from ..models.groups import GroupPosition, TxAppend, TxJob, TxReceipt
 from ..record import Record
+from ..record_memory import memory_of
 from ..transport.retry import Backoff
 from ..uptime import earliest_expiry, uptime_s
 from .exchange import Exchange, Report, WorkResponse
@@ -35,6 +37,8 @@ POLL_S = 5.0
 GATHER_S = 0.01
 """Time for which outcomes are collected into one report."""
 AHEAD_MAX = 1_000
+AHEAD_BYTES_MAX = 16 * MiB
+"""Memory of the prefetched jobs, by the size of those in the latest response."""
 IDLE_S = 1.0
 """Time after which prefetched jobs that no loop has taken are given back."""
 LEAVING_S = 10.0
@@ -197,9 +201,23 @@ class Worker:
                 with suppress(CuteError):  # their jobs, if any, return after `ttl`
                     await self._send_reports(timeout_s=ABANDONING_S)
         except CuteError as failure:
+            for job, _ in _drain_deque(self._ended):
+                self._held.pop(job, None)
             if error is None:
                 raise
             error.add_note(f"Also failed to report the last jobs' outcomes: {failure}")
+        finally:
+            self._drop_jobs()
+
+    def _drop_jobs(self) -> None:
+        """Forget all jobs but the running ones. The worker is in cycles, and may be kept."""
+        for job in [*self._held]:
+            if not job.is_begun:
+                self._held.pop(job, None)
+        self._ready.clear()
+        self._starting.clear()
+        self._suspects.clear()
+        self._last = self._passed = None
 
     def __aiter__(self) -> Self:
         return self
@@ -425,6 +443,7 @@ class Worker:
         was_shared = self._suspects.shares_process()
         wait_s = min(POLL_S, self._ttl_s / 3) if waits else 0.0
         taken = await self._send(stream, take=count, wait_s=wait_s)
+        self._limit_prefetch([record for _, record in taken.jobs])
         finish, cancel = self._finish_job, self._cancel  # bound once, not for each job
         jobs = [
             Job(
@@ -448,6 +467,12 @@ class Worker:
                 job._is_last_attempt = job.attempt >= self._attempts
         self._held.update(dict.fromkeys(jobs))
         return Polled(jobs, bool(taken.suspects), taken.is_ahead, was_shared)
+
+    def _limit_prefetch(self, records: list[Record]) -> None:
+        """Prefetch no more jobs than fit into `AHEAD_BYTES_MAX`, if all are like `records`."""
+        if records:
+            fitting = AHEAD_BYTES_MAX * len(records) // memory_of(records)
+            self._ahead = max(1, min(self._ahead, fitting))
 
     async def _accept(self, polled: Polled) -> None:
         """Pass new jobs on to the loops, directly or through the queue of suspects."""

@@ -5,8 +5,7 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections.abc import AsyncGenerator, Iterable, Iterator, Mapping
-from contextlib import aclosing, contextmanager
-from dataclasses import replace
+from contextlib import aclosing, contextmanager, nullcontext
 from functools import partial
 from math import inf
 from typing import Any, Literal, NamedTuple, Protocol
@@ -18,8 +17,10 @@ from click.core import ParameterSource
 from ...client import AsyncClient, Page, Record
 from ...client.api.reads import PAGE_BYTES
 from ...client.errors import BeyondHighWatermark, Gap, OffsetTrimmed, Refused, UnknownKey
+from ...client.internal import tail_partition
 from ...client.partitions import silence_partition_warning
 from ...client.protocol.wire import json_shape
+from ...client.read_budget import PageDecoder, ReadBudget
 from ...client.tail.tail import OnGap
 from ...common.moments import END_MS
 from ...common.units import MiB
@@ -46,6 +47,7 @@ from .filters import (
 )
 from .global_order.gaps import ReadPages, pages_skipping_gaps, skip_gaps_option
 from .global_order.log import read_global_order, tail_global_order
+from .global_order.merge_budget import MergeBudget
 from .global_order.partitions import merge_by_time
 from .line_format import as_lines
 from .option_types import Position, PositionType, warn_per_partition
@@ -56,6 +58,10 @@ Format = Literal["value", "json", "line"]
 
 TAIL_PAGES_MAX = 32
 """Pages that a filtered `tail` without `--from` searches for earlier records before it follows."""
+TAIL_BYTES_MAX = 32 * MiB
+"""Memory of the decoded records of all partitions in `tail`; see `ReadBudget`."""
+_TURN_PAGE = {"page_records": 1000, "page_bytes": MiB}
+"""Size of the pages with which partitions take turns to catch up from a time."""
 _LONG_SEARCH_BYTES = 128 * MiB
 """Bytes, counted in whole pages, that a read scans after the first record at or past `--to` before
 a note on stderr explains why. Nodes skip those unless times are out of order.
@@ -223,6 +229,11 @@ async def read(
             for name, label in await partitions_of(client, stream)
         }
         warn_per_partition(len(ranges), start, stop)
+        if len(ranges) > 1 and (is_reverse or last is not None):
+            # A merge may read a range again, when its end has moved.
+            for label, part in ranges.items():
+                first = await _absolute_offset(client, part.stream, part.start, consistency)
+                ranges[label] = part._replace(start=first)
         read: ReadPages = partial(
             client.read_pages, consistency=consistency, append_time=append_time, **filters
         )
@@ -264,9 +275,11 @@ async def _read_pages_since(
     async with aclosing(read(stream, start, stop, **options)) as pages:
         async for page in pages:
             stop = page.high_watermark if stop is None else min(stop, page.high_watermark)
-            records = [each for each in page.records if (each.timestamp or 0) >= since]
-            yield replace(page, records=records)
-            if 2 * len(records) < len(page.records):
+            count = len(page.records)
+            page.records[:] = [each for each in page.records if (each.timestamp or 0) >= since]
+            has_few = 2 * len(page.records) < count
+            yield page
+            if has_few:
                 break
         else:
             return
@@ -283,10 +296,11 @@ async def _warn_of_long_search(
 ) -> AsyncGenerator[Page, None]:
     """Yield the pages of `read`, with a note on stderr if many lie beyond the time `until`."""
     later, size = await client.offset_at(stream, until), 0
+    page_bytes = options.get("page_bytes", PAGE_BYTES)
     async with aclosing(read(stream, *args, **options)) as pages:
         async for page in pages:
             yield page
-            before, size = size, size + (PAGE_BYTES if page.next_offset > later else 0)
+            before, size = size, size + (page_bytes if page.next_offset > later else 0)
             if before < _LONG_SEARCH_BYTES <= size:
                 click.echo(
                     f"{stream} is searched to its end, since producers can set timestamps in any"
@@ -305,8 +319,9 @@ def _find_records(
 ) -> Found:
     size = max(1, min(10_000, count_max or 10_000) // max(1, len(ranges)))
     order = "desc" if is_reverse else "asc"
+    read_partition = read if None in ranges else MergeBudget(read, len(ranges)).pages
     partitions = {
-        label: read(*each, timestamp=timestamp, page_records=size, order=order)
+        label: read_partition(*each, timestamp=timestamp, page_records=size, order=order)
         for label, each in ranges.items()
     }
     return merge_by_time(partitions, is_reverse=is_reverse)
@@ -465,15 +480,21 @@ async def tail(
     source = click.get_current_context().get_parameter_source("start")
     pages_max = TAIL_PAGES_MAX if source is ParameterSource.DEFAULT else inf
 
+    budget = ReadBudget(TAIL_BYTES_MAX)
+
     async def follow(
         client: AsyncClient, label: str | None, part: Range, since: int | None
     ) -> None:
-        pages = _tail_pages(client, part, since, filters, on_gap, append_time=append_time)
+        decoder = None if label is None else budget.add_partition()
+        pages = _tail_pages(
+            client, part, since, filters, on_gap, append_time=append_time, decoder=decoder
+        )
         with _naming_partition(label):
             async with aclosing(pages):
                 async for page in pages:
                     sys.stdout.buffer.write(render(page.records, label))
                     sys.stdout.buffer.flush()
+                    page.records.clear()  # the generators refer to it until they have the next
 
     task = asyncio.current_task()
     assert task is not None
@@ -544,20 +565,33 @@ async def _tail_pages(
     on_gap: OnGap,
     *,
     append_time: bool = False,
+    decoder: PageDecoder | None = None,
 ) -> AsyncGenerator[Page, None]:
     """Yield the pages from the start of `part` on; `since` leaves out its older records.
 
-    What arrives after `part` is yielded whatever its time.
+    What arrives after `part` is yielded whatever its time. `decoder` is given for one of several
+    partitions.
     """
     start, stop, stream_id = part.start, part.stop or 0, None
+    take_turn = nullcontext if decoder is None else decoder.turn
+    options = filters if decoder is None else {**filters, **_TURN_PAGE}
     if since is not None:
         # A read lets the node skip by time. The tail retries or reports whatever ends it early.
         try:
             pages = client.read_pages(
-                part.stream, None, part.stop, from_time=since, append_time=append_time, **filters
+                part.stream,
+                None,
+                part.stop,
+                from_time=since,
+                append_time=append_time,
+                **options,
             )
             async with aclosing(pages):
-                async for page in pages:
+                while True:
+                    async with take_turn():
+                        page = await anext(pages, None)
+                    if page is None:
+                        break
                     if stream_id is None and start is not None and start < page.log_start_offset:
                         break  # trimmed since `part` was resolved
                     start, stream_id = min(page.next_offset, stop), page.stream_id
@@ -565,17 +599,19 @@ async def _tail_pages(
         except Refused as refusal:
             if isinstance(refusal, Gap) and on_gap == "raise":
                 raise
-    pages = client.tail_pages(
+    follow = client.tail_pages if decoder is None else partial(tail_partition, client, decoder)
+    pages = follow(
         part.stream, start, on_gap=on_gap, stream_id=stream_id, append_time=append_time, **filters
     )
     async with aclosing(pages):
         async for page in pages:
-            records = [
-                each
-                for each in page.records
-                if since is None or (each.offset or 0) >= stop or (each.timestamp or 0) >= since
-            ]
-            yield replace(page, records=records)
+            if since is not None:
+                page.records[:] = [
+                    each
+                    for each in page.records
+                    if (each.offset or 0) >= stop or (each.timestamp or 0) >= since
+                ]
+            yield page
 
 
 async def _range_from(
@@ -602,10 +638,17 @@ async def _resolve_range(
     """Return the offset range to read. A bound that is given as a time is left as None."""
     first = await _resolve_offset(client, stream, start.offset, filters, consistency)
     end = await _resolve_offset(client, stream, stop.offset, filters, consistency)
-    if end is not None and end < 0:
-        page = await client.read_page(stream, end, limit=1, consistency=consistency)
-        end = page.records[0].offset if page.records else page.high_watermark
-    return Range(stream, first, end)
+    return Range(stream, first, await _absolute_offset(client, stream, end, consistency))
+
+
+async def _absolute_offset(
+    client: AsyncClient, stream: str, offset: int | None, consistency: str
+) -> int | None:
+    """Return `offset`; a negative one is counted from the current end of the stream."""
+    if offset is None or offset >= 0:
+        return offset
+    page = await client.read_page(stream, offset, limit=1, consistency=consistency)
+    return page.records[0].offset if page.records else page.high_watermark
 
 
 async def _resolve_offset(

@@ -3,43 +3,95 @@
 from __future__ import annotations
 
 import sys
+from collections import deque
 from collections.abc import AsyncGenerator, Mapping
+from heapq import heapify, heappop, heappush
+from math import inf
+from typing import NamedTuple, TypeAlias
 
 from cute_logger.client import Page, Record, SearchPage
 from cute_logger.client.errors import BeyondHighWatermark
-from cute_logger.client.iterators import each_record
+
+
+class Deferred(NamedTuple):
+    """The notice that a partition's next record is not fetched until its time has come."""
+
+    timestamp: int
+
+
+PartitionPages: TypeAlias = AsyncGenerator[Page | SearchPage | Deferred, None]
+
+
+class _Partition:
+    """The records of one partition that are next in the merge."""
+
+    def __init__(self, label: str | None, pages: PartitionPages, *, is_reverse: bool) -> None:
+        self.label = label
+        self._pages = pages
+        self._sign = -1 if is_reverse else 1
+        self._records = deque[Record]()
+
+    async def next_time(self) -> int | None:
+        """Return the next record's timestamp, negated in a reverse merge; None at the end."""
+        while not self._records:
+            page = await anext(self._pages, None)
+            if page is None:
+                return None
+            if isinstance(page, Deferred):
+                return self._sign * page.timestamp
+            self._records.extend(page.records)
+            page.records.clear()  # the generators refer to the page until they have the next one
+        return self._sign * (self._records[0].timestamp or 0)
+
+    def take_until(self, last_time: float) -> list[Record]:
+        """Remove and return the next records up to a time, which is as in `next_time`."""
+        records, taken = self._records, []
+        while records and self._sign * (records[0].timestamp or 0) <= last_time:
+            taken.append(records.popleft())
+        return taken
 
 
 async def merge_by_time(
-    partitions: Mapping[str | None, AsyncGenerator[Page | SearchPage, None]], *, is_reverse: bool
+    partitions: Mapping[str | None, PartitionPages], *, is_reverse: bool
 ) -> AsyncGenerator[tuple[str | None, list[Record]], None]:
     """Yield records with their partition's label, merged by timestamp if there are several
-    partitions.
+    partitions. Of equal times, those of the earlier partition come first.
 
     Partitions that end before the start of the requested range are skipped.
     """
     if None in partitions:
         async for page in partitions[None]:
-            yield None, page.records
+            if not isinstance(page, Deferred):
+                yield None, page.records
         return
-    sources = {name: each_record(pages) for name, pages in partitions.items()}
-    newest: dict[str | None, Record] = {}
+    sources = [_Partition(*each, is_reverse=is_reverse) for each in partitions.items()]
+    heap = await _first_times(sources)
+    while heap:
+        _, number = heappop(heap)
+        source = sources[number]
+        last_time = inf
+        if heap:
+            rival_time, rival_number = heap[0]
+            last_time = rival_time if number < rival_number else rival_time - 1
+        if records := source.take_until(last_time):
+            yield source.label, records
+        if (time := await source.next_time()) is not None:
+            heappush(heap, (time, number))
+
+
+async def _first_times(sources: list[_Partition]) -> list[tuple[int, int]]:
+    """Return a heap with the next time and the number of each partition that has records."""
+    heap = []
     shorter: dict[str | None, BeyondHighWatermark] = {}
-    for name, each in sources.items():
+    for number, source in enumerate(sources):
         try:
-            if record := await anext(each, None):
-                newest[name] = record
+            if (time := await source.next_time()) is not None:
+                heap.append((time, number))
         except BeyondHighWatermark as refusal:
-            shorter[name] = refusal
+            shorter[source.label] = refusal
     if shorter and len(shorter) == len(sources):
         raise next(iter(shorter.values()))
     for name, why in shorter.items():
         print(f"skipping {name}: {why}", file=sys.stderr)
-    choose = max if is_reverse else min
-    while newest:
-        name = choose(newest, key=lambda name: newest[name].timestamp or 0)
-        yield name, [newest[name]]
-        if record := await anext(sources[name], None):
-            newest[name] = record
-        else:
-            del newest[name]
+    heapify(heap)
+    return heap

@@ -59,7 +59,10 @@ class LogReader:
                 pages = merge.pages()
                 while merged := await run(next, pages, None):
                     yield merged
+                    del merged
+                del pages
             options = options.next_options(page)
+            del page, merge  # a wait may follow, or a failure whose traceback would keep them
 
     async def _next_page(
         self, options: LogOptions, read: ReadLogPage

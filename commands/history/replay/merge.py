@@ -32,7 +32,7 @@ from .partition import Hole, Partition, time_range
 ENTRY_BYTES_MAX = 32 << 20
 """Size of an entry's decoded records above which it spans several pages, as at the nodes."""
 _PAGE_BYTES = 8 << 20
-_AHEAD_BYTES = 128 << 20
+_AHEAD_BYTES = 32 << 20
 """Size of the records that all partitions together have decoded ahead of the page."""
 
 

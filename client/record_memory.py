@@ -1,0 +1,38 @@
+"""Estimates of the memory of decoded records, by which readers limit what they hold."""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Sequence
+from itertools import accumulate
+from operator import attrgetter
+
+from .record import Record
+
+RECORD_BYTES = 200
+"""Memory of a record beyond its key, value and headers."""
+HEADER_BYTES = 250
+"""Memory of a header beyond its name and value."""
+
+_headers_of = attrgetter("headers")
+
+
+def headers_memory(records: Sequence[Record]) -> int:
+    """Return the memory of the records' headers, without their names and values."""
+    return HEADER_BYTES * sum(map(len, map(_headers_of, records)))
+
+
+def memory_of(records: Sequence[Record]) -> int:
+    return sum(map(_record_memory, records))
+
+
+def prefix_within(records: Sequence[Record], memory_max: int) -> int:
+    """Return how many of the first records fit into `memory_max`."""
+    return bisect_right([*accumulate(map(_record_memory, records))], memory_max)
+
+
+def _record_memory(record: Record) -> int:
+    size = RECORD_BYTES + len(record.key or b"") + len(record.value or b"")
+    for name, value in record.headers.items():
+        size += HEADER_BYTES + len(name) + len(value)
+    return size
