@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from functools import partial
 from types import TracebackType
 from typing import Any, NoReturn, TypeVar
@@ -134,16 +134,6 @@ def mark_retrieved(task: asyncio.Future[Any]) -> None:
     """Keep asyncio from logging the error of a task whose result may never be asked for."""
     if not task.cancelled():
         task.exception()
-
-
-@contextmanager
-def dropped_on_failure(page: Page | LogPage) -> Iterator[None]:
-    """Empty a page that is not yielded because the block raises: the traceback refers to it."""
-    try:
-        yield
-    except BaseException:
-        page.records.clear()
-        raise
 
 
 class _RecordIterator(_Generator[Record]):

@@ -1,11 +1,13 @@
-"""Estimates of the memory of decoded records, by which readers limit what they hold."""
+"""The memory of decoded records: estimates by which readers limit it, and its release."""
 
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from itertools import accumulate
 from operator import attrgetter
+from typing import Any, TypeVar
 
 from .record import Record
 
@@ -13,6 +15,8 @@ RECORD_BYTES = 200
 """Memory of a record beyond its key, value and headers."""
 HEADER_BYTES = 250
 """Memory of a header beyond its name and value."""
+
+C = TypeVar("C", bound=list[Any] | dict[Any, Any])
 
 _headers_of = attrgetter("headers")
 
@@ -29,6 +33,16 @@ def memory_of(records: Sequence[Record]) -> int:
 def prefix_within(records: Sequence[Record], memory_max: int) -> int:
     """Return how many of the first records fit into `memory_max`."""
     return bisect_right([*accumulate(map(_record_memory, records))], memory_max)
+
+
+@contextmanager
+def emptied_on_failure(items: C) -> Iterator[C]:
+    """Empty a collection of records or jobs if the block raises, since the traceback keeps it."""
+    try:
+        yield items
+    except BaseException:
+        items.clear()
+        raise
 
 
 def _record_memory(record: Record) -> int:

@@ -27,10 +27,11 @@ from ..arguments import (
 )
 from ..consumer.consumer import Consumer, Start, starts_at_end
 from ..errors import CuteError
-from ..iterators import ResumablePages, dropped_on_failure, each_record
+from ..iterators import ResumablePages, each_record
 from ..models.groups import Lease
 from ..models.log import LogPage
 from ..record import Record
+from ..record_memory import emptied_on_failure
 from ..signatures import same_parameters_as
 from ..tail.tail import PROGRESS_S, OnGap
 from .consumer import LogConsumer
@@ -185,7 +186,7 @@ class LogCalls(GroupCalls):
                     trimmed.update(_trims_in(page))
                     emptied.extend(page.emptied)
                     if order == "asc":
-                        with dropped_on_failure(page):
+                        with emptied_on_failure(page.records):
                             await check_start()
                     yield in_time_range(page, since, before)
                     del page
@@ -340,7 +341,7 @@ class LogCalls(GroupCalls):
         since = to_epoch_ms("timestamp", options.timestamp)
         async with aclosing(self._source.log_pages(options)) as pages:
             async for page in pages:
-                with dropped_on_failure(page):
+                with emptied_on_failure(page.records):
                     await self._partial.check(streams, _trims_in(page), (since, None))
                     await self._partial.check_emptied(streams, page.emptied, since)
                 since = None

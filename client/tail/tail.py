@@ -15,9 +15,9 @@ from ..errors import (
     OffsetTrimmed,
     Refused,
 )
-from ..iterators import dropped_on_failure
 from ..loggers import OUTAGE_REPEAT_S, WarningLimit, get_logger
 from ..models.streams import Page
+from ..record_memory import emptied_on_failure
 from ..transport.retry import Backoff, is_retryable
 from .pushed_pages import PushedPages
 
@@ -125,7 +125,7 @@ class Tail:
         """Pass the first page to `check_start`; return False if it must be requested again."""
         if self._check_start is not None:
             try:
-                with dropped_on_failure(page):
+                with emptied_on_failure(page.records):
                     await self._check_start(page)
             except Refused as failure:
                 if not is_retryable(failure):

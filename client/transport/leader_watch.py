@@ -24,7 +24,7 @@ load. A subscriber waits for its next page in the same way.
 
 Probes add to that load too, so a node is probed only every `STEADY_PERIOD_S` while the awaited
 nodes respond, and its own view shows no sign of a change of leader. Over a slow link, the
-other nodes are then probed even less often.
+other nodes are then probed even less often. So are all nodes during an outage (`outage.py`).
 """
 
 from __future__ import annotations
@@ -42,6 +42,7 @@ from ..models.cluster import ClusterInfo
 from . import selection, slow_links
 from .endpoints import Endpoints, Probe
 from .lifetime import BackgroundLoop, Lifetime
+from .outage import Outage, round_s
 from .progress import STALL_S, Download, Progress
 from .session import Session
 from .urls import base_url
@@ -193,6 +194,7 @@ class LeaderWatch:
         session: Session,
     ) -> None:
         self._session = session
+        self.outage = Outage(lifetime)
         self.needs_discovery = endpoints.read_from is not None
         """True while a read should call `discover` first."""
         self._search_ends_at: float | None = None
@@ -212,6 +214,7 @@ class LeaderWatch:
         self._looks_at = 0.0
         """Time at which `_timer` fires."""
         self._looked_around_at = float("-inf")
+        self._probed_all_at = float("-inf")
         self._poll_checks: asyncio.Task[None] | None = None
         self._doubted: set[str] = set()
         """Nodes that become unavailable if their running probe fails."""
@@ -394,7 +397,10 @@ class LeaderWatch:
         if not self._waiting:
             return
         now, late_at = monotonic(), WAITED_S + min(waiting.since for waiting in self._waiting)
+        if self.outage.is_lasting:
+            late_at = max(late_at, self._probed_all_at + round_s(len(self._endpoints.urls)))
         if now >= late_at and len(self._endpoints.urls) > 1:
+            self._probed_all_at = now
             best = selection.candidates(self._endpoints, leader_first=True)
             everybody = dict.fromkeys([*best, *self._endpoints.urls])
             spared = self._spared_nodes(now)
@@ -448,6 +454,7 @@ class LeaderWatch:
         self._endpoints.record_probe(node, probe, now)
         if info is None:
             return
+        self.outage.record_response(info.leader)
         self._learn(info)
         self._abandon_lagging(node, info, began)
         if _is_steady(info):

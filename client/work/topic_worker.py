@@ -28,6 +28,7 @@ from ..errors import CuteError, Throttled
 from ..loggers import WarningLimit
 from ..models.groups import GroupPosition, TxAppend, TxReceipt
 from ..partitions import no_partition_warning
+from ..record_memory import emptied_on_failure
 from ..transport.retry import Backoff
 from .exchange import Exchange, Report
 from .job import Job
@@ -204,14 +205,16 @@ class TopicWorker(Worker):
                 await self._wanted.wait()
                 continue
             try:
-                await self._send_round(count)
+                with emptied_on_failure(dict[str, Polled]()) as responses:
+                    await self._send_round(count, responses)
+                responses.clear()
                 failures = 0
             except CuteError as failure:
                 await self._pause_after_failed_poll(failure, backoff.pause_s(failures))
                 failures += 1
 
-    async def _send_round(self, count: int) -> None:
-        """Ask the next due partitions for about `count` jobs in all."""
+    async def _send_round(self, count: int, responses: dict[str, Polled]) -> None:
+        """Ask the next due partitions for about `count` jobs in all; collect their `responses`."""
         prefetched = {job._stream for job in [*self._ready]}
         names = nsmallest(
             min(count, REQUESTS_MAX),
@@ -219,7 +222,6 @@ class TopicWorker(Worker):
             key=lambda name: (name in prefetched, self._served_at[name]),
         )
         share = ceil(count / len(names))
-        responses: dict[str, Polled] = {}
         first_served_at = self._served_at.get(self._stream)  # it may not be joined yet
 
         async def poll(name: str) -> None:
@@ -277,11 +279,11 @@ class TopicWorker(Worker):
         return bool(polled.jobs)
 
     async def _accept(self, polled: Polled) -> None:
-        for job in polled.jobs:
-            job.record = replace(job.record, stream=job._stream)
+        _name_partitions(polled.jobs)
         # No job may overtake another partition's suspects, or run beside a last attempt.
         polled.must_queue |= self._suspects.is_active
-        await super()._accept(polled)
+        with emptied_on_failure(polled.jobs):
+            await super()._accept(polled)
 
     def _is_prefetch(self, take: int) -> bool:
         return True  # a job of another partition may arrive first
@@ -290,15 +292,17 @@ class TopicWorker(Worker):
 
     async def _send_reports(self, kept: Sequence[Job] = (), timeout_s: float = 0.0) -> None:
         renewed = _by_partition(kept)
-        ended = _by_partition([job for job, _ in [*self._ended]])
+        ended = dict.fromkeys(job._stream for job, _ in [*self._ended])
         abandoned = [name for name, polls in self._abandoned.items() if polls]
 
         async def send(name: str) -> None:
-            await self._send(name, kept=renewed.get(name, ()), timeout_s=timeout_s)
+            with emptied_on_failure(renewed.get(name, [])) as own:
+                await self._send(name, kept=own, timeout_s=timeout_s)
             if name in ended:
                 self._mark_due(name)  # the next jobs of their keys are free now
 
-        await for_each(dict.fromkeys([*renewed, *ended, *abandoned]), send)
+        with emptied_on_failure(renewed):
+            await for_each(dict.fromkeys([*renewed, *ended, *abandoned]), send)
 
     def _drain_ended(self, stream: str) -> list[tuple[Job, Report]]:
         ended = super()._drain_ended(stream)
@@ -333,6 +337,11 @@ def _has_news(position: GroupPosition, before: GroupPosition | None) -> bool:
         return position.lag > 0
     # The lag includes the jobs that wait for a running job of their key.
     return position.jobs.free > 0 or position.lag > position.jobs.blocked
+
+
+def _name_partitions(jobs: list[Job]) -> None:
+    for job in jobs:
+        job.record = replace(job.record, stream=job._stream)
 
 
 def _by_partition(jobs: Sequence[Job]) -> dict[str, list[Job]]:

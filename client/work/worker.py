@@ -21,7 +21,7 @@ from ..generated_keys import GeneratedKey
 from ..loggers import get_logger
 from ..models.groups import GroupPosition, TxAppend, TxJob, TxReceipt
 from ..record import Record
-from ..record_memory import memory_of
+from ..record_memory import emptied_on_failure, memory_of
 from ..transport.retry import Backoff
 from ..uptime import earliest_expiry, uptime_s
 from .exchange import Exchange, Report, WorkResponse
@@ -181,15 +181,7 @@ class Worker:
         assert self._running is not None
         self._running.cancel()
         await asyncio.gather(self._running, return_exceptions=True)
-        is_shutdown = is_cancellation(error) or is_from_stop_signal(error)
-        for job, cause, _ in _drain_deque(self._cancelled):
-            # A timeout leaves the task of the job's loop running; a shutdown cancels it.
-            task = job._taker
-            is_returned = is_shutdown or (task and (task.cancelled() or task.cancelling()))
-            is_returned = is_returned and not isinstance(error, TimeoutError)
-            self._finish_job(
-                job, job.said("returned") if is_returned else job._failure_report(cause)
-            )
+        self._end_cancelled(error)
         if error is None:
             self._warn_if_job_skipped(older_than_s=0.0)
         self._return_jobs([job for job in self._held if not job.is_begun])
@@ -201,13 +193,28 @@ class Worker:
                 with suppress(CuteError):  # their jobs, if any, return after `ttl`
                     await self._send_reports(timeout_s=ABANDONING_S)
         except CuteError as failure:
-            for job, _ in _drain_deque(self._ended):
-                self._held.pop(job, None)
+            self._forget(_drain_deque(self._ended))
             if error is None:
                 raise
             error.add_note(f"Also failed to report the last jobs' outcomes: {failure}")
         finally:
             self._drop_jobs()
+
+    def _end_cancelled(self, error: BaseException | None) -> None:
+        """Decide the outcomes of the cancelled jobs, when the block exits with `error`."""
+        is_shutdown = is_cancellation(error) or is_from_stop_signal(error)
+        for job, cause, _ in _drain_deque(self._cancelled):
+            # A timeout leaves the task of the job's loop running; a shutdown cancels it.
+            task = job._taker
+            is_returned = is_shutdown or (task and (task.cancelled() or task.cancelling()))
+            is_returned = is_returned and not isinstance(error, TimeoutError)
+            self._finish_job(
+                job, job.said("returned") if is_returned else job._failure_report(cause)
+            )
+
+    def _forget(self, ended: list[tuple[Job, Report]]) -> None:
+        for job, _ in ended:
+            self._held.pop(job, None)
 
     def _drop_jobs(self) -> None:
         """Forget all jobs but the running ones. The worker is in cycles, and may be kept."""
@@ -432,6 +439,7 @@ class Worker:
                 continue
             self._may_be_more = len(polled.jobs) == count
             await self._accept(polled)
+            del polled  # a wait follows, or a failure whose traceback would keep the jobs
 
     async def _pause_after_failed_poll(self, failure: CuteError, pause_s: float) -> None:
         await self._wait_or_raise(failure, pause_s)
@@ -500,11 +508,12 @@ class Worker:
         """Report `jobs` of one stream as begun; return those that no other worker has taken."""
         self._starting.update(jobs)
         while True:
-            try:
-                lost = (await self._send(jobs[0]._stream, kept=jobs, begun=jobs)).lost
-            except CuteError as failure:
-                await self._wait_or_raise(failure, GATHER_S)
-                continue
+            with emptied_on_failure(jobs):
+                try:
+                    lost = (await self._send(jobs[0]._stream, kept=jobs, begun=jobs)).lost
+                except CuteError as failure:
+                    await self._wait_or_raise(failure, GATHER_S)
+                    continue
             self._starting.difference_update(jobs)
             for job in jobs:
                 if job.record.offset in lost:
@@ -531,8 +540,8 @@ class Worker:
         while True:
             await self._exchange.pause(min(IDLE_S, self._ttl_s / 3))
             self._suspects.wake()
-            now, waiting = monotonic(), [*self._ready, *self._suspects.waiting]
-            if waiting and waiting[0].taken_at < now - IDLE_S:
+            now = monotonic()
+            if self._has_jobs_from_before(now - IDLE_S):
                 self._ahead, self._may_be_more = 1, False
                 self._give_back(_drain_deque(self._ready) + self._suspects.give_up())
             self._give_back(_drain_deque(self._suspects.set_aside))
@@ -542,6 +551,11 @@ class Worker:
             self._warn_if_job_skipped(older_than_s=min(IDLE_S, self._ttl_s / 3))
             if now >= keep_at and await self._send_pending(keeps=True):
                 keep_at = now + self._ttl_s / 3
+
+    def _has_jobs_from_before(self, time: float) -> bool:
+        """Return whether the first of the prefetched jobs was taken before `time`."""
+        waiting = [*self._ready, *self._suspects.waiting]
+        return bool(waiting) and waiting[0].taken_at < time
 
     def _warn_if_job_skipped(self, *, older_than_s: float) -> None:
         """Warn if a loop took a job and moved on without entering `with job`.
@@ -624,7 +638,8 @@ class Worker:
         if not (self._ended or self._has_abandoned_polls() or (keeps and self._held)):
             return True
         try:
-            await self._send_reports(self._jobs_to_renew() if keeps else [])
+            with emptied_on_failure(self._jobs_to_renew() if keeps else []) as kept:
+                await self._send_reports(kept)
         except CuteError as failure:
             self._has_reports.set()
             await self._wait_or_raise(failure, GATHER_S)
@@ -660,8 +675,7 @@ class Worker:
     ) -> WorkResponse:
         exchange = self._exchanges[stream]
         ended = self._drain_ended(stream)
-        for job, _ in ended:
-            self._held.pop(job, None)
+        self._forget(ended)
         reports = [each for _, each in ended]
         reports += [job.said("kept") for job in kept] + [job.said("begun") for job in begun]
         ends_at = earliest_expiry(uptime_s(), self._ttl_s)
@@ -680,6 +694,7 @@ class Worker:
             )
         except BaseException:
             self._ended.extendleft(reversed(ended))
+            ended.clear()  # the traceback would keep the jobs
             self._abandoned[stream].extend(abandoned)
             if poll is not None:
                 self._abandoned[stream].append(poll)
