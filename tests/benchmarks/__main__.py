@@ -68,6 +68,8 @@ LOADS = {
         "benchmarks.loads.idle_workers",
         "--partitions 4 --samples 0 --workers 2 --idle-s 1 --records 400 --quota-s 0",
     ),
+    "reader-memory": Load("benchmarks.loads.readers", "--records 4000 --counts 2"),
+    "reader-speed": Load("benchmarks.loads.readers", "--records 2000 --samples 20"),
     "partitions": Load("benchmarks.loads.partitions", "--counts 6,50 --records 3000 --idle-s 1"),
     "logs": Load("benchmarks.loads.logs", "--lines 10000 --rounds 1 --mib 12"),
     "ship": Load(

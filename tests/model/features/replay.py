@@ -58,6 +58,33 @@ async def resume_replay_after_trim(run: Run) -> None:
     require(all(offset < start for offset in lacking), f"the resumed replay lacks {lacking}")
 
 
+@operation()
+async def replay_all_partitions(run: Run) -> None:
+    """Copy a topic, trim one partition to its end, and rebuild from all with a new group."""
+    emptied = await run.partition()
+    partitions = run.model.topic(emptied.topic)
+    await run.append(emptied, run.some(emptied))
+    location = run.folder / f"replay-{run.random.getrandbits(64):x}"
+    await run.cute("history", "copy", emptied.topic, location, "--group", "replay")
+    starts = {each.name: (await run.log.stream(each.name)).log_start_offset for each in partitions}
+    if not emptied.is_immutable:
+        await run.log.trim(emptied.name, emptied.end)
+        emptied.trim(emptied.end)
+    options = {"group": "rebuilding", "partition": "all", "until_empty": True, "on_gap": "skip"}
+    async with (
+        AsyncHistoryClient(location, run.cluster.urls) as log,
+        log.consume(emptied.topic, after=run.log.session_token, **options) as consumer,
+    ):
+        records = [record async for record in consumer]
+    for group in ("replay", "rebuilding"):
+        await run.log.delete_group(group)
+    for partition in partitions:
+        own = [record for record in records if record.stream == partition.name]
+        lacking = _compare(f"rebuild of {partition.name}", partition, own)
+        start = starts[partition.name]
+        require(all(offset < start for offset in lacking), f"the rebuild lacks {lacking}")
+
+
 @observer
 @asynccontextmanager
 async def replay_across_clusters(run: Run) -> AsyncIterator[None]:
