@@ -134,7 +134,7 @@ async def _peak_mib(arguments: tuple[str, ...], lines: int) -> float:
     return peak
 
 
-async def reader_speed(trial: Trial, records: int = 192_000, samples: int = 500) -> None:
+async def reader_speed(trial: Trial, records: int = 320_000, samples: int = 1000) -> None:
     """Measure the rate at which a consumer catches up, and the latency of a tail.
 
     The backlog has `records` JSON events in batches of 1,000, in one partition and in 32. The
@@ -150,7 +150,7 @@ async def reader_speed(trial: Trial, records: int = 192_000, samples: int = 500)
                 for until_empty in False, True:
                     row = f"{topic}, until_empty" if until_empty else topic
                     trial.note(row, await _catch_up(log, topic, partitions, count, until_empty))
-        trial.note("latency of a tail, µs", await _latency_us(log, samples))
+        trial.note("tail", await _follow(log, samples))
 
 
 async def _catch_up(
@@ -172,9 +172,9 @@ async def _catch_up(
         }
 
 
-async def _latency_us(log: AsyncClient, samples: int) -> float:
+async def _follow(log: AsyncClient, samples: int) -> dict[str, float]:
     await log.create_stream("live")
-    durations = []
+    durations, began_cpu_s = [], time.process_time()
     async with aclosing(log.tail("live")) as records:
         for _ in range(samples):
             began = time.perf_counter()
@@ -182,4 +182,7 @@ async def _latency_us(log: AsyncClient, samples: int) -> float:
             await anext(records)
             durations.append(time.perf_counter() - began)
             await appending
-    return 1e6 * statistics.median(durations)
+    return {
+        "latency, µs": 1e6 * statistics.median(durations),
+        "client's CPU, µs a record": 1e6 * (time.process_time() - began_cpu_s) / samples,
+    }
