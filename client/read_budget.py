@@ -158,7 +158,8 @@ class PageDecoder:
             if batches.offset == offset and not batches.is_done:
                 await budget.wait_for_spare()
                 records, size = batches.decode_records(budget.piece_bytes, must_fit=False)
-            self._hold(budget, size)
+            if records:  # else they may come from history, and `count` has to measure them
+                self._hold(budget, size)
         if batches.is_done:
             self.drop_rest()
         return stored.page_of(records, batches.offset)

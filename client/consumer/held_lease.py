@@ -89,7 +89,7 @@ def holder_in(failure: CuteError) -> str | None:
 class Standby:
     """One consumer's wait to enter its block: the holder that it has seen, and its deadlines."""
 
-    def __init__(self, group: str, is_stopped: Callable[[], bool]) -> None:
+    def __init__(self, group: str, is_stopped: Callable[[], bool] = lambda: False) -> None:
         self._group = group
         self._is_stopped = is_stopped
         self._stream = ""
@@ -237,11 +237,12 @@ class HeldLease:
                 async with asyncio.timeout(POLL_S):
                     await self._renewed.wait()
 
-    async def acquire(self, standby: Standby) -> Lease:
+    async def acquire(self, standby: Standby | None = None) -> Lease:
         """Wait until no other member holds the lease, then acquire it.
 
         Raises as `Standby.check` does, and the other errors of the `lease` call.
         """
+        standby = standby or Standby(self._group)
         pause_s = _WATCHED_POLL_S
         while True:
             outcome = await standby.wait_for(self._try_to_acquire(), grace_s=TRY_S)

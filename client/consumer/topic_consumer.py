@@ -110,6 +110,8 @@ class TopicConsumer(Consumer):
         except BaseException as error:
             await self.__aexit__(type(error), error, error.__traceback__)
             raise
+        if (rival := self._held.rivals.get(missing[0])) is not None:
+            standby.note_holder(missing[0], rival)
         await self.__aexit__(None, None, None)
         return missing[0]
 

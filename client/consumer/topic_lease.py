@@ -37,7 +37,8 @@ class TopicLease(HeldLease):
         """The leases by partition, as they were granted."""
         self._others_end_at = math.inf
         """Earliest expiry of a lease but the first."""
-        self._standby: Standby
+        self.rivals: dict[str, str] = {}
+        """The member that was last found to hold a partition, by partition."""
         self._changing = asyncio.Lock()
         self._renewing: asyncio.Task[None] | None = None
         """The task that renews the other leases."""
@@ -59,9 +60,8 @@ class TopicLease(HeldLease):
     def _others_ttl_s(self) -> float:
         return max(TTL_MS, TTL_MS_PER_PARTITION * len(self._topic.partitions)) / 1000
 
-    async def acquire(self, standby: Standby) -> Lease:
+    async def acquire(self, standby: Standby | None = None) -> Lease:
         lease = await super().acquire(standby)
-        self._standby = standby
         self.leases, self._others_end_at = {self._stream: lease}, math.inf
         return lease
 
@@ -84,7 +84,7 @@ class TopicLease(HeldLease):
                 self._others_end_at = min(self._others_end_at, earliest_expiry(asked_at, ttl_s))
                 return
             if not (holder.endswith(_MARK) or self._is_same_member(holder)):
-                self._standby.note_holder(partition, holder)
+                self.rivals[partition] = holder
                 return
             await self._end_lease_of(holder, partition)
 

@@ -11,6 +11,7 @@ from crc32c import crc32c
 from hypothesis import given
 from hypothesis import strategies as st
 
+from cute_logger.client import Record
 from cute_logger.client.models.streams import StoredPage
 from cute_logger.client.protocol.batches import (
     Cut,
@@ -133,6 +134,18 @@ async def test_large_records_wait_in_order_and_hold_up_no_small_one() -> None:
         if decoder.has_rest_at(1):
             waiting[asyncio.create_task(decoder.next_page())] = decoder
     assert served == [0, 1, 2, 0, 1, 2]
+
+
+async def test_records_from_history_count_after_an_empty_page_of_the_nodes() -> None:
+    budget = ReadBudget(MiB)
+    decoder = budget.add_partition()
+    decoder.begin(StoredPage("s", UndecodedBatches(b"", 0, 0), 0, 0, 1, 1, 0, "id"))
+    assert (await decoder.next_page()).records == []
+    decoder.count([Record(bytes(2 * MiB))])
+    waiting = asyncio.create_task(budget.wait_for_spare())
+    assert not (await asyncio.wait([waiting], timeout=0.01))[0]
+    decoder.release()
+    await waiting
 
 
 async def test_no_page_is_requested_while_too_many_are_undecoded() -> None:

@@ -294,9 +294,11 @@ async def test_decoded_records_have_one_bound(scene, case, request) -> None:
     program, samples = scene.program, []
 
     async def sample() -> bool:
-        if len(program.seen) > 300 * len(samples):
+        if len(samples) < 4 and len(program.seen) > 150 * len(samples):
             await asyncio.sleep(0.1)  # lets the client fetch ahead; a shorter time finds less
             samples.append(held_bytes())
+            if len(samples) == 4:
+                tracemalloc.stop()  # it slows the rest down
         return len(program.seen) == len(expected)
 
     program.after_record = sample
