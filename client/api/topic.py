@@ -30,6 +30,8 @@ LISTED_PER_S = 1_000
 """Rate at which positions are listed while some partitions are not watched."""
 LISTING_S_MIN = 0.25
 """Shortest interval between such listings."""
+OUTAGE_LISTING_S = 0.9
+"""Shortest interval between listings while the cluster has no leader, and so no new records."""
 REUSE_S = 15.0
 """Longest use of a listing without a lag. Only a new one shows a trim of jobs that were not due."""
 REFUSED_S = 60.0
@@ -83,7 +85,8 @@ class Topic:
     @property
     def listing_s(self) -> float:
         """Shortest pause between two listings of positions."""
-        return max(LISTING_S_MIN, len(self.partitions) / LISTED_PER_S)
+        shortest_s = OUTAGE_LISTING_S if self._log._caller.is_in_outage else LISTING_S_MIN
+        return max(shortest_s, len(self.partitions) / LISTED_PER_S)
 
     async def refresh(self, timeout: float | None = None) -> None:
         """Update `partitions`. Raises UnknownStream."""

@@ -31,6 +31,10 @@ MOVE_S = 0.7
 """Shortest time between two such moves; just below a node's heartbeat interval. If no node has a
 leader, the tail waits in its subscription, where the next record reaches it at once.
 """
+DISMISSED_S = 1.2
+"""Time without a move after such a node has ended the subscription. It does so every second, which
+moves the tail too.
+"""
 PROGRESS_S = 2.5
 """Time without matching records after which a tail yields an empty page to report its new position.
 It is shorter than one long poll.
@@ -58,7 +62,9 @@ class Tail:
         self._check_start = check_start
         self._backoff = Backoff()
         self._consistency = "local"
-        self._moved_at = -inf
+        self._may_move_at = -inf
+        self._is_leaderless = False
+        """True if the latest page came from a node that has long been without a leader."""
         self._outage_warnings = WarningLimit(OUTAGE_REPEAT_S)
         self.retry_warnings: WarningLimit | None = None
         """A further limit on those warnings, shared with other tails."""
@@ -105,8 +111,8 @@ class Tail:
                     yield page
                 elif until_empty and page.next_offset >= page.high_watermark:
                     return
-                elif page.lag_ms > LAG_MS_MAX and monotonic() >= self._moved_at + MOVE_S:
-                    self._moved_at = monotonic()
+                elif self._is_leaderless and monotonic() >= self._may_move_at:
+                    self._may_move_at = monotonic() + MOVE_S
                     self._source.leave_leaderless_node()
                 del page  # a wait may follow, or a failure whose traceback would keep it
         finally:
@@ -118,6 +124,9 @@ class Tail:
         while (page := await self._next_page()) is None or not await self._passes_check(page):
             await asyncio.sleep(self._backoff.pause_s(failures))
             failures += 1
+        if failures and self._is_leaderless:
+            self._may_move_at = monotonic() + DISMISSED_S
+        self._is_leaderless = page.lag_ms > LAG_MS_MAX
         self._outage_warnings.reset()
         return page
 

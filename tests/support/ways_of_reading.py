@@ -117,7 +117,8 @@ def pairs_of(case: Case) -> set[tuple[object, ...]]:
     if case.condition.startswith("trimmed"):
         pairs.add((case.name, case.condition, case.client))
     if case.condition == "outage":
-        pairs.add((case.name, case.condition, case.role))
+        is_pushed = case.name in ("tail", "consume all") and case.client != "history"
+        pairs.add((case.name, case.condition, case.role, is_pushed and case.role == "holder"))
     if case.condition in ("left", "failed"):
         pairs.add((case.name, case.condition, case.style))
     return pairs

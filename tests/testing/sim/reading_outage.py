@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from cute_logger import AsyncClient, CuteError, LeaseLost
+from cute_logger.client.api.topic import WATCHED_MAX
 from cute_logger.client.consumer.held_lease import POLL_S, STOPPING_S
 from cute_logger.client.transport.connections import Connections
 from cute_logger.client.transport.framed import FramedConnection
@@ -33,7 +34,7 @@ OUTAGE_S = 50
 SETTLING_S = 5
 """Time in which the clients still expect an election, and probe more often."""
 WINDOW_S = 4
-PARTITIONS = 6
+PARTITIONS = WATCHED_MAX + 2
 RESUMING_S = 1.5
 """Time from the first append after the outage until every reader has its record."""
 
@@ -67,7 +68,7 @@ async def until(condition: Callable[[], object]) -> None:
 
 
 def names_of(program: Program) -> list[str]:
-    count = PARTITIONS if program.case.way.covers_topic else 1
+    count = PARTITIONS if "partition" in program.case.way.options else 1
     return [program.topic, *(f"{program.topic}@{number}" for number in range(1, count))]
 
 
@@ -77,8 +78,9 @@ class Scenario:
     def __init__(self, sim: Sim) -> None:
         self.sim = sim
         self.outage = OUTAGES[sim.seed]
+        options = {"read_from": "followers"} if self.outage == "all nodes are cut off" else {}
         self.programs = [
-            Program(case, sim.urls, f"reader-{number}", Path())
+            Program(case, sim.urls, f"reader-{number}", Path(), options)
             for number, case in enumerate(cases_of("outage"))
         ]
         waiting = [each for each in self.programs if each.case.way.waits]
@@ -164,7 +166,7 @@ class Scenario:
     def check_requests(self, since: float) -> None:
         windows = range(ceil(since / WINDOW_S), int(kernel.scheduler.now // WINDOW_S))
         for program in self.programs:
-            watched = PARTITIONS if program.case.name == "consume all" else 1
+            watched = WATCHED_MAX if program.case.name == "consume all" else 1
             busiest = max((requests[program.topic, each] for each in windows), key=Counter.total)
             rate = busiest.total() / WINDOW_S
             self.sim.note(f"{program.case}: {rate} requests a second: {dict(busiest)}")
