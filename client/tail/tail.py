@@ -32,8 +32,8 @@ MOVE_S = 0.7
 leader, the tail waits in its subscription, where the next record reaches it at once.
 """
 DISMISSED_S = 1.2
-"""Time without a move after such a node has ended the subscription. It does so every second, which
-moves the tail too.
+"""Time without a move after such a node has ended the subscription. It does so about every second,
+which moves the tail too.
 """
 PROGRESS_S = 2.5
 """Time without matching records after which a tail yields an empty page to report its new position.
