@@ -99,6 +99,7 @@ class ResumablePages(_Generator[T]):
         self._is_closed = True
         if self._fetch is not None and self._fetch.cancel():
             await asyncio.wait([self._fetch])
+        self._fetch = self._finalizer = None  # the task may have a page that no caller has taken
         await self._pages.aclose()
 
 
