@@ -34,6 +34,9 @@ _BODY_COPIES: Final = 2
 
 The room for the copy is kept while the body arrives, because slow readers could not free it later.
 """
+_BODIES_S: Final = 10.0
+"""Time for which bodies keep their room. Slow readers would take it in every pause of the writers.
+"""
 
 
 class Budget:
@@ -125,6 +128,8 @@ class ResponseBudget(Budget):
         """The room beyond `building_bytes_max` is also that of `bodies`, which come first."""
         super().__init__("responses", bytes_max)
         self._bodies = bodies
+        self._body_peak_bytes = 0
+        self._body_peak_at = -inf
         self.building_bytes_max = bytes_max
         """Limit on `building_bytes`. More would only wait for the processor."""
         self.unsent_bytes = 0
@@ -160,7 +165,7 @@ class ResponseBudget(Budget):
 
     def may_send(self, added_bytes: int, response_bytes: int, *, is_small: bool = False) -> bool:
         """Return whether there is room for the response, should its client not read it."""
-        shared_bytes = _BODY_COPIES * self._bodies.taken
+        shared_bytes = _BODY_COPIES * self._recent_body_bytes()
         room = max(self.bytes_max - shared_bytes, self.building_bytes_max)
         free = room - self.taken
         if is_small or response_bytes <= SMALL_BYTES:
@@ -180,6 +185,13 @@ class ResponseBudget(Budget):
         """Return whether there is room to write more bytes after a transport's unsent ones."""
         unsent_bytes = 0 if transport is None else transport.get_write_buffer_size()
         return self.may_send(added_bytes, added_bytes + unsent_bytes)
+
+    def _recent_body_bytes(self) -> int:
+        """Return the most that bodies were seen to hold, for `_BODIES_S` after that."""
+        now = clock.now()
+        if self._bodies.taken >= self._body_peak_bytes or now >= self._body_peak_at + _BODIES_S:
+            self._body_peak_bytes, self._body_peak_at = self._bodies.taken, now
+        return self._body_peak_bytes
 
     def _leaves_room(self, free: int, response_bytes: int, is_small: bool) -> bool:
         """Return whether `free` bytes suffice for smaller reads, and for one that has waited."""

@@ -57,6 +57,17 @@ def test_bodies_take_room_for_their_copies(budget, bodies) -> None:
     assert not budget.may_build(4 * MiB, 4 * MiB)
 
 
+def test_bodies_keep_their_room_through_a_short_pause(budget, bodies, monkeypatch) -> None:
+    monkeypatch.setattr(budgets, "_BODIES_S", DEADLINE_S)
+    budget.count_unsent(60 * MiB)
+    bodies.take(30 * MiB)
+    assert not budget.may_build(MiB, MiB)
+    bodies.give_back(30 * MiB)
+    assert not budget.may_build(MiB, MiB)
+    monkeypatch.setattr(budgets, "_BODIES_S", 0)
+    assert budget.may_build(MiB, MiB)
+
+
 def test_unsent_bytes_never_keep_out_a_small_response(budget) -> None:
     budget.count_unsent(200 * MiB)
     budget.take(64 * KiB, 64 * KiB)
