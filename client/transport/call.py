@@ -107,6 +107,11 @@ class Call:
         return is_read and not (self.affinity or self.is_costly)
 
     @property
+    def is_urgent(self) -> bool:
+        """True for a write other than those of a group, which an idle reader keeps sending."""
+        return self.writes and not self.path.startswith("/v1/groups/")
+
+    @property
     def is_linearizable(self) -> bool:
         return self.query.get("consistency") == "linearizable"
 

@@ -141,6 +141,7 @@ class Connections:
             is_held,
             progress=direct.progress if direct else partial(self.progress, call, node, attempts),
             is_bound=call.affinity is not None,
+            is_urgent=call.is_urgent,
         )
         if self._endpoints.read_from and call.freshness is not None:
             waiting.is_held = True

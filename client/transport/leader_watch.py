@@ -24,7 +24,8 @@ load. A subscriber waits for its next page in the same way.
 
 Probes add to that load too, so a node is probed only every `STEADY_PERIOD_S` while the awaited
 nodes respond, and its own view shows no sign of a change of leader. Over a slow link, the
-other nodes are then probed even less often. So are all nodes during an outage (`outage.py`).
+other nodes are then probed even less often. So are all nodes during an outage (`outage.py`), unless
+an append or a similar write is waiting.
 """
 
 from __future__ import annotations
@@ -124,6 +125,8 @@ class Waiting:
     """A function that returns the progress of the attempt's transfer."""
     is_bound: bool = False
     """True if the attempt belongs to a series that one node should serve."""
+    is_urgent: bool = False
+    """True if the probes keep their pace for this attempt, even in an outage."""
     rate: slow_links.DownloadRate | None = field(default=None, init=False)
 
 
@@ -397,7 +400,7 @@ class LeaderWatch:
         if not self._waiting:
             return
         now, late_at = monotonic(), WAITED_S + min(waiting.since for waiting in self._waiting)
-        if self.outage.is_lasting:
+        if self.outage.is_lasting and not any(each.is_urgent for each in self._waiting):
             late_at = max(late_at, self._probed_all_at + round_s(len(self._endpoints.urls)))
         if now >= late_at and len(self._endpoints.urls) > 1:
             self._probed_all_at = now

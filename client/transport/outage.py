@@ -1,4 +1,4 @@
-"""The pace of a client's retries and probes while the cluster stays without a leader."""
+"""The pace of readers' retries, and of probes, while the cluster stays without a leader."""
 
 from __future__ import annotations
 

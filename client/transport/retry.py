@@ -82,6 +82,8 @@ class Attempts:
     """Number of attempts that ended because no node was receiving their request."""
     is_patient: bool = False
     """True if the deadline is not the user's, so that a transfer in progress may outlast it."""
+    takes_turns: bool = False
+    """True for a subscription's read, whose retries may wait for their turn in an outage."""
     slow_transfer: Progress | None = None
     """The transfer that was still in progress at the deadline."""
 

@@ -3,13 +3,23 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import AsyncIterator
 from math import inf
+from time import monotonic
 
 import pytest
 
-from cute_logger.client.transport import outage
+from cute_logger.client.transport import leader_watch, outage
+from cute_logger.client.transport.call import Call
+from cute_logger.client.transport.http import HttpResponse
 from cute_logger.client.transport.lifetime import Lifetime
 from cute_logger.client.transport.outage import Outage
+from cute_logger.client.transport.retry import Attempts
+from support.routing import READ, WRITE, ScriptedCalls, ok, refused, topology
+from support.waiting import DEADLINE_S, until
+
+RENEWAL = Call("POST", "/v1/groups/g/streams/s/lease", writes=True)
+FAILED_ROUND = [refused(503, "no_leader")] * 3
 
 
 class Clock:
@@ -67,3 +77,42 @@ def test_two_elections_are_not_an_outage(clock: Clock) -> None:
     known = Outage(Lifetime())
     hear_of_no_leader(known, clock, 0, 1, 60, 61)
     assert not known.is_lasting
+
+
+@pytest.fixture
+async def calls(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[ScriptedCalls]:
+    """A client in an outage, whose next turns of retries and probes never come."""
+    monkeypatch.setattr(Outage, "is_lasting", True)
+    made = ScriptedCalls(topology())
+    made.caller._watch.outage._round_at = monotonic() + 3600
+    made.caller._watch._probed_all_at = monotonic() + 3600
+    yield made
+    await made.caller._watch.close()
+
+
+@pytest.mark.parametrize("call", [WRITE, RENEWAL, READ], ids=["write", "renewal", "read"])
+async def test_other_calls_do_not_wait_for_a_turn(calls: ScriptedCalls, call: Call) -> None:
+    assert await calls.call(call, *FAILED_ROUND, ok("done")) == "done"
+
+
+async def test_subscription_waits_for_its_turn(calls: ScriptedCalls) -> None:
+    calls.steps = [*FAILED_ROUND, ok("done")]
+    attempts = Attempts(monotonic() + DEADLINE_S)
+    polling = asyncio.create_task(calls.caller.poll(READ, attempts, lambda body: body))
+    await until(lambda: attempts.rounds)
+    assert not (await asyncio.wait([polling], timeout=0.2))[0]
+    calls.caller._watch.outage._round_at = -inf
+    assert await polling == "done"
+
+
+@pytest.mark.parametrize("call", [WRITE, RENEWAL], ids=["write", "renewal"])
+async def test_probes_slow_down_unless_a_program_waits_for_a_write(calls, call, monkeypatch):
+    monkeypatch.setattr(leader_watch, "WAITED_S", 0.0)
+    monkeypatch.setattr(calls.endpoints, "urls_to_probe", lambda now: [])
+
+    async def probe_and_respond() -> HttpResponse:
+        calls.caller._watch._probe_all()
+        return ok()
+
+    await calls.call(call, probe_and_respond)
+    assert bool(calls.probed) == (call is WRITE)
