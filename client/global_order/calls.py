@@ -27,7 +27,7 @@ from ..arguments import (
 )
 from ..consumer.consumer import Consumer, Start, starts_at_end
 from ..errors import CuteError
-from ..iterators import ResumablePages, each_record
+from ..iterators import each_record
 from ..models.groups import Lease
 from ..models.log import LogPage
 from ..record import Record
@@ -36,7 +36,7 @@ from ..signatures import same_parameters_as
 from ..tail.tail import PROGRESS_S, OnGap
 from .consumer import LogConsumer
 from .options import Headers, LogOptions, Streams
-from .pages import LogPages, in_time_range
+from .pages import LogIterator, LogPages, in_pieces, in_time_range
 from .source import PageSource
 
 PAGE_RECORDS = 20_000
@@ -208,8 +208,8 @@ class LogCalls(GroupCalls):
             await check_start()  # a descending read has only now reached it
 
         if limit is None:
-            return ResumablePages(resume)
-        return ResumablePages(_limit_records(resume, limit, is_down=order == "desc"))
+            return LogIterator(resume, reader)
+        return LogIterator(_limit_records(resume, limit, is_down=order == "desc"), reader)
 
     @same_parameters_as(read_log_pages)
     async def read_log(self, *args: Any, **options: Any) -> list[Record]:
@@ -266,7 +266,7 @@ class LogCalls(GroupCalls):
                     yield page
                     del page
 
-        return ResumablePages(resume)
+        return LogIterator(resume, pages)
 
     async def _has_skipped(self, start: LogOptions, page: LogPage) -> bool:
         """Return whether an unfiltered read finds records or gaps between `start` and the end of
@@ -292,7 +292,7 @@ class LogCalls(GroupCalls):
         It continues at another node when one fails, and includes streams that are created later.
         The options and errors are as in `read_log_pages`.
         """
-        return each_record(self.tail_log_pages(*args, **options))
+        return each_record(in_pieces(self.tail_log_pages(*args, **options)))
 
     def consume_log(
         self,
@@ -316,7 +316,7 @@ class LogCalls(GroupCalls):
         patterns = checked_patterns(streams)
         position = checked_position(f"@{patterns}")
         options = _tail_options(patterns, 0, key, headers, None)
-        options = replace(options, min_index=checked_min_index(after))
+        options = replace(options, min_index=checked_min_index(after), splits_entries=True)
         LogPages(self._followed_pages, options, on_gap)  # checks the arguments
 
         def new_reader(lease: Lease, began: int, within: str | None, waits: bool) -> LogPages:

@@ -60,6 +60,8 @@ class LogOptions:
     """Raft index that the node must have applied, besides the session token."""
     is_single: bool = False
     """True for one page whose size and deadline are the user's, so that it is never shrunk."""
+    splits_entries: bool = False
+    """True if no program sees the pages, which may then split an entry that a node sent whole."""
 
     def __post_init__(self) -> None:
         checked_choice("consistency", self.consistency, CONSISTENCIES)
@@ -142,6 +144,7 @@ class LogOptions:
             began=page.began,
             times=self.times,
             is_endless=self.is_endless,
+            splits_entries=self.splits_entries,
         )
 
 

@@ -11,6 +11,7 @@ from typing import TypeAlias, get_args
 
 from ..arguments import checked_choice, checked_patterns
 from ..errors import Gap, Refused
+from ..iterators import ResumablePages
 from ..loggers import OUTAGE_REPEAT_S, WarningLimit, get_logger
 from ..models.log import LogGap, LogPage
 from ..tail.tail import LAG_MS_MAX, OnGap
@@ -34,6 +35,9 @@ class LogPages:
         self._options = options
         self._on_gap = on_gap
         self._reported: set[LogGap] = set()
+
+    def split_entries(self) -> None:
+        self._options = replace(self._options, splits_entries=True)
 
     async def pages_to_end(self) -> AsyncGenerator[LogPage, None]:
         """Yield pages up to the end of the range, which is fixed by the first page. Raises Gap."""
@@ -98,6 +102,26 @@ class LogPages:
         self._reported = set(page.gaps)
         self._options = options.next_options(page)
         return replace(page, gaps=gaps)
+
+
+class LogIterator(ResumablePages[LogPage]):
+    """The iterator over the pages of `reader`."""
+
+    def __init__(
+        self, resume: Callable[[], AsyncGenerator[LogPage, None]], reader: LogPages
+    ) -> None:
+        super().__init__(resume)
+        self.reader = reader
+
+
+def in_pieces(pages: AsyncGenerator[LogPage, None]) -> AsyncGenerator[LogPage, None]:
+    """Make a new iterator split each entry whose records exceed a reader's memory, and return it.
+
+    This is only for callers that pass on records: programs rely on pages having whole entries.
+    """
+    if isinstance(pages, LogIterator):  # a subclass of the client may have wrapped it
+        pages.reader.split_entries()
+    return pages
 
 
 def in_time_range(page: LogPage, since: int | None, until: int | None) -> LogPage:

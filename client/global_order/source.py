@@ -126,7 +126,7 @@ class NodePages:
         attempts.is_patient = options.is_endless
         report = partial(self.report_mismatches, options.streams)
         is_down = options.order == "desc"
-        splits_entry = not (is_down or options.is_single)
+        splits_entry = options.splits_entries and not is_down
         decode = partial(log_page_from, is_down=is_down, splits_entry=splits_entry, report=report)
         token = session.index
         min_index = max(token, options.min_index)

@@ -16,7 +16,7 @@ from ..record import NO_HEADERS, Record
 from ..record_memory import RECORD_BYTES, headers_memory
 
 ENTRY_BYTES_MAX = 32 * MiB
-"""Memory of one Raft entry's records above which an iterator splits it across pages. Nodes apply
+"""Memory of one Raft entry's records above which a reader of records splits it. Nodes apply
 the same limit to the entry's rows, which are far smaller if its records are tiny.
 """
 TRIMMED_PART, TRIMMED_ENTRY = "part", "entry"

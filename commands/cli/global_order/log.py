@@ -17,6 +17,7 @@ import click
 from cute_logger.client import AsyncClient, CuteError, LogPage, Record
 from cute_logger.client.arguments import checked_patterns
 from cute_logger.client.global_order.calls import PAGE_RECORDS, TIMED_PAGE_RECORDS
+from cute_logger.client.global_order.pages import in_pieces
 
 from ..option_types import Position
 
@@ -86,7 +87,8 @@ async def tail_global_order(
         options = {**filters, "after": end}
     elif start.timestamp:
         end = (await client.read_log_page(streams, until=0)).index
-    async with aclosing(client.tail_log_pages(streams, on_gap=on_gap, **options)) as pages:
+    pages = in_pieces(client.tail_log_pages(streams, on_gap=on_gap, **options))
+    async with aclosing(pages):
         async for page in pages:
             # What arrives from now on is printed whatever its time.
             yield (
@@ -134,7 +136,8 @@ async def _read_pages(
     cut, later = inf, 0
     if until is not None:
         cut = (await client.read_log_page(streams, until=0, timestamp=until)).after + 1
-    async with aclosing(client.read_log_pages(streams, page_records=size, **options)) as pages:
+    pages = in_pieces(client.read_log_pages(streams, page_records=size, **options))
+    async with aclosing(pages):
         async for page in pages:
             yield page
             before, later = later, later + (size if page.next >= cut else 0)

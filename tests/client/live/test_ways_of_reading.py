@@ -5,15 +5,16 @@ from __future__ import annotations
 import asyncio
 import gc
 import inspect
+import json
 import logging
 import re
 import sys
 import tracemalloc
 from collections import Counter
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager
+from contextlib import aclosing, asynccontextmanager
 from dataclasses import dataclass
-from itertools import product
+from itertools import islice, product
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +23,7 @@ import pytest
 from cute_logger.client import AsyncClient, Client, CuteError, Gap, Record, TxAppend, async_client
 from cute_logger.client.api import partial_results, topic
 from cute_logger.client.consumer.held_lease import Standby
+from cute_logger.client.global_order import source
 from cute_logger.client.models import log as log_models
 from cute_logger.client.partitions import no_partition_warning
 from cute_logger.client.work import worker
@@ -312,24 +314,58 @@ async def test_decoded_records_have_one_bound(scene, case, request) -> None:
         assert last_turn < len(expected) // 2, Counter(name for name, _ in program.seen[:last_turn])
 
 
-@pytest.mark.parametrize("method", ["consume_log", "read_log_pages"])
-async def test_entry_of_many_tiny_records_spans_pages(node, monkeypatch, method) -> None:
+@pytest.fixture
+async def tiny_records(node, monkeypatch) -> AsyncIterator[AsyncClient]:
+    """A client of a log with one entry of 500 records, of which 200 exceed a reader's limit."""
     monkeypatch.setattr(log_models, "ENTRY_BYTES_MAX", 30_000)
-    names, found = names_of(5), []
     async with AsyncClient(node.config.http_url, timeout=DEADLINE_S) as log:
         await log.create_stream("orders", partitions=5)
         with no_partition_warning():
-            await log.transact([TxAppend(name, [b"1"] * 100) for name in names])
-        assert len((await log.read_log_page("orders")).records) == 500
-        if method == "read_log_pages":
-            pages = [page.records async for page in log.read_log_pages("orders")]
-            assert [*map(len, pages)] == [200, 200, 100]
-            found = [record for page in pages for record in page]
+            await log.transact([TxAppend(name, [b"1"] * 100) for name in names_of(5)])
+        yield log
+
+
+@pytest.mark.parametrize("method", ["read_log_pages", "tail_log_pages"])
+async def test_page_has_a_whole_entry_of_many_tiny_records(tiny_records, method) -> None:
+    async with aclosing(getattr(tiny_records, method)("orders")) as pages:
+        page = await anext(pages)
+    assert (len(page.records), page.within) == (500, None)
+    assert page.next >= page.records[-1].index
+
+
+@pytest.mark.parametrize("way", ["consume_log", "tail_log", "blocking tail_log", "cute read"])
+async def test_entry_of_many_tiny_records_is_decoded_in_pieces(
+    node, tiny_records, monkeypatch, way
+) -> None:
+    url, found, sizes = node.config.http_url, [], []
+
+    def decode(*arguments: Any, **options: Any) -> Any:
+        page = log_models.log_page_from(*arguments, **options)
+        sizes.append(len(page.records))
+        return page
+
+    def tail_blocking() -> list[Record]:
+        with Client(url, timeout=DEADLINE_S) as log:
+            return [*islice(log.tail_log("orders"), 500)]
+
+    monkeypatch.setattr(source, "log_page_from", decode)
+    if way == "consume_log":
         while len(found) < 500:  # each consumer resumes inside a page, or at its end
-            async with log.consume_log("orders", group=GROUP, until_empty=True) as consumer:
-                found += await consumer.batch(100)
-                await consumer.transact()
-    assert [(each.stream, each.offset) for each in found] == [*product(names, range(100))]
+            async with tiny_records.consume_log("orders", group=GROUP, until_empty=True) as records:
+                found += await records.batch(100)
+                await records.transact()
+    elif way == "tail_log":
+        async with aclosing(tiny_records.tail_log("orders")) as records:
+            found = [await anext(records) for _ in range(500)]
+    elif way == "blocking tail_log":
+        found = await asyncio.to_thread(tail_blocking)
+    places = [(each.stream, each.offset) for each in found]
+    if way == "cute read":
+        done = await cute_here("read", "orders*", "--json", "--server", url)
+        rows = map(json.loads, done.stdout.splitlines())
+        places = [(each["stream"], each["offset"]) for each in rows]
+    assert places == [*product(names_of(5), range(100))]
+    assert max(sizes) == 200
 
 
 async def test_worker_prefetches_fewer_jobs_once_they_are_large(node, monkeypatch) -> None:
