@@ -281,6 +281,10 @@ def test_all_ways_share_one_outage() -> None:
     assert_pass(play(OUTAGE, extent([0], [0, 1, 2]), [], 20))
 
 
+def test_tails_leave_a_node_that_stays_alone_within_a_second() -> None:
+    assert_pass(play(OUTAGE.with_name("partial_recovery.py"), extent([1], range(6)), [], 5))
+
+
 # ---- memory
 
 
