@@ -71,11 +71,23 @@ class Applier:
 
     def has_work(self) -> bool:
         """Return whether a committed, durable entry waits to be applied."""
-        return self.applied_index < min(self._raft.commit_index, self._wal.durable_index)
+        if self.applied_index >= self._raft.commit_index:
+            return False  # the usual case, without a further call
+        return self.applied_index < self._limit()
+
+    def _limit(self) -> int:
+        """Return the Raft index up to which entries may be applied now.
+
+        A node that serves reads waits until the term in which it learned of a commit is durable.
+        Otherwise a power loss could return it to a deposed leader, with which it would serve less.
+        """
+        raft = self._raft
+        commit = raft.commit_index_of_durable_term() if self.synced else raft.commit_index
+        return min(commit, self._wal.durable_index)
 
     def apply_committed(self) -> None:
         """Apply entries that are committed and durable here, up to `APPLY_BYTES` and `APPLY_S`."""
-        limit = min(self._raft.commit_index, self._wal.durable_index)
+        limit = self._limit()
         entries = self._next_entries
         budget = APPLY_BYTES
         pause_at = clock.now() + APPLY_S

@@ -21,8 +21,10 @@ Invariants:
 - A voter counts once, and only if it is a member by the newest config in the log (`members.py`).
 - One voter changes at a time, never the leader, and only after the previous change and this term's
   no-op are applied.
+- A learner gets a config only once that is committed, and durable on the leader.
 - A fenced node ignores all messages, and commits nothing more (`fence.py`).
 - Apply never passes the durable index; a client gets its response only after the entry is applied.
+- A node that serves reads applies a leader's commits only once that leader's term is durable here.
 """
 
 from __future__ import annotations
@@ -265,6 +267,7 @@ class RaftCore:
         self._leadership = None  # first: `end` calls back into code that may use the core
         # Not the current time: a frozen leader finds out long after another has taken over.
         self._led_at = max(self._led_at, leadership.tracker.majority_heard_at())
+        self.set_unfit_peers(slow=set(), unelectable=set())
         leadership.end()
 
     def _leading(self) -> Leadership:

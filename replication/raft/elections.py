@@ -132,7 +132,7 @@ class Elections:
             self._bootstrap.on_leader_heard()
             self.end_election()
             self._patience_s = self._raft.election_timeout_s()
-        if not self._raft.is_transfer_target:
+        if not self._is_transfer_due():
             self._raft.election_deadline = now + self._patience_s
 
     def on_partial_message(self, now: float) -> bool:
@@ -156,6 +156,10 @@ class Elections:
         if message.term == self._raft.term and node == self._raft.leader:
             self._transfer_term = self._raft.term + 1
             self._raft.on_timeout_now(node, message)
+
+    def _is_transfer_due(self) -> bool:
+        """Return whether the leader of the current term has asked this node to campaign."""
+        return self._transfer_term == self._raft.term + 1
 
     def on_resigned(self) -> None:
         self._resigned_at = clock.now()
@@ -195,7 +199,7 @@ class Elections:
         if self._postpone_campaign():
             return False
         next_term = self._raft.term + 1
-        if not self._roster.voters or self._transfer_term == next_term:
+        if not self._roster.voters or self._is_transfer_due():
             self._begin_campaign()
             return True
         if self._gate.holds_vote:
@@ -215,6 +219,7 @@ class Elections:
     def _postpone_campaign(self) -> bool:
         """Postpone the campaign if this node may not or should not lead yet; return True if so."""
         if not self._bootstrap.may_campaign():
+            self._transfer_term = None  # or heartbeats would never restart the timer
             wait_s = LEARNER_WAIT * self._timing.election_timeout_s_max
             if clock.now() > self._raft.election_deadline + wait_s:
                 self._raft.leader = None  # a proxy can keep the connection of a dead link open
@@ -227,7 +232,7 @@ class Elections:
 
     def _defers_to_others(self) -> bool:
         """Return whether this node is drained or has resigned, and waits for another to win."""
-        if self._transfer_term == self._raft.term + 1:
+        if self._is_transfer_due():
             return False
         since = self._raft.election_deadline if self._members.is_drained else self._resigned_at
         return clock.now() < since + DRAINED_WAIT * self._timing.election_timeout_s_max

@@ -92,7 +92,6 @@ class Follower:
             return False
         if message.term > self._raft.term:
             self._raft.enter_term(message.term)
-            self._raft.is_transfer_target = False
         elif self._raft.is_leader:
             raise Fatal(
                 f"two leaders in term {self._raft.term}: {self._members.node_id} and {node.id}"

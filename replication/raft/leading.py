@@ -65,6 +65,7 @@ class Leadership:
         """Raft index of the term's first entry, which pysyncobj appends next."""
         self._has_automatic_change = False
         """True if a membership change is pending: a promotion or a new disk id."""
+        self._raft.match_index.clear()  # pysyncobj resets only those of the current voters
         self._on_roster_changed()
 
     def on_noop_appended(self) -> None:
@@ -214,6 +215,7 @@ class Replicator:
         self._journal = context.journal
         self._wal = context.journal.wal
         self._gate = context.gate
+        self._members = context.members
         self._roster = context.roster
         self._tracker = tracker
         self._transfer = transfer
@@ -223,6 +225,8 @@ class Replicator:
         """The earliest time at which throttled or batched entries are due to be sent."""
         self.notice_at: float | None = None
         """The time at which a `CommitNotice` is due, if one is pending."""
+        self._withholds_config = False
+        """True if a learner waits for the commit of the newest config."""
         self._packed: list[Entry] = []
         self._packed_span = (0, 0)
         """The first and last Raft index of the encoded entries in `_packed`."""
@@ -323,6 +327,9 @@ class Replicator:
         followers = self._tracker.progress
         if has_committed and self.notice_at is None:
             self.notice_at = clock.now() + COMMIT_NOTICE_S
+        if self._withholds_config and self._is_config_committed():
+            self._withholds_config = False
+            self.has_unsent = True
         if self.has_unsent or heartbeat or clock.now() >= self.resume_at:
             self.has_unsent = False
             self.resume_at = float("inf")
@@ -390,7 +397,8 @@ class Replicator:
 
     def _sendable_entries(self, node: Peer, start: int, progress: Progress) -> list[Entry]:
         journal = self._journal
-        if start > self._wal.last_index:
+        end = self._sendable_end(node)
+        if start >= end:
             return []
         if progress.is_full and not self._sends_to_full_disk(progress):
             return []
@@ -408,12 +416,27 @@ class Replicator:
         if due > now:
             self.resume_at = min(self.resume_at, due)
             return []
-        entries = journal.read(start, BATCH_BYTES) or []
+        entries = journal.read(start, BATCH_BYTES, end) or []
         if entries:
             progress.sent_at = now
             if is_paced:
                 progress.pace.credit_bytes -= journal.bytes_between(start - 1, entries[-1].index)
         return entries
+
+    def _sendable_end(self, node: Peer) -> int:
+        """Return the Raft index after the last entry that `node` may get now.
+
+        A learner gets no config that can still be lost. If that config demoted it, it would not
+        campaign, and with its longer log it would deny its vote to the nodes that still need it.
+        """
+        if node in self._roster.learners and not self._is_config_committed():
+            self._withholds_config = True
+            return self._members.index
+        return self._wal.last_index + 1
+
+    def _is_config_committed(self) -> bool:
+        # A sole voter's commit index runs ahead of its disk.
+        return self._members.index <= min(self._raft.commit_index, self._wal.durable_index)
 
     def _sends_to_full_disk(self, progress: Progress) -> bool:
         """Return whether a follower with a full disk gets entries now.

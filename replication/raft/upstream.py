@@ -125,8 +125,6 @@ class SyncObjAdapter(SyncObj):  # type: ignore[misc]
     leader = UpstreamField["Peer | None"]("raftLeader")
     other_voters = UpstreamField[set[Peer]]("otherNodes")
     election_deadline = UpstreamField[float]("raftElectionDeadline")
-    is_transfer_target = UpstreamField[bool]("transferInProgress")
-    """True from a `TimeoutNow` until the election that it asks for."""
     commit_index = UpstreamField[int]("raftCommitIndex")
     match_index = UpstreamField[dict[Peer, int]]("raftMatchIndex")
     """The input of the commit rule."""
@@ -149,6 +147,10 @@ class SyncObjAdapter(SyncObj):  # type: ignore[misc]
         self._wal = wal
         self._timing = timing
         self._election_timeout = election_timeout
+        self._term_position = 0
+        """The log sequence number of the WAL write that began the current term."""
+        self._earlier_commit_index = commit_index
+        """The commit index at the end of the last term that is known to be durable."""
         conf = SyncObjConf(autoTick=False, appendEntriesUseBatch=True, **_timeout_settings(timing))
         super().__init__(node, [], conf, transport=_Transport(self._send))
         self._poller = _NoSockets()
@@ -166,6 +168,13 @@ class SyncObjAdapter(SyncObj):  # type: ignore[misc]
         """Pass the changed `timing` to pysyncobj."""
         for name, period_s in _timeout_settings(self._timing).items():
             setattr(self.conf, name, period_s)
+
+    def commit_index_of_durable_term(self) -> int:
+        """Return the commit index, without what was learned in a term that is not durable yet."""
+        return self.commit_index if self._is_term_durable() else self._earlier_commit_index
+
+    def _is_term_durable(self) -> bool:
+        return self._term_position <= self._wal.durable_lsn
 
     # ---- what we call in pysyncobj
 
@@ -220,6 +229,14 @@ class SyncObjAdapter(SyncObj):  # type: ignore[misc]
         self._hooks.begin_leadership()
         super()._SyncObj__onBecomeLeader()
         self._hooks.on_noop_appended()
+
+    def _SyncObj__setCurrentTerm(self, term: int, vote: str | None) -> None:  # noqa: N802
+        is_new_term = term != self.term
+        if is_new_term and self._is_term_durable():
+            self._earlier_commit_index = self.commit_index
+        super()._SyncObj__setCurrentTerm(term, vote)
+        if is_new_term:
+            self._term_position = self._wal.lsn
 
     def _SyncObj__setState(self, role: int) -> None:  # noqa: N802
         was_leader = self.is_leader

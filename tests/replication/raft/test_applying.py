@@ -14,6 +14,7 @@ from support.raft_steps import (
     config_of,
     keep_no_entries_in_memory,
     load_wanted_entries,
+    restart_with,
 )
 
 
@@ -147,3 +148,34 @@ def test_outdated_node_serves_again_once_it_has_applied_the_given_index(node: Ra
     assert not node.core.synced
     assert not is_synced_at(2)
     assert is_synced_at(3)
+
+
+def serve_first_of(node: RaftNode, log: list[int]) -> None:
+    node.follow(term=1, log=log, commit=1)
+    node.follow(term=1, log=log, commit=1)
+    assert node.core.synced
+
+
+def test_commit_index_of_a_new_leader_is_applied_once_its_term_is_durable(node: RaftNode) -> None:
+    """After a power loss, the previous leader could otherwise make this node serve less."""
+    serve_first_of(node, log=[1, 1])
+    node.receive("n2", AppendEntries(2, 1, 2, 2, 1, []))
+    assert node.machine.indexes == [1]
+    assert not node.core.has_work()
+    node.flush()
+    assert node.machine.indexes == [1, 2]
+
+
+def test_new_term_does_not_delay_entries_that_were_committed_before(node: RaftNode) -> None:
+    serve_first_of(node, log=[1, 1, 1, 1])
+    node.core.receive("n1", AppendEntries(1, 2, 2, 4, 1, []))
+    node.core.receive("n2", AppendEntries(2, 1, 3, 4, 1, []))
+    node.receive("n3", AppendEntries(3, 1, 4, 4, 1, []))
+    assert node.machine.indexes == [1, 2]
+
+
+def test_sole_voter_applies_its_log_while_its_term_is_flushed(node: RaftNode) -> None:
+    node.follow(term=1, log=[1, 1])
+    restart_with(node, config_of(["n0"]))
+    node.wait(0.01)
+    assert node.machine.indexes == [1, 2]

@@ -2,13 +2,24 @@
 
 from __future__ import annotations
 
+import pytest
+
 from cute_logger.replication.raft import progress
 from cute_logger.replication.raft.members import with_drained
-from cute_logger.replication.raft.messages import PreVoteRequest, TimeoutNow, Vote, VoteRequest
+from cute_logger.replication.raft.messages import (
+    AppendEntries,
+    Message,
+    PreVoteReply,
+    PreVoteRequest,
+    TimeoutNow,
+    Vote,
+    VoteRequest,
+)
 from support.raft_rules import PEERS, SOON_S, TIMEOUT_S, RaftNode
 from support.raft_steps import (
     NAMES,
     acknowledge,
+    config_entry,
     config_of,
     keep_leading,
     lead_until_idle,
@@ -114,3 +125,44 @@ def test_target_does_not_count_the_votes_of_an_election_that_it_lost(node: RaftN
     node.receive("n3", TimeoutNow(term))
     node.receive("n2", Vote(term + 1))
     assert node.core.state_name() == "candidate"
+
+
+@pytest.mark.parametrize(
+    "message",
+    [VoteRequest(2, 0, 0, transfer=True, voter=""), PreVoteReply(2, 1, granted=False)],
+    ids=["vote request", "pre-vote reply"],
+)
+def test_pending_transfer_ends_with_its_term(node: RaftNode, message: Message) -> None:
+    """A paused target reads the `TimeoutNow` and a message of the next term before its tick."""
+    node.follow(term=1, leader="n1")
+    node.core.receive("n1", TimeoutNow(1))
+    node.receive("n2", message)
+    assert_keeps_following(node, term=2, leader="n2")
+
+
+def test_pending_transfer_ends_when_its_target_is_demoted(node: RaftNode) -> None:
+    node.follow(term=1, leader="n1")
+    node.core.receive("n1", TimeoutNow(1))
+    demotion = config_entry(config_of(PEERS, learners=["n0"]), index=1, term=1)
+    node.receive("n1", AppendEntries(1, 2, 1, 0, 0, [demotion]))
+    assert_keeps_following(node, term=1, leader="n1")
+
+    promotion = config_entry(config_of(), index=2, term=1)
+    node.receive("n1", AppendEntries(1, 3, 1, 1, 1, [promotion]))
+    assert node.core.term() == 1, "campaigned for a transfer that ended long ago"
+
+
+def assert_keeps_following(node: RaftNode, term: int, leader: str) -> None:
+    for _ in range(int(TIMEOUT_S / SOON_S)):
+        node.follow(term, leader=leader)
+        node.wait(SOON_S)
+        assert node.core.leader_id() == leader
+
+
+def test_successors_are_not_judged_by_an_earlier_term(node: RaftNode) -> None:
+    lead_until_idle(node)
+    node.core.set_unfit_peers(slow={"n4"}, unelectable={"n1"})
+    node.core.resign()
+    lead_until_idle(node)
+    assert node.core.may_lead("n1")
+    assert node.core.successor() == "n4"
