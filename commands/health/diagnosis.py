@@ -24,6 +24,7 @@ from cute_logger.common.health.status import certificates_of, member_of, node_fi
 from cute_logger.common.health.verdict import CODES, Assessment, assess, kind_of, ranked
 from cute_logger.common.units import approx_size
 
+from .leaderless import leaderless_notes
 from .survey import Fenced, Survey, TlsFailed
 
 
@@ -54,6 +55,7 @@ def assess_survey(survey: Survey) -> Assessment:
     on_groups = dict.fromkeys([*group_gap_findings(survey.groups), *survey.group_notes])
     notes = [*inside.notes, *on_groups, *_retention_notes(survey)]
     notes += _internal_address_notes(survey, info)
+    notes += leaderless_notes(survey.leaderless_members, info)
     notes += _unknown(view.notes for view in views)
     (notes if info.leader else findings).extend(_unlisted_failures(survey, info))
     for url, view in {view.node: (url, view) for url, view in outsiders.items()}.values():

@@ -25,6 +25,7 @@ from cute_logger.client.transport.urls import with_listed_tls, without_password
 from cute_logger.common.health.model import CertificateValidity, Finding
 from cute_logger.node.addresses import is_loopback
 
+from .leaderless import find_leaderless_members
 from .log_streams import find_log_streams
 
 T = TypeVar("T")
@@ -63,6 +64,8 @@ class Survey:
     """The leader's notes on groups that wait or lose records."""
     groups_error: CuteError | None = None
     """The error that kept the leader's groups or notes from being read."""
+    leaderless_members: Set[str] = frozenset()
+    """Ids of the members that stay connected to the leader, but name none."""
 
     def best_view(self) -> ClusterInfo:
         """Return the leader's view, or else the most advanced one; replaced clusters rank last."""
@@ -180,6 +183,7 @@ async def survey_cluster(urls: list[str]) -> Survey:
     survey = await query_nodes(urls)
     survey = replace(survey, internal_urls=await _internal_urls(survey))
     given = {without_password(url): url for url in urls}
+    survey = replace(survey, leaderless_members=await _leaderless_members(survey, given))
     for url, view in survey.views.items():
         if view.leader == view.node:
             try:
@@ -187,6 +191,16 @@ async def survey_cluster(urls: list[str]) -> Survey:
             except CuteError as error:
                 survey = replace(survey, groups_error=error)
     return survey
+
+
+async def _leaderless_members(survey: Survey, given: Mapping[str, str]) -> set[str]:
+    """Return the members that keep naming no leader; `given` has the URLs with their passwords."""
+    for url, view in survey.views.items():
+        if view.leader == view.node and view is survey.best_view():
+            return await find_leaderless_members(
+                url, survey.views, lambda masked: _status_at(given.get(masked, masked))
+            )
+    return set()
 
 
 async def _internal_urls(survey: Survey) -> set[str]:

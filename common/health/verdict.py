@@ -30,6 +30,7 @@ CODES: Final = (
     *("memory_high", "hung_disk", "slow_disk", "slow_network", "files_used", "few_files"),
     *("versions_differ", "settings_differ", "drained", "work_stalled"),
     catch_up.CODE,
+    "names_no_leader",
     *("bootstraps_alone", "address_differs"),
     *load.CODES,
     "links_full",

@@ -211,6 +211,11 @@ KINDS: Final = {
     "catch_up_progress": Kind(
         "note", "peer-down", "A node fetches a snapshot: its progress, and the estimated time left."
     ),
+    "names_no_leader": Kind(
+        "note",
+        "no-leader",
+        "Doctor finds a member that is connected to the leader, but names none for two seconds.",
+    ),
     "bootstraps_alone": Kind(
         "note",
         "settings",
