@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections import deque
 from collections.abc import Callable
 from typing import Any, Protocol
@@ -17,6 +18,7 @@ APPLY_BYTES = 4 << 20
 """Maximum bytes of entries applied in one iteration of the event loop."""
 APPLY_S = 0.04
 """Time after which applying pauses until the next iteration: small commands are slow per byte."""
+_NO_LIMIT = sys.maxsize
 
 
 class Machine(Protocol):
@@ -54,6 +56,10 @@ class Applier:
         self._on_applied = on_applied
         self._next_entries = deque[Entry]()
         """The rest of the last read of the journal. They are committed, so they cannot change."""
+        self._index_max = _NO_LIMIT
+        """The Raft index at which apply waits for the fsync of a new term."""
+        self.awaited_position: int | None = None
+        """The log sequence number of that term's write, until it is durable."""
         self.applied_index = machine.applied_index
         self.applied_bytes = 0
         """Size of the entries that were applied since the start."""
@@ -69,25 +75,30 @@ class Applier:
                 f" but the log begins after {self._journal.base_index}"
             )
 
+    def on_new_term(self) -> None:
+        """Apply no further commits until the new term is durable, if this node serves reads.
+
+        After a power loss it could otherwise return to a deposed leader, and serve less. No entry
+        of the new term waits longer for that, since it is written after the term.
+        """
+        if self.synced:
+            self._index_max = min(self._index_max, self._raft.commit_index)
+            self.awaited_position = self._wal.lsn
+
+    def on_durable(self) -> None:
+        """Resume if the fsync that has just ended includes the new term."""
+        if self.awaited_position is not None and self.awaited_position <= self._wal.durable_lsn:
+            self.awaited_position = None
+            self._index_max = _NO_LIMIT
+
     def has_work(self) -> bool:
         """Return whether a committed, durable entry waits to be applied."""
-        if self.applied_index >= self._raft.commit_index:
-            return False  # the usual case, without a further call
-        return self.applied_index < self._limit()
-
-    def _limit(self) -> int:
-        """Return the Raft index up to which entries may be applied now.
-
-        A node that serves reads waits until the term in which it learned of a commit is durable.
-        Otherwise a power loss could return it to a deposed leader, with which it would serve less.
-        """
-        raft = self._raft
-        commit = raft.commit_index_of_durable_term() if self.synced else raft.commit_index
-        return min(commit, self._wal.durable_index)
+        limit = min(self._raft.commit_index, self._wal.durable_index, self._index_max)
+        return self.applied_index < limit
 
     def apply_committed(self) -> None:
         """Apply entries that are committed and durable here, up to `APPLY_BYTES` and `APPLY_S`."""
-        limit = self._limit()
+        limit = min(self._raft.commit_index, self._wal.durable_index, self._index_max)
         entries = self._next_entries
         budget = APPLY_BYTES
         pause_at = clock.now() + APPLY_S

@@ -146,6 +146,7 @@ class RaftCore:
             run_pre_vote=self._elections.run_pre_vote,
             request_vote=self._elections.request_vote,
             grant_vote=self._elections.grant_vote,
+            on_new_term=self._applier.on_new_term,
             begin_leadership=self._begin_leadership,
             on_noop_appended=lambda: self._leading().on_noop_appended(),
             end_leadership=self._end_leadership,
@@ -351,6 +352,8 @@ class RaftCore:
 
     def on_durable(self) -> None:
         """Count the entries that an fsync has made durable on this node."""
+        if self._applier.awaited_position is not None:
+            self._applier.on_durable()
         if self._leadership is not None:
             self._leadership.replicator.update_match_indexes()
 

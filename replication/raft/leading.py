@@ -397,7 +397,12 @@ class Replicator:
 
     def _sendable_entries(self, node: Peer, start: int, progress: Progress) -> list[Entry]:
         journal = self._journal
-        end = self._sendable_end(node)
+        end = self._wal.last_index + 1
+        if node in self._roster.learners and not self._is_config_committed():
+            # That config may demote the node, and then be lost elsewhere. The node would not
+            # campaign, and with its longer log would deny its vote to those that still need it.
+            end = self._members.index
+            self._withholds_config = True
         if start >= end:
             return []
         if progress.is_full and not self._sends_to_full_disk(progress):
@@ -422,17 +427,6 @@ class Replicator:
             if is_paced:
                 progress.pace.credit_bytes -= journal.bytes_between(start - 1, entries[-1].index)
         return entries
-
-    def _sendable_end(self, node: Peer) -> int:
-        """Return the Raft index after the last entry that `node` may get now.
-
-        A learner gets no config that can still be lost. If that config demoted it, it would not
-        campaign, and with its longer log it would deny its vote to the nodes that still need it.
-        """
-        if node in self._roster.learners and not self._is_config_committed():
-            self._withholds_config = True
-            return self._members.index
-        return self._wal.last_index + 1
 
     def _is_config_committed(self) -> bool:
         # A sole voter's commit index runs ahead of its disk.

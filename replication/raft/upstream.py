@@ -104,6 +104,8 @@ class Hooks:
     """Sends a vote request, given the term and the last entry's index and term."""
     grant_vote: Callable[[Peer, int], None]
     """Sends this node's vote in a term."""
+    on_new_term: Callable[[], None]
+    """Called when a later term has been written to the log, before its fsync."""
     begin_leadership: Callable[[], None]
     """Called when an election is won, just before the no-op is appended."""
     on_noop_appended: Callable[[], None]
@@ -147,10 +149,6 @@ class SyncObjAdapter(SyncObj):  # type: ignore[misc]
         self._wal = wal
         self._timing = timing
         self._election_timeout = election_timeout
-        self._term_position = 0
-        """The log sequence number of the WAL write that began the current term."""
-        self._earlier_commit_index = commit_index
-        """The commit index at the end of the last term that is known to be durable."""
         conf = SyncObjConf(autoTick=False, appendEntriesUseBatch=True, **_timeout_settings(timing))
         super().__init__(node, [], conf, transport=_Transport(self._send))
         self._poller = _NoSockets()
@@ -168,13 +166,6 @@ class SyncObjAdapter(SyncObj):  # type: ignore[misc]
         """Pass the changed `timing` to pysyncobj."""
         for name, period_s in _timeout_settings(self._timing).items():
             setattr(self.conf, name, period_s)
-
-    def commit_index_of_durable_term(self) -> int:
-        """Return the commit index, without what was learned in a term that is not durable yet."""
-        return self.commit_index if self._is_term_durable() else self._earlier_commit_index
-
-    def _is_term_durable(self) -> bool:
-        return self._term_position <= self._wal.durable_lsn
 
     # ---- what we call in pysyncobj
 
@@ -232,11 +223,9 @@ class SyncObjAdapter(SyncObj):  # type: ignore[misc]
 
     def _SyncObj__setCurrentTerm(self, term: int, vote: str | None) -> None:  # noqa: N802
         is_new_term = term != self.term
-        if is_new_term and self._is_term_durable():
-            self._earlier_commit_index = self.commit_index
         super()._SyncObj__setCurrentTerm(term, vote)
         if is_new_term:
-            self._term_position = self._wal.lsn
+            self._hooks.on_new_term()
 
     def _SyncObj__setState(self, role: int) -> None:  # noqa: N802
         was_leader = self.is_leader

@@ -179,3 +179,16 @@ def test_sole_voter_applies_its_log_while_its_term_is_flushed(node: RaftNode) ->
     restart_with(node, config_of(["n0"]))
     node.wait(0.01)
     assert node.machine.indexes == [1, 2]
+
+
+def test_fsync_that_began_before_the_new_term_does_not_resume_apply(node: RaftNode) -> None:
+    serve_first_of(node, log=[1, 1])
+    wal = node.journal.wal
+    wal.vouch()
+    earlier = wal.begin_flush()
+    node.receive("n2", AppendEntries(2, 1, 2, 2, 1, []))
+    earlier.run()
+    wal.end_flush(earlier)
+    node.core.on_durable()
+    node.core.tick()
+    assert node.machine.indexes == [1]
