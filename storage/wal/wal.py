@@ -174,6 +174,11 @@ class Wal:
         """The term of entry `last_index`."""
         return self._runs.last_term
 
+    @property
+    def durable_term(self) -> int:
+        """The current term as of the last completed flush."""
+        return self._image.term
+
     def term_at(self, index: int) -> int:
         """Return the term of an entry, from the one before `first_index` to `last_index`.
 

@@ -2,6 +2,7 @@
 
 - In a term there is at most one leader, and it has every entry that was committed in earlier terms.
 - A node's term never falls below one in which it has voted or acknowledged entries.
+- A term is durable before it is sent, and a majority confirms each read index (`lemmas.py`).
 - At one Raft index every node applies the same entry with the same results, also after a restart.
 - When an append is acknowledged, its entry would survive a power loss of all nodes on a majority.
 - A linearizable read returns everything acknowledged before it began, and a read with a token
@@ -52,6 +53,7 @@ from ..world.world import World
 from .ages import AgeChecks
 from .group_model import GroupModel
 from .keyed_records import KeyedRecords
+from .lemmas import Lemmas
 from .order_model import OrderModel
 
 TAGS_AT_FIRST = 15
@@ -97,6 +99,7 @@ class Checks:
         self.leaders: dict[int, str] = {}
         self.groups = GroupModel(self.violate)
         self.ages = AgeChecks(world, self.violate)
+        self.lemmas = Lemmas(self.violate)
         self._world = world
         self._nodes = nodes
         self._applied: list[tuple[int, bytes]] = []

@@ -72,6 +72,8 @@ class Endpoint(Protocol):
         """The members as the running process knows them."""
 
     def enter(self, step: Step) -> None: ...
+    def before_receive(self, disk_id: str, message: Message, sent_at: float) -> None:
+        """Observe a message that the node with the disk `disk_id` sent at `sent_at`."""
 
 
 class Connection:
@@ -79,6 +81,7 @@ class Connection:
         self.source = source
         self.target = target
         self.source_life = source.life
+        self.source_disk_id = source.members.disk_id
         self.target_life = target.life
         self.is_open = True
         self.is_refused = False
@@ -87,7 +90,8 @@ class Connection:
         """The time at which a narrow link will have carried all messages."""
         self.sending = f"{source.id}→{target.id}"
         self.taking = f"{target.id}←{source.id}"
-        self.in_flight: deque[tuple[bytes, bytes]] = deque()
+        self.in_flight: deque[tuple[bytes, bytes, float]] = deque()
+        """The head and body of each frame, and the time at which it was sent."""
 
 
 class Network:
@@ -310,7 +314,7 @@ class Network:
 
     def _send(self, connection: Connection, message: Message) -> None:
         frame = encode_frame(message)
-        connection.in_flight.append(frame)
+        connection.in_flight.append((*frame, self._scheduler.now))
         self._trace.add_digest(connection.sending, frame[0], partial(_summarize, message))
         arrives_at = self._transmit(connection, sum(map(len, frame))) + self._delay_on(connection)
         connection.arrives_at = max(arrives_at, connection.arrives_at + 1e-6)
@@ -341,14 +345,14 @@ class Network:
             until = self._cut_until[source.id, target.id]
             self._scheduler.at(until + 1e-6, partial(self._arrive, connection))
             return
-        head, body = connection.in_flight.popleft()
+        head, body, sent_at = connection.in_flight.popleft()
         if target.inbox is None or target.life != connection.target_life:
             if target.inbox is not None:
                 self._break(connection)
             return
-        target.enter(partial(self._deliver, connection, head, body))
+        target.enter(partial(self._deliver, connection, head, body, sent_at))
 
-    def _deliver(self, connection: Connection, head: bytes, body: bytes) -> None:
+    def _deliver(self, connection: Connection, head: bytes, body: bytes, sent_at: float) -> None:
         source, target = connection.source.id, connection.target
         inbox = target.inbox
         assert inbox is not None
@@ -375,6 +379,7 @@ class Network:
             if self._rng.random() < 0.02:
                 inbox.on_still_receiving(source)
             self._trace.add_digest(connection.taking, head, partial(_summarize, message))
+            target.before_receive(connection.source_disk_id, message, sent_at)
             inbox.receive(source, message)
 
 

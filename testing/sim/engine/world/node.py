@@ -10,7 +10,7 @@ from typing import Any
 
 from cute_logger.replication.config import ReplicaConfig
 from cute_logger.replication.engine.assembly import assemble
-from cute_logger.replication.engine.engine import Host
+from cute_logger.replication.engine.engine import Engine, Host
 from cute_logger.replication.engine.recovery import Recovered, recover
 from cute_logger.replication.errors import DiskFull, Refused
 from cute_logger.replication.levels import NEWEST_LEVEL
@@ -19,6 +19,7 @@ from cute_logger.replication.raft.fatal import Fatal
 from cute_logger.replication.raft.gate import PROMISES
 from cute_logger.replication.raft.members import Members
 from cute_logger.replication.raft.messages import Message
+from cute_logger.replication.raft.read_index import OnReadIndex
 from cute_logger.replication.state.commands import (
     AlterStream,
     AppendBatch,
@@ -194,7 +195,24 @@ class SimNode(Machine):
             machine=WatchedMachine(self.id, recovered.machine, world.checks),
         )
         engine.level = self.level
+        self._watch_reads(engine)
         return Process(recovered, runtime, engine, self._limits)
+
+    def _watch_reads(self, engine: Engine) -> None:
+        """Show each read index that `engine` gives out to the checks."""
+        world, read_barrier = self._world, engine.read_barrier
+
+        def watched_barrier(callback: OnReadIndex) -> None:
+            began_at = world.scheduler.now
+
+            def on_read_index(index: int | None) -> None:
+                if index is not None:
+                    world.checks.lemmas.on_read_index(engine.core, began_at, world.scheduler.now)
+                callback(index)
+
+            read_barrier(on_read_index)
+
+        engine.read_barrier = watched_barrier  # type: ignore[method-assign]
 
     def _reopen(self, life: int) -> None:
         """Restart from a snapshot that was fetched."""
@@ -362,9 +380,15 @@ class SimNode(Machine):
     def _emit(self, life: int, peer: str, message: Message) -> None:
         if self.process is None or life != self.life:
             self._world.checks.violate("speaks after its end", f"{self.id}: {message!r}")
+        else:
+            now = self._world.scheduler.now
+            self._world.checks.lemmas.on_sent(self.process.core, peer, message, now)
         if isinstance(message, PROMISES):
             self._world.checks.promised_terms[self.disk_id] = message.term
         self._world.network.emit(self, peer, message)
+
+    def before_receive(self, disk_id: str, message: Message, sent_at: float) -> None:
+        self._world.checks.lemmas.on_received(self.id, disk_id, message, sent_at)
 
     def submit(self, command: Command, on_outcome: Callable[[Any], None]) -> None:
         """Propose `command`; `on_outcome` gets its outcome."""

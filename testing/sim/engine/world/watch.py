@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 from cute_logger.replication.raft.core import RaftCore
 from cute_logger.replication.raft.members import Config
 from cute_logger.replication.state.machine import StateMachine
+
+if TYPE_CHECKING:
+    from ..checks.lemmas import Lemmas
 
 
 class Watcher(Protocol):
@@ -14,6 +17,7 @@ class Watcher(Protocol):
 
     promised_terms: dict[str, int]
     """The newest term in which a node has voted or acknowledged entries, by its disk id."""
+    lemmas: Lemmas
 
     def violate(self, kind: str, text: str) -> None:
         """Report a broken guarantee."""
