@@ -132,7 +132,7 @@ class Elections:
             self._bootstrap.on_leader_heard()
             self.end_election()
             self._patience_s = self._raft.election_timeout_s()
-        if not self._is_transfer_due():
+        if self._transfer_term != self._raft.term + 1:  # a transfer ends with its term
             self._raft.election_deadline = now + self._patience_s
 
     def on_partial_message(self, now: float) -> bool:
@@ -156,10 +156,6 @@ class Elections:
         if message.term == self._raft.term and node == self._raft.leader:
             self._transfer_term = self._raft.term + 1
             self._raft.on_timeout_now(node, message)
-
-    def _is_transfer_due(self) -> bool:
-        """Return whether the leader of the current term has asked this node to campaign."""
-        return self._transfer_term == self._raft.term + 1
 
     def on_resigned(self) -> None:
         self._resigned_at = clock.now()
@@ -199,7 +195,7 @@ class Elections:
         if self._postpone_campaign():
             return False
         next_term = self._raft.term + 1
-        if not self._roster.voters or self._is_transfer_due():
+        if not self._roster.voters or self._transfer_term == next_term:
             self._begin_campaign()
             return True
         if self._gate.holds_vote:
@@ -232,7 +228,7 @@ class Elections:
 
     def _defers_to_others(self) -> bool:
         """Return whether this node is drained or has resigned, and waits for another to win."""
-        if self._is_transfer_due():
+        if self._transfer_term == self._raft.term + 1:
             return False
         since = self._raft.election_deadline if self._members.is_drained else self._resigned_at
         return clock.now() < since + DRAINED_WAIT * self._timing.election_timeout_s_max

@@ -71,6 +71,8 @@ class Wal:
         """The `lsn` up to which changes are durable."""
         self.durable_index = image.last_index
         """The Raft index of the newest entry that is flushed and has not been truncated since."""
+        self.durable_term = image.term
+        """The `term` as of the last completed flush."""
         self.pending_bytes = 0
         """The size in bytes of the changes that are buffered or being flushed."""
         self._files = files
@@ -173,11 +175,6 @@ class Wal:
     def last_term(self) -> int:
         """The term of entry `last_index`."""
         return self._runs.last_term
-
-    @property
-    def durable_term(self) -> int:
-        """The current term as of the last completed flush."""
-        return self._image.term
 
     def term_at(self, index: int) -> int:
         """Return the term of an entry, from the one before `first_index` to `last_index`.
@@ -300,6 +297,7 @@ class Wal:
         self._written_at = flush.position
         self._in_flight = None
         self.durable_lsn = flush.lsn
+        self.durable_term = self._image.term
         flushed_index = min(flush.last_index, self._untouched_index)
         self.durable_index = max(self.durable_index, flushed_index)
         self.pending_bytes -= flush.size_bytes
