@@ -32,7 +32,7 @@ export PYTHONDONTWRITEBYTECODE =
 PEER_LOADS := figures deployed paths calls peers small many
 
 .PHONY: help up test test-core test-slow test-fast test-all lint shellcheck docs site dist record-release load figures \
-	peers-installed screenshots alerts buckets slow-links slow-link-failovers hosts hours model chaos mutations languages generated-clients \
+	peers-installed screenshots alerts buckets slow-links slow-link-failovers hosts hours model explore chaos mutations languages generated-clients \
 	contract fuzz kafka takeover job-endings linearizability properties stress sweep memory-limit crowds replacement saturation overload limits senders deployment constraints clean
 
 help:
@@ -177,6 +177,9 @@ senders: $(STAMP)
 
 model: $(STAMP)  ## check the whole product against a model, for ten minutes
 	$(MODULE) model $(BENCH)
+
+explore: $(STAMP)  ## check every step of Raft in random schedules, for five CPU minutes
+	$(MODULE) campaigns.explorer $(BENCH)
 
 kafka: $(STAMP)
 	TEST_ALL=1 $(BIN)/pytest -raP --no-skips tests/campaigns/kafka $(BENCH)

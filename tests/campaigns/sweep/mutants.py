@@ -74,6 +74,10 @@ class LoadedFunctions:
         """Replace a file's functions in the same way, but with unchanged code."""
         self._install(_parse(path), path)
 
+    def load(self, path: Path, source: str) -> None:
+        """Replace a file's functions by those in `source`, which begin on the same lines."""
+        self._install(ast.parse(source, path), path)
+
     def _install(self, tree: ast.Module, path: Path) -> None:
         module = compile(ast.fix_missing_locations(tree), path, "exec", dont_inherit=True)
         for code in _nested_code(module):

@@ -1,0 +1,15 @@
+"""The exceptions to the rules that `replication/raft/DESIGN.md` admits. A search counts each."""
+
+from __future__ import annotations
+
+from enum import StrEnum
+
+
+class Exemption(StrEnum):
+    OLD_ECHO = "a follower of 0.14.0 echoes an old number that the leader has reached"
+    """The leader cannot recognize that reply, so its reads in this term are not checked."""
+    OLD_MAJORITY = "an old majority that is not fenced serves its own log"
+    """After a forced recovery, each cluster is checked against its own history."""
+    RECOVERY_LOSES_ENTRIES = "a forced recovery loses the entries that its node lacks"
+    """The new cluster's history begins with that node's log, whatever was committed."""
+    MAJORITY_IS_GONE = "no leader is required without a majority of the voters' disks"

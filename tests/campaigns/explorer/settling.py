@@ -1,0 +1,122 @@
+"""The end of all faults: then there must be a leader, and every member must follow it and serve."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from .checks.exemptions import Exemption
+from .checks.records import Violation
+from .environment import TIMING
+
+if TYPE_CHECKING:
+    from .cluster import Cluster, Node
+
+ROUND_S = TIMING.append_period_s * 1.001
+PATIENCE_ROUNDS = 250
+"""The heartbeat periods that a cluster gets. Admitting an unknown leader alone takes 50."""
+STEADY_ROUNDS = int(TIMING.election_timeout_s_max / ROUND_S) + 2
+"""The rounds for which all must follow: longer than any election timeout."""
+REPORT_ROUNDS = 10
+
+
+def settle(cluster: Cluster, absent: str) -> None:
+    _end_faults(cluster, absent)
+    steady_rounds = 0
+    for number in range(1, PATIENCE_ROUNDS + 1):
+        _run_round(cluster, absent, has_reports=number % REPORT_ROUNDS == 0 and not steady_rounds)
+        fault = _find_fault(cluster)
+        steady_rounds = 0 if fault else steady_rounds + 1
+        if steady_rounds == STEADY_ROUNDS:
+            _check_service(cluster, absent)
+            return
+        if fault and number % REPORT_ROUNDS == 0 and not _has_majorities(cluster):
+            cluster.counts[Exemption.MAJORITY_IS_GONE] += 1
+            return
+    raise fault or Violation("no steady leader", "leaders or members keep changing")
+
+
+def _end_faults(cluster: Cluster, absent: str) -> None:
+    for node in cluster.nodes.values():
+        is_replaced = node.disk not in cluster.histories[-1].disks
+        if is_replaced or node.id == absent:
+            cluster.do(node, "crash")
+        if is_replaced:
+            cluster.do(node, "replace_disk")
+        cluster.do(node, "relieve_disk")
+
+
+def _run_round(cluster: Cluster, absent: str, *, has_reports: bool = False) -> None:
+    """Let one heartbeat period pass, in which all messages arrive and all fsyncs end."""
+    for node in cluster.nodes.values():
+        node.now += ROUND_S
+    for node in cluster.nodes.values():
+        if node.id != absent:
+            cluster.do(node, "start")
+        if has_reports:
+            cluster.do(node, "report")
+        cluster.do(node, "tick")
+        cluster.do(node, "quiesce")
+
+
+def _leader(cluster: Cluster) -> Node | None:
+    return max(cluster.leaders(), key=lambda node: node.process.wal.term, default=None)
+
+
+def _running_members(cluster: Cluster, leader: Node) -> list[Node]:
+    config = leader.process.members.newest
+    return [node for node in cluster.running() if config.get(node.id) is not None]
+
+
+def _find_fault(cluster: Cluster) -> Violation | None:
+    """Return what is still wrong, if anything."""
+    leader = _leader(cluster)
+    if leader is None:
+        return Violation("no leader", "the faults have ended, and a majority runs")
+    if not leader.process.core.may_change_members():
+        return Violation("no commit", f"the leader {leader.id} does not finish what it began")
+    for node in _running_members(cluster, leader):
+        core = node.process.core
+        if core.leader_id() != leader.id or not core.synced:
+            return Violation("member does not follow", f"{node.id} does not follow {leader.id}")
+        member = leader.process.members.newest.get(node.id)
+        if member.becomes_voter or member.disk_id != node.disk.id:
+            return Violation("member is not promoted", f"{leader.id} lists {member}")
+    return None
+
+
+def _has_majorities(cluster: Cluster) -> bool:
+    """Return whether the running nodes have the disks that an election can need.
+
+    Any of their newest member lists may be the one that counts. A bootstrap needs all founders.
+    """
+    running = cluster.running()
+    disk_ids = {node.disk.id for node in running}
+    memberships = [node.process.wal.membership for node in running if node.process.wal.membership]
+    if memberships:
+        return all(membership.is_majority(disk_ids) for membership in memberships)
+    shape = cluster.shape
+    willing = {node.id for node in running if not node.disk.joins}
+    return willing >= set(shape.founder_ids) - set(shape.lost_founders)
+
+
+def _check_service(cluster: Cluster, absent: str) -> None:
+    """Check that every member applies a new entry, and gets an index for a new read."""
+    leader = _leader(cluster)
+    members = _running_members(cluster, leader)
+    cluster.do(leader, "propose")
+    index = leader.process.wal.last_index
+    reads = {node.id: node.process.observer.reads.served for node in members}
+    for node in members:
+        cluster.do(node, "read")
+    for _ in range(STEADY_ROUNDS):
+        _run_round(cluster, absent)
+        waiting = [
+            node.id
+            for node in members
+            if node.process.applied_index < index
+            or node.process.observer.reads.served == reads[node.id]
+        ]
+        if not waiting:
+            return
+    if _has_majorities(cluster):
+        raise Violation("member does not serve", f"{waiting} lack entry {index} or a read index")

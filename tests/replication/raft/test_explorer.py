@@ -1,0 +1,147 @@
+"""The explorer finds no fault in Raft's code, and finds the bugs that are planted in it.
+
+`make explore` runs it for longer. To keep a schedule that it prints, add a test like
+`test_demotion_that_the_leader_loses_leaves_a_leader`.
+"""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from campaigns.explorer.bugs import BUGS, planted
+from campaigns.explorer.checks.members import MemberChecks
+from campaigns.explorer.environment import controlled_environment
+from campaigns.explorer.schedule import Outcome, format_schedule, parse_schedule, replay
+from campaigns.explorer.search import Search
+from campaigns.explorer.shrinking import shrink
+from support.seeds import seeds
+
+pytestmark = pytest.mark.slow
+
+TESTS = Path(__file__).parents[2]
+RUNS = 600
+BUG_RUNS_MAX = 20_000
+"""Far more than any calibration bug needs: a seed's runs change with the code."""
+
+
+@pytest.fixture(autouse=True)
+def environment():
+    with controlled_environment():
+        yield
+
+
+def first_failure(search: Search, runs: int) -> Outcome | None:
+    outcomes = (search.run_once() for _ in range(runs))
+    return next((outcome for outcome in outcomes if outcome.violation), None)
+
+
+def rule_broken_by(text: str) -> str | None:
+    violation = replay(parse_schedule(text)).violation
+    return violation and violation.rule
+
+
+def explore(*arguments: str, hash_seed: str = "0") -> subprocess.CompletedProcess:
+    variables = os.environ | {"PYTHONPATH": str(TESTS), "PYTHONHASHSEED": hash_seed}
+    command = [sys.executable, "-m", "campaigns.explorer", *arguments]
+    return subprocess.run(command, env=variables, capture_output=True, text=True, check=False)
+
+
+@pytest.mark.parametrize("seed", seeds(3))
+def test_no_step_breaks_a_rule(seed: int) -> None:
+    search = Search(seed)
+    if failure := first_failure(search, RUNS):
+        schedule = shrink(failure.happened, failure.violation.rule)
+        pytest.fail(f"{failure.violation}\n{format_schedule(schedule)}")
+    assert search.totals["elections"] > RUNS
+    for kind in ("commits", "reads", "crash", "change", "transfer", "install", "settle"):
+        assert search.totals[kind], f"no run had: {kind}"
+
+
+@pytest.mark.parametrize("name", [name for name, bug in BUGS.items() if bug.is_calibration])
+def test_calibration_bug_is_found(name: str) -> None:
+    with planted(BUGS[name]):
+        failure = first_failure(Search(seed=1), BUG_RUNS_MAX)
+    assert failure is not None
+    assert replay(failure.happened).violation is None, "it fails without the bug too"
+
+
+def test_every_bug_still_fits_the_code() -> None:
+    for bug in BUGS.values():
+        for path, source in bug.sources().items():
+            compile(source, path, "exec")
+
+
+def test_seed_repeats_exactly_in_another_process() -> None:
+    first, second = (explore("--runs", "60", hash_seed=hash_seed) for hash_seed in "12")
+    assert first.returncode == 0, first.stdout + first.stderr
+    assert first.stdout.partition("CPU time")[2] == second.stdout.partition("CPU time")[2] != ""
+
+
+def test_failure_prints_a_short_schedule_that_replays(tmp_path: Path) -> None:
+    found = explore("--bug", "leader-counts-before-fsync")
+    assert found.returncode == 1, found.stderr
+    text = found.stdout[found.stdout.index("nodes=") :]
+    assert len(parse_schedule(text).events) < 40
+    file = tmp_path / "schedule.txt"
+    file.write_text(text)
+    with_bug = explore("--replay", str(file), "--bug", "leader-counts-before-fsync")
+    assert with_bug.returncode == 1
+    assert "commit before the leader's fsync" in with_bug.stdout
+    assert rule_broken_by(text) is None
+
+
+@pytest.mark.parametrize(
+    "text", ["", "size=3", "nodes=2\nC tick", "nodes=2\nA sleep", "nodes=2\nA crash 1 2 3"]
+)
+def test_invalid_schedule_is_refused(text: str) -> None:
+    with pytest.raises(ValueError, match="expected"):
+        parse_schedule(text)
+
+
+@pytest.mark.parametrize(("voters", "demoted", "absent"), [(2, "B", ""), (4, "D", "A")])
+def test_demotion_that_the_leader_loses_leaves_a_leader(
+    voters: int, demoted: str, absent: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Of two voters the leader returns; of four it stays down."""
+    text = f"""
+        nodes={voters} founders={voters}
+        A quiesce
+        A timer own
+        A quiesce
+        A timer own     # the commit index reaches the followers
+        A quiesce
+        A change learner {demoted}
+        {demoted} deliver A
+        {demoted} fsync
+        A crash
+        B settle {absent}
+    """
+    assert rule_broken_by(text) is None
+    with planted(BUGS["demotion-is-sent-at-once"]):
+        assert rule_broken_by(text) == "learner gets an uncommitted list"
+        monkeypatch.setattr(MemberChecks, "on_entries_sent", lambda *_: None)
+        assert rule_broken_by(text) == "no leader"
+
+
+def test_target_of_a_failed_transfer_follows_the_next_leader() -> None:
+    text = """
+        nodes=3 founders=3
+        A quiesce
+        A timer own
+        A quiesce
+        A transfer B
+        A transfer C
+        C deliver A
+        C fsync
+        B deliver A no-tick     # TimeoutNow
+        B deliver C no-tick     # VoteRequest
+        B settle
+    """
+    assert rule_broken_by(text) is None
+    with planted(BUGS["transfer-outlives-its-term"]):
+        assert rule_broken_by(text) == "live leader is disrupted"
