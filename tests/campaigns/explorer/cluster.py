@@ -41,6 +41,8 @@ class Shape(NamedTuple):
     entry_bytes: int = 64
     is_cold: bool = False
     """True if durable entries have to be loaded from the disk."""
+    has_subscribers: bool = False
+    """True if readers wait on every node, for which a leader sends each commit notice at once."""
     old_builds: str = ""
     """The nodes that send the messages of 0.14.0."""
     lost_founders: str = ""

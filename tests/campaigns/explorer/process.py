@@ -71,6 +71,8 @@ class Process:
         gate = Gate(journal, self.send, lambda: node.links.reconnect())
         self.core = RaftCore(self.members, timing=TIMING, journal=journal, gate=gate, machine=self)
         self.core.bootstrap.exclude_lost(frozenset(shape.lost_founders) - {self.id})
+        if shape.has_subscribers:
+            self.core.watch_subscribers(["a reader"])
         self.barrier = ReadBarrier(self.core, gate, token=f"{cluster.starts:06x}000000")
         self.observer = Observer(self, cluster)
         self.wal.observer = self.observer

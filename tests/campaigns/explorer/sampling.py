@@ -50,7 +50,7 @@ STRIKES = (
     *("crash", "cut", "partition", "slow_disk", "pause"),
     *("timer", "elect", "change", "propose", "read", "heal", "stray", "stray"),
 )
-"""The actions that can hit a node just after its term, vote, role, members or links have changed."""
+"""The actions that can hit a node just after a change of its term, role, members or links."""
 MESSAGE_KINDS = (
     *(wire.PreVoteRequest, wire.PreVoteReply, wire.VoteRequest, wire.Vote, wire.TimeoutNow),
     *(wire.AppendEntries, wire.AppendReply, wire.Alive, wire.CommitNotice, wire.SnapshotOffer),
@@ -66,6 +66,7 @@ Holds = dict[tuple, int]
 def draw_shape(rng: Random) -> Shape:
     nodes, founders = rng.choice(SIZES)
     shape = Shape(nodes, founders, rng.choice(ENTRY_BYTES), is_cold=rng.random() < 0.15)
+    shape = shape._replace(has_subscribers=rng.random() < 0.4)
     if rng.random() < 0.2:
         old_builds = "".join(name for name in shape.node_ids if rng.random() < 0.5)
         shape = shape._replace(old_builds=old_builds)
@@ -215,7 +216,7 @@ class Sampler:
         if process is not None:
             wal = process.wal
             state = wal.term, node.disk.vote, process.core.is_leader, process.members.changes
-            state += (len(node.links.inbound),)
+            state += (len(node.links.inbound), process.members.fenced_by)
             if self._states.get(node.id, state) != state:
                 self._changed = node
             self._states[node.id] = state

@@ -98,7 +98,7 @@ def _parse_shape(words: list[str]) -> Shape:
         name, _, value = word.partition("=")
         if name not in Shape._fields:
             raise ValueError(f"expected one of {', '.join(Shape._fields)}, got `{word}`")
-        values[name] = value == "True" if name == "is_cold" else _parse_value(value)
+        values[name] = _parse_value(value)
     return Shape(**values)
 
 
@@ -116,4 +116,6 @@ def _parse_event(words: list[str], shape: Shape) -> Event:
 
 
 def _parse_value(word: str) -> str | int:
+    if word in ("True", "False"):
+        return word == "True"
     return int(word) if word.isdecimal() else word

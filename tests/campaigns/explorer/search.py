@@ -124,7 +124,7 @@ def _facts(cluster: Cluster, node: Node, event: Event) -> tuple:
         applied > 0 and wal.entries[applied - 1].term == wal.term,
         history.newest_term > wal.term,
         shared > 0 and wal.entries[shared - 1] != history.committed[shared - 1],
-        process.members.fenced_by is not None,
+        process.members.fenced_by and (process.core.synced,),
         bool(process.loads),
         None if state == "follower" else _waiting_stale_message(node),
     )

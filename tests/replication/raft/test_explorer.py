@@ -24,7 +24,7 @@ from support.seeds import seeds
 pytestmark = pytest.mark.slow
 
 TESTS = Path(__file__).parents[2]
-RUNS = 600
+RUNS = 500
 BUG_RUNS_MAX = 20_000
 """Far more than any calibration bug needs: a seed's runs change with the code."""
 

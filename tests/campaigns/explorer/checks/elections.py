@@ -21,6 +21,8 @@ class ElectionChecks(Checks):
         """When the current term's leader was last heard, and its id."""
         self._transfer_term = 0
         """The last term whose leader has asked this node to take over."""
+        self._is_transfer_new = False
+        """True from a `TimeoutNow` until the next tick."""
         self._pre_vote = (0, 0)
         """The term and the round of the last pre-vote."""
         self._pre_votes: set[str] = set()
@@ -117,6 +119,7 @@ class ElectionChecks(Checks):
     def before_timeout_now(self, packet: Packet) -> None:
         if packet.message.term == self.wal.term:
             self._transfer_term = self.wal.term
+            self._is_transfer_new = True
             self._heard = (-math.inf, "")
 
     def on_pre_vote_request_sent(self, peer: str, packet: Packet) -> None:
@@ -246,6 +249,14 @@ class ElectionChecks(Checks):
             if self.core.state_name() != "follower" or self.core.leader_id() != packet.sender:
                 self.fail("leader is not followed", f"has received {packet.message}")
             self._heard = (self.process.node.now, packet.sender)
+
+    def check_still_follows(self) -> None:
+        """Check after a tick that the node has not forgotten a leader that it hears."""
+        if self._is_transfer_new:
+            self._is_transfer_new = False
+            self._heard = (-math.inf, "")
+        elif self._has_live_leader() and self.core.leader_id() is None:
+            self.fail("live leader is forgotten", "hears its leader, but names none")
 
     def on_disconnected(self, peer: str) -> None:
         _, leader = self._heard

@@ -178,6 +178,8 @@ class Observer:
             self.elections.check_quorum()
         if self.process.members.fenced_by is not None:
             self.fences.after_tick()
+        else:
+            self.elections.check_still_follows()
 
     def on_ended(self) -> None:
         self.elections.on_ended()
