@@ -44,7 +44,7 @@ OPTIONAL_ACTIONS = {
     "change_disk": 0.25,
     "report": 0.1,
     "narrow_link": 0.1,
-    "recover": 0.1,
+    "recover": 0.25,
 }
 STRIKES = (
     *("crash", "cut", "partition", "slow_disk", "pause"),
@@ -108,7 +108,7 @@ class Sampler:
         self._strikes = [action for action in STRIKES if action in weights]
         self._action_share = rng.choice((0.02, 0.05, 0.1, 0.25))
         self._strike_share = rng.choice((0.0, 0.05, 0.15, 0.35))
-        self._late_tick_share = rng.choice((0.0, 0.0, 0.3))
+        self._late_tick_share = rng.choice((0.0, 0.1, 0.4))
         self._read_share = rng.choice((0.0, 0.0, 0.05, 0.2))
         self._hold_steps = rng.choice((15, 50, 150, 1000))
         self._clocks = rng.choice(("all", "followers", "followers", "own"))
@@ -130,19 +130,35 @@ class Sampler:
 
     def run(self, steps: int) -> None:
         rng = self._rng
+        if self.events:  # the situation from which this run continues counts as a change
+            self._changed = self.cluster.nodes[self.events[-1].node]
         for self._step in range(steps):
             changed, self._changed = self._changed, None
-            if changed is not None and rng.random() < self._flood_share:
-                self._flood(changed)
-            if changed is not None and rng.random() < self._strike_share:
-                getattr(self, rng.choice(self._strikes))(changed)
-            elif rng.random() < self._action_share or not self._run_pending():
+            if changed is not None:
+                self._meet_change(changed)
+            if rng.random() < self._action_share or not self._run_pending():
                 self._act()
         running = self.cluster.running()
         if running and rng.random() < SETTLE_SHARE:
             absent = (rng.choice(self._nodes).id,) if rng.random() < 0.3 else ()
             self.events.append(Event(running[0].id, "settle", absent))
             self.cluster.run(self.events[-1])
+
+    def _meet_change(self, node: Node) -> None:
+        rng = self._rng
+        if node.process is not None and node.process.needs_tick and rng.random() < 0.3:
+            self._crowd_before_tick(node)
+        if rng.random() < self._flood_share:
+            self._flood(node)
+        if rng.random() < self._strike_share:
+            getattr(self, rng.choice(self._strikes))(node)
+
+    def _crowd_before_tick(self, node: Node) -> None:
+        """Send requests and messages to a node whose tick has yet to act on its new state."""
+        self._holds[node.id, "tick", ()] = self._step + 1
+        self._do(node, "read")
+        if "stray" in self._actions:
+            self.stray(node)
 
     def _run_pending(self) -> bool:
         """Run a pending event that is not held, or help a cluster without a leader to elect one."""

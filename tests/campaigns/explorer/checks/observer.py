@@ -75,8 +75,12 @@ class Observer:
             wire.AppendEntries: [elections.after_leader_message, commits.after_leader_message],
             wire.SnapshotOffer: [elections.after_leader_message],
             wire.CommitNotice: [commits.after_leader_message],
-            wire.AppendReply: [elections.after_message_with_term, replication.after_response],
-            wire.Alive: [replication.after_response, members.after_alive],
+            wire.AppendReply: [
+                elections.after_message_with_term,
+                replication.after_response,
+                reads.after_echo,
+            ],
+            wire.Alive: [replication.after_response, reads.after_echo, members.after_alive],
         }
 
     def next_moment(self) -> int:

@@ -69,11 +69,22 @@ class ReadChecks(Checks):
         tenure, message = self.observer.tenure, packet.message
         if tenure is None or message.term != tenure.term or not message.sequence:
             return
+        if message.sequence > self.core.sent:
+            return  # from 0.14.0, for an earlier process of this leader
         self._record_confirmation(packet)
-        is_old_echo = isinstance(message, AppendReply) and packet.proves == NEVER
-        if is_old_echo and message.sequence <= self.core.sent:
+        tenure.echoed[packet.disk_id] = max(tenure.echoed.get(packet.disk_id, 0), message.sequence)
+        if isinstance(message, AppendReply) and packet.proves == NEVER:
             tenure.has_old_echo = True
             self.observer.cluster.counts[Exemption.OLD_ECHO] += 1
+
+    def after_echo(self, packet: Packet) -> None:
+        """Check the numbers that the leader keeps of a follower, by which it confirms reads."""
+        progress = self.core.last_disk(packet.sender)  # its whole `Progress`
+        if progress is None:
+            return
+        number = max(progress.sequence, progress.confirmed)
+        if number > self.observer.tenure.echoed.get(packet.disk_id, 0):
+            self.fail("confirmation is unfounded", f"counts {number} after {packet.message}")
 
     def before_request(self, packet: Packet) -> None:
         self._requests[packet.sender, packet.message.request] = packet.sent_at
@@ -110,10 +121,14 @@ class ReadChecks(Checks):
             self.fail("read is not confirmed", f"sends {reply} to {peer}")
         incoming = self.observer.incoming
         if incoming is not None and isinstance(incoming.message, ReadIndexRequest):
-            self._check_shortcut()
+            self._check_shortcut(incoming)
 
-    def _check_shortcut(self) -> None:
-        """Check the further conditions under which a request needs no round of heartbeats."""
+    def _check_shortcut(self, request: Packet) -> None:
+        """Check the conditions under which a request needs no round of heartbeats."""
+        if request.message.term != self.wal.term:
+            self.fail("read skips its round", f"is confirmed by {request.message}")
+        if not self.wal.membership.is_majority({self.disk.id, request.disk_id}):
+            self.fail("read skips its round", f"is no majority with {request.disk_id}")
         needed = max(self.observer.tenure.noop_index, self.wal.membership.index)
         if self.process.applied_index < needed or self.core.is_transferring:
             self.fail("read skips its round", "is new, changes members, or hands over")

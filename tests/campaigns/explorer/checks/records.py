@@ -50,6 +50,8 @@ class Tenure:
     """The highest Raft index that each disk has acknowledged."""
     replied: dict[str, int] = field(default_factory=dict)
     """The highest sequence number in each disk's `AppendReply`."""
+    echoed: dict[str, int] = field(default_factory=dict)
+    """The highest number that the leader has sent, in each disk's `AppendReply` or `Alive`."""
     confirmed: dict[str, int] = field(default_factory=dict)
     """The latest moment after which each disk's node is known to have been in this term."""
     heard_at: dict[str, float] = field(default_factory=dict)
