@@ -165,7 +165,8 @@ class Cluster:
                 events.append((node.id, kind, (connection.source.id,)))
         for peer, connection in links.outbound.items():
             if connection.is_broken:
-                events.append((node.id, "disconnect", (peer,)))
+                kind = "disconnect" if connection.refusal is None else "read_refusal"
+                events.append((node.id, kind, (peer,)))
         for peer in links.peers:
             if peer in links.outbound or not self._may_dial(node, peer):
                 continue
@@ -270,7 +271,14 @@ class Cluster:
         """Break the connection to `peer`, of whose messages the first `kept` still arrive."""
         if peer not in node.links.outbound:
             return False
-        return node.links.disconnect(peer, kept, node.now)
+        return node.links.disconnect(peer, kept)
+
+    @while_running
+    def read_refusal(self, node: Node, peer: str) -> bool | None:
+        connection = node.links.outbound.get(peer)
+        if connection is None or connection.refusal is None:
+            return False
+        return node.links.read_refusal(peer, node.now)
 
     @while_running
     def report(self, node: Node) -> None:

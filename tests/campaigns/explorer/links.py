@@ -108,15 +108,19 @@ class Links:
         for connection in self.outbound.values():
             connection.is_broken = True
 
-    def disconnect(self, peer: str, kept: int, now: float) -> None:
+    def read_refusal(self, peer: str, now: float) -> None:
+        """Read why `peer` has refused the connection. That may fence this node."""
+        connection = self.outbound[peer]
+        succession = connection.refusal.succession
+        connection.refusal = None
+        self.redial_at[peer] = now + REFUSED_REDIAL_S[0]
+        if succession is not None and apply_succession(self.members, peer, succession):
+            for inbound in self.inbound.values():
+                inbound.is_broken = True  # what is queued tests that the core ignores it
+
+    def disconnect(self, peer: str, kept: int) -> None:
         """Notice that the connection to `peer` is lost. Its first `kept` messages still arrive."""
-        connection = self._abandon(peer, kept)
-        refusal = connection.refusal
-        if refusal is not None:
-            self.redial_at[peer] = now + REFUSED_REDIAL_S[0]
-            if refusal.succession and apply_succession(self.members, peer, refusal.succession):
-                for inbound in self.inbound.values():
-                    inbound.is_broken = True  # what is queued tests that the core ignores it
+        self._abandon(peer, kept)
         self.inbox.on_disconnected(peer)
 
     def close(self, kept: int) -> None:
@@ -126,7 +130,7 @@ class Links:
         for connection in self.arriving:
             connection.reset()
 
-    def _abandon(self, peer: str, kept: int) -> Connection:
+    def _abandon(self, peer: str, kept: int) -> None:
         connection = self.outbound.pop(peer)
         connection.is_broken = True
         connection.is_abandoned = True
@@ -134,7 +138,6 @@ class Links:
             connection.queue.pop()
         target = connection.target
         target.arriving = [each for each in target.arriving if each.queue or not each.is_abandoned]
-        return connection
 
     # ---- receiving
 

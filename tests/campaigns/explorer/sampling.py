@@ -411,5 +411,6 @@ def _link_events(source: str, target: str) -> list[tuple]:
         (target, "deliver", (source,)),
         (target, "deliver_late", (source,)),
         (source, "dial", (target,)),
+        (source, "read_refusal", (target,)),
         (source, "disconnect", (target,)),
     ]

@@ -231,7 +231,9 @@ class ModelNetwork(RealNetwork):
 
     def _run_pending(self, links: Links) -> None:
         for peer in [peer for peer, connection in links.outbound.items() if connection.is_broken]:
-            links.disconnect(peer, ALL, now=0.0)
+            if links.outbound[peer].refusal is not None:
+                links.read_refusal(peer, now=0.0)
+            links.disconnect(peer, ALL)
         for peer in links.peers:
             if peer in self.nodes and peer not in links.outbound:
                 links.dial(self.nodes[peer])
