@@ -107,7 +107,7 @@ def test_invalid_schedule_is_refused(text: str) -> None:
 def test_demotion_that_the_leader_loses_leaves_a_leader(
     voters: int, demoted: str, absent: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Of two voters the leader returns; of four it stays down."""
+    """The leader of two voters returns, and that of four stays down."""
     text = f"""
         nodes={voters} founders={voters}
         A quiesce

@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
 from cute_logger.replication.raft.core import RaftCore
 from cute_logger.replication.raft.members import Config
+from cute_logger.replication.raft.messages import Message
 from cute_logger.replication.state.machine import StateMachine
 
-if TYPE_CHECKING:
-    from ..checks.lemmas import Lemmas
+
+class MessageWatcher(Protocol):
+    """An observer of messages and read indexes; `checks/lemmas.py` implements it."""
+
+    def on_sent(self, core: RaftCore, peer: str, message: Message, now: float) -> None: ...
+    def on_received(self, node_id: str, disk_id: str, message: Message, sent_at: float) -> None: ...
+    def on_read_index(self, core: RaftCore, began_at: float, now: float) -> None: ...
 
 
 class Watcher(Protocol):
@@ -17,7 +23,9 @@ class Watcher(Protocol):
 
     promised_terms: dict[str, int]
     """The newest term in which a node has voted or acknowledged entries, by its disk id."""
-    lemmas: Lemmas
+
+    @property
+    def lemmas(self) -> MessageWatcher: ...
 
     def violate(self, kind: str, text: str) -> None:
         """Report a broken guarantee."""

@@ -1,4 +1,4 @@
-"""What the checks remember: about a cluster, a leader's term, and a message."""
+"""The checks' records of a cluster, a leader's term, and a message."""
 
 from __future__ import annotations
 
