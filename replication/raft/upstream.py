@@ -153,7 +153,7 @@ class SyncObjAdapter(SyncObj):  # type: ignore[misc]
         super().__init__(node, [], conf, transport=_Transport(self._send))
         self._poller = _NoSockets()
         self._needs_dump = False
-        self._journal = _Journal(wal)
+        self._journal = _Journal(wal, on_new_term=lambda: self._hooks.on_new_term())
         self.term = wal.term
         self.voted_for = wal.vote
         self.commit_index = commit_index
@@ -220,12 +220,6 @@ class SyncObjAdapter(SyncObj):  # type: ignore[misc]
         self._hooks.begin_leadership()
         super()._SyncObj__onBecomeLeader()
         self._hooks.on_noop_appended()
-
-    def _SyncObj__setCurrentTerm(self, term: int, vote: str | None) -> None:  # noqa: N802
-        is_new_term = term != self.term
-        super()._SyncObj__setCurrentTerm(term, vote)
-        if is_new_term:
-            self._hooks.on_new_term()
 
     def _SyncObj__setState(self, role: int) -> None:  # noqa: N802
         was_leader = self.is_leader
@@ -306,14 +300,18 @@ class _Journal(Journal):  # type: ignore[misc]
     The base class's methods that would rewrite the log raise NotImplementedError.
     """
 
-    def __init__(self, wal: Wal) -> None:
+    def __init__(self, wal: Wal, on_new_term: Callable[[], None]) -> None:
         self._wal = wal
+        self._on_new_term = on_new_term
 
     def add(self, command: bytes, idx: int, term: int) -> None:
         self._wal.append(idx, term, command)
 
     def setCurrentTerm(self, term: int, votedForNodeId: str | None) -> None:  # noqa: N802, N803
+        is_new_term = term != self._wal.term
         self._wal.set_hard_state(term, votedForNodeId)
+        if is_new_term:
+            self._on_new_term()
 
     def setRaftCommitIndex(self, raftCommitIndex: int) -> None:  # noqa: N802, N803
         """Store nothing: after a restart the leader sends the commit index."""

@@ -65,3 +65,14 @@ def test_every_override_replaces_a_method_that_exists() -> None:
     assert len(overrides) > 5
     for name in overrides:
         assert hasattr(SyncObj, name), name
+
+
+def test_no_further_private_method_is_wrapped() -> None:
+    """A new hook belongs in our own classes, such as the journal, not in a private method."""
+    wrapped = {name for name in upstream.KEPT_METHODS if name in vars(SyncObjAdapter)}
+    assert wrapped == {
+        "__init__",
+        "_SyncObj__generateRaftTimeout",
+        "_SyncObj__onBecomeLeader",
+        "_SyncObj__setState",
+    }
