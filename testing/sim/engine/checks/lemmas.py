@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from typing import NamedTuple
 
 from cute_logger.replication.raft.core import RaftCore
 from cute_logger.replication.raft.messages import (
@@ -27,18 +26,13 @@ NEED_DURABLE_TERM = (AppendEntries, SnapshotOffer, AppendReply, VoteRequest, Vot
 CONFIRMATIONS = (AppendReply, Alive, ReadIndexRequest)
 
 
-class Confirmation(NamedTuple):
-    term: int
-    sent_at: float
-
-
 class Lemmas:
     """Checks the messages and the read indexes of all nodes. Times are the simulation's."""
 
     def __init__(self, violate: Callable[[str, str], None]) -> None:
         self._violate = violate
-        self._confirmations: dict[tuple[str, str | None], Confirmation] = {}
-        """The newest confirmation that has arrived, by receiving node and sending disk."""
+        self._confirmations: dict[tuple[str, str | None, int], float] = {}
+        """When the newest confirmation that has arrived was sent, by receiver, disk and term."""
         self._replies: dict[tuple[str, int], float] = {}
         """Since when a majority had confirmed each read index, by follower and request."""
         self._last_reply: dict[str, float] = {}
@@ -57,7 +51,8 @@ class Lemmas:
     def on_received(self, node_id: str, disk_id: str, message: Message, sent_at: float) -> None:
         """Record a message from the node with the disk `disk_id`, before `node_id` handles it."""
         if isinstance(message, CONFIRMATIONS) and message.term:
-            self._confirmations[node_id, disk_id] = Confirmation(message.term, sent_at)
+            key = node_id, disk_id, message.term
+            self._confirmations[key] = max(sent_at, self._confirmations.get(key, -math.inf))
         elif isinstance(message, ReadIndexReply) and message.index is not None:
             self._last_reply[node_id] = self._replies.pop((node_id, message.request), -math.inf)
 
@@ -74,11 +69,6 @@ class Lemmas:
             return -math.inf
         times = []
         for voter, disk_id in core.members.newest.voters().items():
-            confirmation = self._confirmations.get((core.node_id, disk_id))
-            if voter == core.node_id:
-                times.append(now)
-            elif confirmation is not None and confirmation.term == core.term():
-                times.append(confirmation.sent_at)
-            else:
-                times.append(-math.inf)
+            sent_at = self._confirmations.get((core.node_id, disk_id, core.term()), -math.inf)
+            times.append(now if voter == core.node_id else sent_at)
         return sorted(times, reverse=True)[len(times) // 2]
