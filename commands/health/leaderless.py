@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Set
 from contextlib import suppress
+from time import monotonic
 from typing import Final
 
 from cute_logger.client.errors import CuteError
@@ -17,8 +18,10 @@ from cute_logger.common.health.model import Finding
 from cute_logger.common.health.status import member_of, node_finding
 
 SAMPLES: Final = 10
-"""Number of further statuses in which a member must name no leader."""
+"""The most further statuses in which a member must name no leader."""
 SAMPLE_PERIOD_S: Final = 0.2
+SAMPLING_S: Final = SAMPLES * SAMPLE_PERIOD_S
+"""Time after which no further sample begins, so that slow nodes give fewer."""
 
 StatusAt = Callable[[str], Awaitable[ClusterInfo]]
 
@@ -33,8 +36,9 @@ async def find_leaderless_members(
     """
     first = views[leader_url]
     suspects = {url: view for url, view in views.items() if _is_leaderless(view, first)}
+    until = monotonic() + SAMPLING_S
     for _ in range(SAMPLES):
-        if not suspects:
+        if not suspects or monotonic() >= until:
             break
         await asyncio.sleep(SAMPLE_PERIOD_S)
         latest = await _query(status_at, [leader_url, *suspects])

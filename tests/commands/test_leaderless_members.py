@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 
@@ -24,7 +25,15 @@ SILENT = ClusterUnreachable("timed out")
 
 
 @pytest.fixture
-def examine(monkeypatch):
+def clock(monkeypatch):
+    """The time, which passes only by `response_s` for each response of n3."""
+    clock = SimpleNamespace(now=0.0, response_s=0.0)
+    monkeypatch.setattr(leaderless, "monotonic", lambda: clock.now)
+    return clock
+
+
+@pytest.fixture
+def examine(monkeypatch, clock):
     """Return doctor's assessment, and its requests; each node repeats its last given response."""
 
     async def run(n1, n3):
@@ -34,6 +43,8 @@ def examine(monkeypatch):
         async def status_at(url):
             response = responses[url][min(requests[url], len(responses[url]) - 1)]
             requests[url] += 1
+            if url == "http://n3":
+                clock.now += clock.response_s
             if isinstance(response, Exception):
                 raise response
             return response
@@ -57,6 +68,13 @@ async def test_member_that_keeps_naming_no_leader_gets_a_note(examine):
     assessment, _ = await examine([LEADER], [LOST])
     assert noted(assessment) == ["n3"]
     assert assessment.level == 0
+
+
+async def test_slow_responses_do_not_multiply_the_wait(examine, clock):
+    clock.response_s = 1.5
+    assessment, _ = await examine([LEADER], [LOST])
+    assert noted(assessment) == ["n3"]
+    assert clock.now == 3 * clock.response_s
 
 
 async def test_healthy_cluster_is_queried_once(examine):
