@@ -132,7 +132,7 @@ class Elections:
             self._bootstrap.on_leader_heard()
             self.end_election()
             self._patience_s = self._raft.election_timeout_s()
-        if not self._raft.is_transfer_target:
+        if self._transfer_term != self._raft.term + 1:  # a transfer ends with its term
             self._raft.election_deadline = now + self._patience_s
 
     def on_partial_message(self, now: float) -> bool:
@@ -215,6 +215,7 @@ class Elections:
     def _postpone_campaign(self) -> bool:
         """Postpone the campaign if this node may not or should not lead yet; return True if so."""
         if not self._bootstrap.may_campaign():
+            self._transfer_term = None  # or heartbeats would never restart the timer
             wait_s = LEARNER_WAIT * self._timing.election_timeout_s_max
             if clock.now() > self._raft.election_deadline + wait_s:
                 self._raft.leader = None  # a proxy can keep the connection of a dead link open

@@ -104,6 +104,8 @@ class Hooks:
     """Sends a vote request, given the term and the last entry's index and term."""
     grant_vote: Callable[[Peer, int], None]
     """Sends this node's vote in a term."""
+    on_new_term: Callable[[], None]
+    """Called when a later term has been written to the log, before its fsync."""
     begin_leadership: Callable[[], None]
     """Called when an election is won, just before the no-op is appended."""
     on_noop_appended: Callable[[], None]
@@ -125,8 +127,6 @@ class SyncObjAdapter(SyncObj):  # type: ignore[misc]
     leader = UpstreamField["Peer | None"]("raftLeader")
     other_voters = UpstreamField[set[Peer]]("otherNodes")
     election_deadline = UpstreamField[float]("raftElectionDeadline")
-    is_transfer_target = UpstreamField[bool]("transferInProgress")
-    """True from a `TimeoutNow` until the election that it asks for."""
     commit_index = UpstreamField[int]("raftCommitIndex")
     match_index = UpstreamField[dict[Peer, int]]("raftMatchIndex")
     """The input of the commit rule."""
@@ -153,7 +153,7 @@ class SyncObjAdapter(SyncObj):  # type: ignore[misc]
         super().__init__(node, [], conf, transport=_Transport(self._send))
         self._poller = _NoSockets()
         self._needs_dump = False
-        self._journal = _Journal(wal)
+        self._journal = _Journal(wal, on_new_term=lambda: self._hooks.on_new_term())
         self.term = wal.term
         self.voted_for = wal.vote
         self.commit_index = commit_index
@@ -300,14 +300,18 @@ class _Journal(Journal):  # type: ignore[misc]
     The base class's methods that would rewrite the log raise NotImplementedError.
     """
 
-    def __init__(self, wal: Wal) -> None:
+    def __init__(self, wal: Wal, on_new_term: Callable[[], None]) -> None:
         self._wal = wal
+        self._on_new_term = on_new_term
 
     def add(self, command: bytes, idx: int, term: int) -> None:
         self._wal.append(idx, term, command)
 
     def setCurrentTerm(self, term: int, votedForNodeId: str | None) -> None:  # noqa: N802, N803
+        is_new_term = term != self._wal.term
         self._wal.set_hard_state(term, votedForNodeId)
+        if is_new_term:
+            self._on_new_term()
 
     def setRaftCommitIndex(self, raftCommitIndex: int) -> None:  # noqa: N802, N803
         """Store nothing: after a restart the leader sends the commit index."""
