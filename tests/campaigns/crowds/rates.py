@@ -21,6 +21,9 @@ from .writers import FrameWriter
 
 REPLICATION = "replication"
 RATE_RATIO_MIN = 0.95
+RAW_RATE_RATIO_MIN = 0.65
+RAW_READERS = ("pages", "batches", "patterns", "searches", "frames", "backups")
+"""The ways with responses of 4 MB, which the kernel took at once from builds before 0.16.0."""
 _SETTLE_S = 0.3
 """Time after a turn in which the nodes finish its work, so that the next turn does not share it."""
 
@@ -93,5 +96,6 @@ async def run(options: argparse.Namespace) -> AsyncIterator[tuple[str, list[str]
                         f" {ratio:>6.2f} {ours.cpu_ms_per_mb:>11.2f} {theirs.cpu_ms_per_mb:>6.2f}"
                         f" {ours.cpu_ms_per_mb / theirs.cpu_ms_per_mb:>6.2f}"
                     )
-                    fault = f"the rate is below {RATE_RATIO_MIN} of the other build's"
-                    yield line, [fault] if ratio < RATE_RATIO_MIN else []
+                    ratio_min = RAW_RATE_RATIO_MIN if way in RAW_READERS else RATE_RATIO_MIN
+                    fault = f"the rate is below {ratio_min} of the other build's"
+                    yield line, [fault] if ratio < ratio_min else []
