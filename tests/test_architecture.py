@@ -61,7 +61,11 @@ def test_tour_names_only_what_its_files_define() -> None:
 
 
 @pytest.mark.parametrize(
-    ("package", "code"), [("replication/raft", "replication/raft"), ("client", "client/transport")]
+    ("package", "code"),
+    [
+        ("replication/raft", "replication/raft"),
+        ("client", "client client/producer client/transport"),
+    ],
 )
 def test_tables_of_rules_name_existing_code_and_tests(package: str, code: str) -> None:
     page = (ROOT / package / "DESIGN.md").read_text()
@@ -69,9 +73,10 @@ def test_tables_of_rules_name_existing_code_and_tests(package: str, code: str) -
     rows = [row for table in tables for row in table.split("\n\n")[0].splitlines()]
     tests = "".join(file.read_text() for file in (ROOT / "tests" / package).rglob("*.py"))
     owners = {}
-    for file in (ROOT / code).glob("[a-z]*.py"):
-        module = import_module(f"cute_logger.{code.replace('/', '.')}.{file.stem}")
-        owners |= vars(module) | {file.stem: module}
+    for folder in code.split():
+        for file in (ROOT / folder).glob("[a-z]*.py"):
+            module = import_module(f"cute_logger.{folder.replace('/', '.')}.{file.stem}")
+            owners |= vars(module) | {file.stem: module}
     assert rows
     for row in rows:
         check_rule(row, owners, tests)
