@@ -31,6 +31,13 @@ def without_tracebacks(failure: CuteError) -> CuteError:
     return failure
 
 
+def forget_raise(failure: CuteError) -> None:
+    """Remove what the program's `raise` has attached to a failure; change no other exception."""
+    failure.__traceback__ = None
+    if failure.__context__ is not None and failure.__context__.__traceback__ is not None:
+        failure.__context__ = None
+
+
 def set_earlier_failure(future: asyncio.Future[Any] | SentFuture[Any], failure: CuteError) -> None:
     """Fail `future` with an exception that the program may have raised from another future.
 

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple, TypeAlias
 from ..blocking.sent_future import SentFuture
 from ..errors import CuteError
 from ..loggers import get_logger
-from .stored_failures import without_tracebacks
+from .stored_failures import forget_raise
 
 _log = get_logger(__name__)
 
@@ -46,6 +46,8 @@ class UncheckedFailures:
     def __init__(self) -> None:
         self._failed: dict[AnyFuture, _Failed] = {}
         """The futures, oldest first. Any thread may remove one."""
+        self._raised: list[CuteError] = []
+        """The failures that had a traceback at the last sweep, in the order of their discovery."""
         self._sweep_credit = 0
         self._left_out = 0
         """Number of failed records whose futures were not kept."""
@@ -80,7 +82,7 @@ class UncheckedFailures:
 
         With many unchecked futures, sweeps become rarer, so that they cost a small part of sending.
         """
-        if not self._failed:
+        if not (self._failed or self._raised):
             return False
         self._sweep_credit += _SWEPT_PER_BATCH + batch_bytes // _BYTES_PER_SWEPT
         if self._sweep_credit < len(self._failed):
@@ -94,9 +96,11 @@ class UncheckedFailures:
             if _is_checked(future):
                 self._failed.pop(future, None)
         failures = dict.fromkeys(entry.cause for entry in [*self._failed.values()])
-        raised = [failure for failure in failures if failure.__traceback__ is not None]
-        for failure in raised[:-TRACEBACKS_MAX]:
-            without_tracebacks(failure)
+        raised = {failure: None for failure in failures if failure.__traceback__ is not None}
+        earlier = [failure for failure in self._raised if failure in raised]
+        self._raised = [*dict.fromkeys(earlier) | raised]
+        for failure in earlier[: max(0, len(raised) - TRACEBACKS_MAX)]:
+            forget_raise(failure)
 
     def warn_if_due(self, stream: str) -> None:
         """Warn if a failure has stayed unchecked: a service's producer may not end for months.
@@ -129,6 +133,7 @@ class UncheckedFailures:
         count, _ = self.peek()
         failures = [each.future.exception() for each in self._unchecked()]
         self._failed.clear()
+        self._raised = []
         self._left_out = 0
         first = failures[0] if failures else None
         assert first is None or isinstance(first, CuteError)

@@ -11,6 +11,7 @@ import sys
 import traceback
 import tracemalloc
 from collections.abc import Callable, Iterator
+from concurrent.futures import Future
 from contextlib import suppress
 from typing import Any
 
@@ -292,6 +293,42 @@ def test_failure_that_leaves_the_block_keeps_its_traceback_until_it_is_handled(
             functions = [frame.name for frame in traceback.extract_tb(failure.__traceback__)]
         assert functions[-2:] == ["check_the_first", "result"]
         until_blocking(lambda: held() == 0)
+
+
+def test_failure_that_is_raised_last_keeps_its_traceback_and_so_does_the_programs_error(
+    remote: ScriptedNode,
+) -> None:
+    def fail_a_batch() -> Future[int]:
+        future = producer.send("a")
+        producer.send("unchecked")
+        producer.flush()
+        return future
+
+    def raise_newer_ones() -> None:
+        for _ in range(TRACEBACKS_MAX + 2):
+            with suppress(UnknownStream):
+                fail_a_batch().result()
+        fail_a_batch()
+
+    remote.plays = [MISSING] * 10 * BATCHES
+    with Client([remote.url]) as log:
+        producer = log.producer("s", batch_records=2, linger_ms=60_000)
+        oldest = fail_a_batch()
+        raise_newer_ones()
+        try:
+            int("x")
+        except ValueError as error:
+            own = error
+            with suppress(UnknownStream):
+                oldest.result()
+        for _ in range(3):
+            fail_a_batch()
+        assert oldest.exception().__traceback__ is not None
+        raise_newer_ones()
+        until_blocking(lambda: oldest.exception().__traceback__ is None)
+        assert (oldest.exception().__context__, own.__traceback__ is None) == (None, False)
+        with pytest.raises(UnknownStream):
+            producer.close()
 
 
 def test_each_future_has_the_failure_with_its_details(remote: ScriptedNode) -> None:
