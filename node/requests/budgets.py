@@ -34,9 +34,8 @@ _BODY_COPIES: Final = 2
 
 The room for the copy is kept while the body arrives, because slow readers could not free it later.
 """
-_BODIES_S: Final = 10.0
-"""Time for which bodies keep their room. Slow readers would take it in every pause of the writers.
-"""
+_BODIES_S: Final = 5.0
+"""Least time for which bodies keep their room. Slow readers would take it in each short pause."""
 
 
 class Budget:
@@ -128,8 +127,8 @@ class ResponseBudget(Budget):
         """The room beyond `building_bytes_max` is also that of `bodies`, which come first."""
         super().__init__("responses", bytes_max)
         self._bodies = bodies
-        self._body_peak_bytes = 0
-        self._body_peak_at = -inf
+        self._body_peaks: dict[float, int] = {}
+        """The most that bodies have held, by the number of the period of `_BODIES_S`."""
         self.building_bytes_max = bytes_max
         """Limit on `building_bytes`. More would only wait for the processor."""
         self.unsent_bytes = 0
@@ -187,11 +186,12 @@ class ResponseBudget(Budget):
         return self.may_send(added_bytes, added_bytes + unsent_bytes)
 
     def _recent_body_bytes(self) -> int:
-        """Return the most that bodies were seen to hold, for `_BODIES_S` after that."""
-        now = clock.now()
-        if self._bodies.taken >= self._body_peak_bytes or now >= self._body_peak_at + _BODIES_S:
-            self._body_peak_bytes, self._body_peak_at = self._bodies.taken, now
-        return self._body_peak_bytes
+        """Return the most that bodies were seen to hold in this period and the one before."""
+        period = clock.now() // _BODIES_S
+        if period not in self._body_peaks:
+            self._body_peaks = {period - 1: self._body_peaks.get(period - 1, 0), period: 0}
+        self._body_peaks[period] = max(self._body_peaks[period], self._bodies.taken)
+        return max(self._body_peaks.values())
 
     def _leaves_room(self, free: int, response_bytes: int, is_small: bool) -> bool:
         """Return whether `free` bytes suffice for smaller reads, and for one that has waited."""

@@ -410,7 +410,7 @@ class Jobs:
             asyncio.get_running_loop().call_soon(self.submit_report, report)  # this runs in apply
 
     def submit_report(self, report: WorkerRequest) -> None:
-        """Submit the leader's own report on leased jobs, once the queue of commands has room.
+        """Submit the leader's own report on leased jobs; a return waits for room in the queue.
 
         If this node stops leading first, their lease expires.
         """
@@ -419,7 +419,8 @@ class Jobs:
         try:
             self._writes.submit(self._build_command(report), 0, lambda _: None)
         except Throttled:
-            asyncio.get_running_loop().call_later(TICK_S, self.submit_report, report)
+            if report.returned:  # a renewal is followed by the next one
+                asyncio.get_running_loop().call_later(TICK_S, self.submit_report, report)
         except ReplicationError:
             pass
 

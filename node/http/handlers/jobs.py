@@ -217,15 +217,15 @@ class _Recipient:
     async def deliver(self, call: WorkerCall[Any], assigned: AssignedJobs) -> web.Response:
         """Send the response; without room for all jobs, with as many as a small one takes."""
         request = self._request
+        if assigned.records:
+            self._check_in_time()  # before the reports of removed jobs are taken
         described = await self._describe(assigned)
         body = await encode_records(request, described, assigned.held_bytes)
         if not described.jobs or described.removed:  # no retry would get `removed`
             return send_encoded(request, body)
         if len(body) > SMALL_BYTES and not self._has_room(len(body), assigned.held_bytes):
             body = await self._shorten(call, described, body)
-        if self._is_forwarded and perf_counter() > self._follower_waits_until:
-            # It may hang up while the response is on its way, and then cannot return the jobs.
-            raise OutcomeUnknown("timed out reading the jobs")
+        self._check_in_time()
         if len(body) <= SMALL_BYTES:
             return send_encoded(request, body)
         check_room(request, len(body), assigned.held_bytes)
@@ -235,6 +235,11 @@ class _Recipient:
         response = web.Response(body=body, headers=headers, content_type=kind)
         send(request, response)
         return response
+
+    def _check_in_time(self) -> None:
+        """Raise OutcomeUnknown if a follower may hang up while the response is on its way."""
+        if self._is_forwarded and perf_counter() > self._follower_waits_until:
+            raise OutcomeUnknown("timed out reading the jobs")
 
     def _has_room(self, size: int, held_bytes: int) -> bool:
         return not self._is_follower_short and has_room(self._request, size, held_bytes)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 
@@ -57,14 +58,17 @@ def test_bodies_take_room_for_their_copies(budget, bodies) -> None:
     assert not budget.may_build(4 * MiB, 4 * MiB)
 
 
-def test_bodies_keep_their_room_through_a_short_pause(budget, bodies, monkeypatch) -> None:
-    monkeypatch.setattr(budgets, "_BODIES_S", DEADLINE_S)
+def test_bodies_keep_their_room_through_short_pauses(budget, bodies, monkeypatch) -> None:
+    now = 100.0
+    monkeypatch.setattr(budgets, "clock", SimpleNamespace(now=lambda: now))
     budget.count_unsent(60 * MiB)
-    bodies.take(30 * MiB)
-    assert not budget.may_build(MiB, MiB)
-    bodies.give_back(30 * MiB)
-    assert not budget.may_build(MiB, MiB)
-    monkeypatch.setattr(budgets, "_BODIES_S", 0)
+    for size in range(30 * MiB, 29 * MiB, -64 * KiB):
+        bodies.take(size)
+        assert not budget.may_build(MiB, MiB)
+        bodies.give_back(size)
+        now += 4
+        assert not budget.may_build(MiB, MiB)
+    now += 6
     assert budget.may_build(MiB, MiB)
 
 
