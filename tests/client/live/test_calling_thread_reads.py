@@ -227,7 +227,8 @@ async def test_error_of_a_signal_handler_is_not_taken_for_a_malformed_response(
         "decode_body",
         "decode_record",
         "decode_record_list",
-        "_select_records",
+        "_decode_with",
+        "_select",
         "from_stored",
     }
     reached = set()

@@ -85,6 +85,8 @@ async def _work_on_small_jobs(run: Run, node: str, partition: Partition) -> None
             if offsets := [job["record"]["offset"] for job in taken["jobs"]]:
                 work["done"] = [{"lease": taken["lease"], "offsets": offsets}]
     expect("small jobs", sorted(found), [(offset, 1) for offset in range(start, partition.end)])
+    _, reported, _ = await http("POST", url, json=work | {"take": 0})
+    expect(f"the offset of {group}", reported["offset"], partition.end)
     await run.log.delete_group(group)
 
 
