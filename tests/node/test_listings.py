@@ -15,7 +15,7 @@ from cute_logger.node.http import routes
 from cute_logger.node.kafka import connection as kafka_connection
 from cute_logger.node.kafka.protocol.envelope import encode_request
 from cute_logger.node.kafka.protocol.messages import MESSAGES
-from cute_logger.node.requests.context import Budget
+from cute_logger.node.requests.budgets import Budget, ResponseBudget
 from cute_logger.node.requests.listings import body, scheduler
 from cute_logger.node.requests.listings.body import ListingBody
 from cute_logger.node.requests.problems import invalid
@@ -322,7 +322,7 @@ class Callers:
     """Callers of one scheduler, whose builds and deliveries end when the test lets them."""
 
     def __init__(self, body_bytes=1):
-        self.budget = Budget("responses", 3 * body.PIECE_BYTES)
+        self.budget = ResponseBudget(3 * body.PIECE_BYTES, Budget("request bodies", 0))
         self.may_build = asyncio.Event()
         self.may_read = asyncio.Event()
         self.built = []

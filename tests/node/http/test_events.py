@@ -124,6 +124,7 @@ async def trim(node, before: int) -> None:
 
 async def idle(node) -> None:
     await node.until(lambda: not node.context.polls and not node.context.in_flight)
+    await asyncio.sleep(0)  # asyncio reports an aborted connection in its next iteration
     assert node.context.responses.taken == 0
 
 
