@@ -19,6 +19,7 @@ from cute_logger.client.api.backups import BackupCalls
 from cute_logger.common.units import KiB, MiB
 from cute_logger.node.kafka.connection import KafkaConnection
 from cute_logger.node.requests import backup_allowance
+from cute_logger.node.requests.admission.time_slices import packed_cost_us
 from cute_logger.node.requests.backup_allowance import ALLOWANCE_BYTES
 from cute_logger.replication.api.batch_reads import SEARCH_JOBS_MAX
 from cute_logger.replication.api.decoder import HEAVY, INLINE_WEIGHT
@@ -115,6 +116,14 @@ async def test_reader_keeps_its_allowance_for_as_long_as_it_queues_at_the_decode
         await asyncio.gather(*map(decode, range(20)))
     assert most == 4  # batches of 2 MB in 8 MiB
     assert not reads._queued_reads
+
+
+async def test_page_of_stored_batches_counts_by_its_size_for_the_next_time_slice(node) -> None:
+    async with serve(node) as served:
+        await served.stall(READS["batches"])
+        (request,) = [each.request for each in node.server._http._connections if each.request]
+        lead_us = request.slot.share.until_us - node.context.time_slices._clock_us
+        assert lead_us > packed_cost_us(PAGE_BYTES) // 2
 
 
 async def test_file_read_waits_behind_only_a_few_searches(node, monkeypatch) -> None:

@@ -46,7 +46,7 @@ def bytes_cost_us(size: int) -> int:
 
 
 def packed_cost_us(size: int) -> int:
-    """Estimate the CPU time in µs to validate and submit `size` bytes of packed batches."""
+    """Estimate the CPU time in µs to validate and submit, or to send, `size` bytes of batches."""
     return size >> 9
 
 
