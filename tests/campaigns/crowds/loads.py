@@ -131,7 +131,9 @@ class KafkaReplay(Replay):
     role = "leader"
 
     async def _step(self, connection: Connection) -> None:
-        size = await fetch(connection, self._stream.name, 0, self._size)
+        # Kafka's clients ask for 1 MiB. With larger responses, fewer would reach the decoder.
+        bytes_max = MiB if self._link == FAST else self._size
+        size = await fetch(connection, self._stream.name, 0, bytes_max)
         if size < KiB:
             raise Refused(429)
         self._received_bytes += size
