@@ -43,16 +43,26 @@ def is_closed_by_peer(transport: asyncio.Transport) -> bool:
 
 
 async def connect_protocol(
-    protocol: Callable[[], P], host: str, port: int, trust: ssl.SSLContext | None
+    protocol: Callable[[], P],
+    host: str,
+    port: int,
+    trust: ssl.SSLContext | None,
+    on_accepted: Callable[[], None] = lambda: None,
+    *,
+    is_patient: bool = False,
 ) -> P:
     """Return a connected `protocol`, with TLS if `trust` is given.
 
+    `on_accepted` is called before the TLS handshake, which `is_patient` frees from the time limit.
     Raises OSError, including TimeoutError.
     """
     loop = asyncio.get_running_loop()
     addresses = await _resolve_host(host, port)
-    async with asyncio.timeout(CONNECT_TIMEOUT_S):
+    async with asyncio.timeout(CONNECT_TIMEOUT_S) as limit:
         connection = await _connect_to_one(addresses)
+        on_accepted()
+        if is_patient and not limit.expired():
+            limit.reschedule(None)
         name = None if trust is None else host
         try:
             _, made = await loop.create_connection(

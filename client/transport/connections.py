@@ -80,8 +80,9 @@ class Connections:
         self._session = session
         self._lifetime = lifetime
         self._watch = watch
-        self._http = HttpPool(trust, token, application_name)
-        self.framed = FramedPool(trust, token, application_name, endpoints.may_lead)
+        on_accepted = watch.late_probes.record_connection
+        self._http = HttpPool(trust, token, application_name, on_accepted)
+        self.framed = FramedPool(trust, token, application_name, endpoints.may_lead, on_accepted)
         self._direct = DirectPool(trust, token, DirectConnection, application_name)
         self._direct_reads = DirectReads(trust)
         self._hedging = Hedging(self._responds)
@@ -467,6 +468,7 @@ class Connections:
             reuses_connection=reuses_connection,
             owner=attempts,
             extra_time=Overtime(self.overtime, node, attempts, timeout_s).extra_s,
+            is_patient=call.waits_for_handshake,
         )
         self._endpoints.record_fitness(node, response.headers.get(wire.UNFIT_HEADER))
         return response

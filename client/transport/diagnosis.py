@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import random
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from enum import Enum, auto
@@ -16,6 +17,8 @@ from .http import HttpResponse
 
 PERIOD_S = 0.5
 """Shortest time between two probes."""
+SILENT_PERIOD_S = (1.3, 1.5)
+"""Range of that time while all probes time out."""
 RESPONSE_S = 3.0
 """Time limit of a probe, which may reach a frozen node too."""
 VALID_S = 5.0
@@ -103,13 +106,17 @@ class Diagnosis:
         self._cause: Cause | None = None
         self._valid_until = float("-inf")
         self._next_probe_at = float("-inf")
+        self._responded_at = -inf
+        self._is_silent = False
+        """True if a probe has timed out, and none has had a response since that one began."""
         self._probes: set[asyncio.Task[None]] = set()
 
     def poll(self, url: str) -> Cause | None:
         """Start a probe if one is due; return the latest result, or None without a recent one."""
         now = monotonic()
         if now >= self._next_probe_at:
-            self._next_probe_at = now + PERIOD_S
+            period_s = random.uniform(*SILENT_PERIOD_S) if self._is_silent else PERIOD_S
+            self._next_probe_at = now + period_s
             probe = asyncio.create_task(self._probe(url))
             self._probes.add(probe)
             probe.add_done_callback(self._probes.discard)
@@ -135,10 +142,15 @@ class Diagnosis:
 
     async def _probe(self, url: str) -> None:
         uploads = self._uploads_to(url)
+        began = monotonic()
         try:
             view = await self._fetch_view(url, RESPONSE_S, uploads)
         except ConnectionError:
+            is_timeout = monotonic() - began >= PERIOD_S
+            self._is_silent |= is_timeout and self._responded_at < began
             return
+        self._responded_at = monotonic()
+        self._is_silent = False
         for arrival in uploads.values():
             arrival.is_probed = True
         self._cause = cause_in(view)

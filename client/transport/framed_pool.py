@@ -91,9 +91,14 @@ class FramedPool:
         token: str | None = None,
         application_name: str | None = None,
         may_lead: Callable[[str], bool] = lambda _: True,
+        on_accepted: Callable[[], None] = lambda: None,
     ) -> None:
-        """`trust` is the TLS context for https; None for the system's CAs."""
+        """`trust` is the TLS context for https; None for the system's CAs.
+
+        `on_accepted` is called for each new connection, before its TLS handshake.
+        """
         self._trust = trust
+        self._on_accepted = on_accepted
         self._may_lead = may_lead
         self._token = token
         self._application_name = application_name
@@ -194,7 +199,7 @@ class FramedPool:
         connection: FramedConnection | None = None
         try:
             made = partial(FramedConnection, self._token, self._application_name)
-            connection = await connect_protocol(made, url.hostname, port, tls)
+            connection = await connect_protocol(made, url.hostname, port, tls, self._on_accepted)
             async with asyncio.timeout(CONNECT_TIMEOUT_S):
                 await connection.hello
         except FramesUnsupported as error:

@@ -10,7 +10,8 @@ attempt is abandoned, and retried elsewhere, when
 - another node names another leader, of a newer term than was known when the attempt was sent: the
   node asked is no longer the leader, or forwarded the attempt to a former leader;
 - the node asked is silent for a while, and another node responds. A write waits longer for a node
-  that is still the leader: any other node would forward it there;
+  that is still the leader: any other node would forward it there. All wait longer if the other
+  node was slow to respond too;
 - a page or a long poll is overdue, and the leader has lost contact with that node too;
 - with `read_from`, a read waits for a Raft index that was committed `LAG_S` ago, and that the node
   has not applied;
@@ -25,15 +26,17 @@ load. A subscriber waits for its next page in the same way.
 Probes add to that load too, so a node is probed only every `STEADY_PERIOD_S` while the awaited
 nodes respond, and its own view shows no sign of a change of leader. Over a slow link, the
 other nodes are then probed even less often. So are all nodes during an outage (`outage.py`), unless
-an append or a similar write is waiting.
+an append or a similar write is waiting. A node that misses a probe's time limit gets fewer probes,
+not more connections (`late_probes.py`).
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import islice
 from time import monotonic
 
@@ -42,6 +45,7 @@ from ..loggers import get_logger
 from ..models.cluster import ClusterInfo
 from . import selection, slow_links
 from .endpoints import Endpoints, Probe
+from .late_probes import SLOW_LATENCIES, Ask, LateProbes
 from .lifetime import BackgroundLoop, Lifetime
 from .outage import Outage, round_s
 from .progress import STALL_S, Download, Progress
@@ -162,6 +166,8 @@ def reason_to_abandon(waiting: Waiting, view: View, heard_at: float, now: float)
         return "the leader has lost contact with it too"
     silent_s = now - max(waiting.since, heard_at)
     patience_s = SILENT_S if other_leads or not waiting.writes else LEADER_SILENT_S
+    if view.latency_s >= SILENT_S and not view.has_lost(waiting.node):
+        patience_s = SLOW_LATENCIES * view.latency_s  # the other node is no faster
     return f"no response for {silent_s:.1f} s" if silent_s >= patience_s else None
 
 
@@ -184,20 +190,23 @@ class LeaderWatch:
     """The prober of one client, used on one event loop.
 
     It owns the waiting attempts and the probe tasks, and runs at most one probe per node.
-    `ask(node, timeout_s)` returns the node's view of the cluster, or None for another response, and
-    raises ConnectionError if there is none. `learn` is called with each view.
+    `ask` sends a probe, and `ask_patiently` one that may stay in flight when it is overdue. `learn`
+    is called with each view.
     """
 
     def __init__(
         self,
         endpoints: Endpoints,
-        ask: Callable[[str, float], Awaitable[ClusterInfo | None]],
+        ask: Ask,
         learn: Callable[[ClusterInfo], None],
         lifetime: Lifetime,
         session: Session,
+        ask_patiently: Ask | None = None,
     ) -> None:
         self._session = session
         self.outage = Outage(lifetime)
+        may_be_balancer = partial(selection.may_be_balancer, endpoints)
+        self.late_probes = LateProbes(ask_patiently or ask, self._use_late_view, may_be_balancer)
         self.needs_discovery = endpoints.read_from is not None
         """True while a read should call `discover` first."""
         self._search_ends_at: float | None = None
@@ -406,18 +415,21 @@ class LeaderWatch:
             self._probed_all_at = now
             best = selection.candidates(self._endpoints, leader_first=True)
             everybody = dict.fromkeys([*best, *self._endpoints.urls])
-            spared = self._spared_nodes(now)
-            for node in islice(everybody, ASKED_MAX):
-                if node not in spared:
-                    # A timeout costs a slow link a new connection.
-                    usual_s = min(self._probe_durations(node), default=0.0)
-                    self._start_probe(node, max(SILENT_S, min(STALL_S, STALL_LATENCIES * usual_s)))
+            spared = self._spared_nodes(now) | self._asking.keys()
+            due = [node for node in islice(everybody, ASKED_MAX) if node not in spared]
+            for node in self.late_probes.select(due, self._awaited_nodes(now), now):
+                usual_s = min(self._probe_durations(node), default=0.0)
+                timeout_s = max(SILENT_S, min(STALL_S, STALL_LATENCIES * usual_s))
+                self._start_probe(node, timeout_s, self.late_probes.ask)
         self._schedule_probe(max(late_at, now + PERIOD_S))
+
+    def _awaited_nodes(self, now: float) -> set[str]:
+        return {each.node for each in self._waiting if now >= each.since + WAITED_S}
 
     def _spared_nodes(self, now: float) -> set[str]:
         """Return the nodes that need no probe in this round."""
         steady = {node for node, at in self._steady_at.items() if now - at < STEADY_PERIOD_S}
-        awaited = {each.node for each in self._waiting if now >= each.since + WAITED_S}
+        awaited = self._awaited_nodes(now)
         spared = steady if awaited <= steady else set()
         views = self._steady_views.items()
         rested = {node for node, (at, took_s) in views if now - at < SPARED_LATENCIES * took_s}
@@ -428,11 +440,12 @@ class LeaderWatch:
             spared |= rested - awaited
         return spared
 
-    def _start_probe(self, node: str, timeout_s: float) -> None:
+    def _start_probe(self, node: str, timeout_s: float, ask: Ask | None = None) -> None:
         if node not in self._asking and not self._lifetime.is_over:
-            self._asking[node] = asyncio.create_task(self._probe_node(node, timeout_s))
+            probe = self._probe_node(node, timeout_s, ask or self._ask)
+            self._asking[node] = asyncio.create_task(probe)
 
-    async def _probe_node(self, node: str, timeout_s: float) -> None:
+    async def _probe_node(self, node: str, timeout_s: float, ask: Ask) -> None:
         self._steady_at.pop(node, None)
         committed_index = self._session.index
         is_excluded = self._endpoints.is_excluded_from_reads(node)
@@ -440,7 +453,7 @@ class LeaderWatch:
             if is_excluded:
                 await asyncio.sleep(LAG_S / 2)  # its time to apply `committed_index`
             began = monotonic()
-            info = await self._ask(node, timeout_s)
+            info = await ask(node, timeout_s)
         except ConnectionError as error:
             _log.debug("node is not responding", extra={"node": node, "error": str(error)})
             if node in self._doubted:
@@ -463,11 +476,16 @@ class LeaderWatch:
         if _is_steady(info):
             self._steady_at[node] = began
             self._steady_views[node] = now, now - began
-        gone = [member.id for member in info.nodes if (member.last_seen_ms or 0) >= NO_CONTACT_MS]
-        unheard = [_url_in(info, name) for name in gone]
-        view = View(node, info.term, _url_in(info, info.leader), unheard, now - began)
-        self._abandon_stalled(view, now)
+        self._abandon_stalled(_view_from(node, info, now - began), now)
         self._probe_due_nodes(now)  # the view may list new nodes
+
+    def _use_late_view(self, node: str, info: ClusterInfo | None, latency_s: float) -> None:
+        """Note the response to an overdue probe, which says nothing about distance or lag."""
+        now = self._heard_at[node] = monotonic()
+        if info is not None:
+            self.outage.record_response(info.leader)
+            self._learn(info)
+            self._abandon_stalled(_view_from(node, info, latency_s), now)
 
     def _abandon_stalled(self, view: View, now: float) -> None:
         for waiting in list(self._waiting):
@@ -516,6 +534,13 @@ class LeaderWatch:
         for task in asking:
             task.cancel()
         await asyncio.gather(*asking, return_exceptions=True)
+        await self.late_probes.close()
+
+
+def _view_from(node: str, info: ClusterInfo, latency_s: float) -> View:
+    gone = [member.id for member in info.nodes if (member.last_seen_ms or 0) >= NO_CONTACT_MS]
+    unheard = [_url_in(info, name) for name in gone]
+    return View(node, info.term, _url_in(info, info.leader), unheard, latency_s)
 
 
 def probe_from(info: ClusterInfo | None, latency_s: float, needed_index: int | None) -> Probe:

@@ -104,7 +104,7 @@ class ScriptedCalls(HttpPool):
         self.steps: list[Step] = []
         self.caller._connections._http = self
         self.caller._watch.needs_discovery = False
-        self.caller._watch._start_probe = lambda node, timeout_s: self.probed.append(node)
+        self.caller._watch._start_probe = lambda node, *_: self.probed.append(node)
 
     @property
     def nodes(self) -> list[str]:

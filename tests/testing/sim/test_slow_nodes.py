@@ -1,0 +1,20 @@
+"""Nodes that become slower get no more traffic, and their return is noticed soon."""
+
+from __future__ import annotations
+
+import runpy
+from pathlib import Path
+
+import pytest
+
+from support.extent import beyond_sample
+from support.scenarios import assert_pass, play
+
+SCENARIO = Path(__file__).with_name("slow_nodes.py")
+NAMES = [*runpy.run_path(str(SCENARIO))["CASES"]]
+SECONDS = 60
+
+
+@pytest.mark.parametrize("name", [beyond_sample(n) if n == "dropped packets" else n for n in NAMES])
+def test_scenario(name: str) -> None:
+    assert_pass(play(SCENARIO, [NAMES.index(name)], [], SECONDS))
