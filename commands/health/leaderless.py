@@ -2,6 +2,9 @@
 
 Such a member still acknowledges entries, so the leader's status shows nothing. One status of its
 own proves nothing either: every member looks like that for a moment after an election or a start.
+A member may also look like that for long without a fault, until the leader's first message reaches
+it. That message may wait for a snapshot, a narrow link or a sole voter's fsync. So only a member
+that has acknowledged the leader's log counts.
 """
 
 from __future__ import annotations
@@ -35,6 +38,7 @@ async def find_leaderless_members(
     a healthy cluster takes no request.
     """
     first = views[leader_url]
+    leader = first
     suspects = {url: view for url, view in views.items() if _is_leaderless(view, first)}
     until = monotonic() + SAMPLING_S
     for _ in range(SAMPLES):
@@ -42,11 +46,14 @@ async def find_leaderless_members(
             break
         await asyncio.sleep(SAMPLE_PERIOD_S)
         latest = await _query(status_at, [leader_url, *suspects])
-        leader = latest.pop(leader_url, None)
-        if leader is None or (leader.leader, leader.term) != (first.node, first.term):
+        if leader_url not in latest:
+            return set()
+        leader = latest.pop(leader_url)
+        if (leader.leader, leader.term) != (first.node, first.term):
             return set()
         suspects = {url: view for url, view in latest.items() if _is_leaderless(view, leader)}
-    return {view.node for view in suspects.values()}
+    names = (view.node for view in suspects.values())
+    return {name for name in names if _has_acknowledged(name, first.commit_index, leader)}
 
 
 async def _query(status_at: StatusAt, urls: list[str]) -> dict[str, ClusterInfo]:
@@ -65,7 +72,17 @@ def _is_leaderless(view: ClusterInfo, leader: ClusterInfo) -> bool:
     member = member_of(leader, view.node)
     if member is None or not member.connected:
         return False
-    return view.leader is None and view.cluster_id == leader.cluster_id and not view.fenced_by
+    if (view.cluster_id, view.term) != (leader.cluster_id, leader.term):
+        return False  # it is joining, or an election is not over for it
+    return view.leader is None and not view.fenced_by
+
+
+def _has_acknowledged(name: str, index: int, leader: ClusterInfo) -> bool:
+    """Return whether the member has acknowledged entries to this leader, up to Raft `index`."""
+    member = member_of(leader, name)
+    if member is None or not member.match_index:
+        return False
+    return member.match_index >= index
 
 
 def leaderless_notes(names: Set[str], leader: ClusterInfo) -> Iterator[Finding]:
