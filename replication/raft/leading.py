@@ -57,12 +57,12 @@ class Leadership:
         self._applier = applier
         self.tracker = Tracker(context)
         self.transfer = LeadershipTransfer(context, self.tracker)
-        self.replicator = Replicator(context, self.tracker, self.transfer)
+        self._noop_index = self._wal.last_index + 1
+        """Raft index of the term's first entry, which pysyncobj appends next."""
+        self.replicator = Replicator(context, self.tracker, self.transfer, self._noop_index)
         self.proposals: dict[int, Proposal] = {}
         """Proposals that are not applied yet, by Raft index."""
         self.reads = ReadGate()
-        self._noop_index = self._wal.last_index + 1
-        """Raft index of the term's first entry, which pysyncobj appends next."""
         self._has_automatic_change = False
         """True if a membership change is pending: a promotion or a new disk id."""
         self._raft.match_index.clear()  # pysyncobj resets only those of the current voters
@@ -208,7 +208,7 @@ class Replicator:
     """
 
     def __init__(
-        self, context: RaftContext, tracker: Tracker, transfer: LeadershipTransfer
+        self, context: RaftContext, tracker: Tracker, transfer: LeadershipTransfer, noop_index: int
     ) -> None:
         self._context = context
         self._raft = context.raft
@@ -219,14 +219,15 @@ class Replicator:
         self._roster = context.roster
         self._tracker = tracker
         self._transfer = transfer
+        self._noop_index = noop_index
         self.has_unsent = False
         """True if the next tick has something to send."""
         self.resume_at = float("inf")
         """The earliest time at which throttled or batched entries are due to be sent."""
         self.notice_at: float | None = None
         """The time at which a `CommitNotice` is due, if one is pending."""
-        self._withholds_config = False
-        """True if a learner waits for the commit of the newest config."""
+        self._withholds_entries = False
+        """True if a learner waits for the commit of the no-op, or of the newest config."""
         self._packed: list[Entry] = []
         self._packed_span = (0, 0)
         """The first and last Raft index of the encoded entries in `_packed`."""
@@ -327,8 +328,8 @@ class Replicator:
         followers = self._tracker.progress
         if has_committed and self.notice_at is None:
             self.notice_at = clock.now() + COMMIT_NOTICE_S
-        if self._withholds_config and self._is_config_committed():
-            self._withholds_config = False
+        if self._withholds_entries and self._is_noop_committed() and self._is_config_committed():
+            self._withholds_entries = False
             self.has_unsent = True
         if self.has_unsent or heartbeat or clock.now() >= self.resume_at:
             self.has_unsent = False
@@ -402,7 +403,12 @@ class Replicator:
             # That config may demote the node, and then be lost elsewhere. The node would not
             # campaign, and with its longer log would deny its vote to those that still need it.
             end = self._members.index
-            self._withholds_config = True
+            self._withholds_entries = True
+        if node in self._roster.learners and not self._is_noop_committed():
+            # An earlier leader may have begun to promote the node, and then needs its vote. With
+            # entries that no running voter has, the node would deny it, and would not campaign.
+            end = min(end, self._raft.commit_index + 1, self._noop_index)
+            self._withholds_entries = True
         if start >= end:
             return []
         if progress.is_full and not self._sends_to_full_disk(progress):
@@ -427,6 +433,9 @@ class Replicator:
             if is_paced:
                 progress.pace.credit_bytes -= journal.bytes_between(start - 1, entries[-1].index)
         return entries
+
+    def _is_noop_committed(self) -> bool:
+        return self._noop_index <= min(self._raft.commit_index, self._wal.durable_index)
 
     def _is_config_committed(self) -> bool:
         # A sole voter's commit index runs ahead of its disk.

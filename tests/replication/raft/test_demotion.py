@@ -1,8 +1,10 @@
-"""A node learns of its demotion only once that cannot be lost."""
+"""A learner gets no entry that could keep the voters from electing a leader."""
 
 from __future__ import annotations
 
 from cute_logger.replication.raft.messages import AppendEntries, AppendReply
+from cute_logger.replication.raft.upstream import COMMAND
+from cute_logger.storage.wal.wal import Entry
 from support.raft_rules import PEERS, RaftNode, RecordingProposal
 from support.raft_steps import (
     NAMES,
@@ -65,6 +67,21 @@ def test_next_leader_withholds_an_inherited_demotion(node: RaftNode) -> None:
     assert take_entries(node, "n4") == []
     acknowledge(node, "n1", "n2")
     assert take_entries(node, "n4") == [1, 2]
+
+
+def test_learner_gets_only_committed_entries_until_the_noop_is_committed(node: RaftNode) -> None:
+    """An earlier leader may have begun to promote it, and would then need its vote."""
+    members = config_entry(config_of(NAMES[:4], learners=["n4"]), index=1, term=1)
+    inherited = Entry(COMMAND + b"x", 2, 1)
+    node.receive("n1", AppendEntries(1, 1, 1, 0, 0, [members, inherited]))
+    term = node.lead()
+    node.flush()
+    node.receive("n4", AppendReply(term, node.core.sent, 1, success=False))
+    assert take_entries(node, "n4") == [1]
+    acknowledge(node, "n4", index=1)
+    assert take_entries(node, "n4") == []
+    acknowledge(node, "n1", "n2")
+    assert take_entries(node, "n4") == [2, 3], "it must not wait for the next heartbeat"
 
 
 def test_acknowledgements_of_a_removed_voter_end_with_their_term(node: RaftNode) -> None:

@@ -128,6 +128,54 @@ def test_demotion_that_the_leader_loses_leaves_a_leader(
         assert rule_broken_by(text) == "no leader"
 
 
+def test_promotion_that_only_the_old_leader_has_leaves_a_leader(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Two of three voters run, and the learner, which alone has heard the second leader."""
+    text = """
+        nodes=4 founders=3
+        A quiesce
+        A timer own
+        A quiesce
+        A change learner D
+        A quiesce
+        A timer all
+        A quiesce
+        A change voter D
+        B deliver A
+        B fsync
+        C deliver A
+        C fsync
+        A fsync
+        A deliver B
+        A timer own     # the commit index reaches B
+        B deliver A
+        D deliver A
+        D fsync
+        A deliver D     # A appends the promotion
+        A fsync
+        A crash
+        B disconnect A
+        C disconnect A
+        B timer own
+        C deliver B
+        B deliver C
+        B fsync
+        C deliver B
+        C fsync
+        B deliver C     # B leads
+        D deliver B
+        D fsync
+        B crash
+        C settle B
+    """
+    assert rule_broken_by(text) is None
+    with planted(BUGS["learner-gets-the-noop-at-once"]):
+        assert rule_broken_by(text) == "learner is ahead of the voters"
+        monkeypatch.setattr(MemberChecks, "on_entries_sent", lambda *_: None)
+        assert rule_broken_by(text) == "no leader"
+
+
 def test_target_of_a_failed_transfer_follows_the_next_leader() -> None:
     text = """
         nodes=3 founders=3

@@ -78,6 +78,9 @@ class MemberChecks(Checks):
         is_included = message.prev_index < membership.index <= message.entries[-1].index
         if is_included and message.commit_index < membership.index:
             self.fail("learner gets an uncommitted list", f"sends {membership.index} to {peer}")
+        last_index = message.entries[-1].index
+        if message.commit_index < min(last_index, self.observer.tenure.noop_index):
+            self.fail("learner is ahead of the voters", f"sends {last_index} to {peer}")
 
     def after_alive(self, packet: Packet) -> None:
         """Check that an `Alive` stands for no reply, where the follower's disk matters."""
