@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 from .checks.exemptions import Exemption
 from .checks.records import Violation
+from .disk import Log, Membership
 from .environment import TIMING
 
 if TYPE_CHECKING:
@@ -29,7 +30,7 @@ def settle(cluster: Cluster, absent: str) -> None:
         if steady_rounds == STEADY_ROUNDS:
             _check_service(cluster, absent)
             return
-        if fault and number % REPORT_ROUNDS == 0 and not _has_majorities(cluster):
+        if fault and number % REPORT_ROUNDS == 0 and not _has_majority(cluster):
             cluster.counts[Exemption.MAJORITY_IS_GONE] += 1
             return
     raise fault or Violation("no steady leader", "leaders or members keep changing")
@@ -84,19 +85,41 @@ def _find_fault(cluster: Cluster) -> Violation | None:
     return None
 
 
-def _has_majorities(cluster: Cluster) -> bool:
-    """Return whether the running nodes have the disks that an election can need.
+def _has_majority(cluster: Cluster) -> bool:
+    """Return whether the running nodes have the disks that an election needs.
 
-    Any of their newest member lists may be the one that counts. A bootstrap needs all founders.
+    A bootstrap needs all founders.
     """
     running = cluster.running()
-    disk_ids = {node.disk.id for node in running}
-    memberships = [node.process.wal.membership for node in running if node.process.wal.membership]
-    if memberships:
-        return all(membership.is_majority(disk_ids) for membership in memberships)
+    membership = _deciding_membership(cluster)
+    if membership is not None:
+        return membership.is_majority({node.disk.id for node in running})
     shape = cluster.shape
     willing = {node.id for node in running if not node.disk.joins}
     return willing >= set(shape.founder_ids) - set(shape.lost_founders)
+
+
+def _deciding_membership(cluster: Cluster) -> Membership | None:
+    """Return the member list of the best candidate, or else the newest committed one.
+
+    The best candidate has the most up-to-date log of those that may campaign, and all committed
+    entries. No other node's list excuses anything: a node that is outdated, or that does not
+    campaign, must not keep a majority from electing a leader.
+    """
+    committed = Log()
+    committed.replace_entries(cluster.histories[-1].committed)
+    candidates = [
+        node.process.wal
+        for node in cluster.running()
+        if _is_voter(node) and node.process.wal.shares(committed.entries, committed.last_index)
+    ]
+    return max(candidates, key=lambda log: log.end, default=committed).membership
+
+
+def _is_voter(node: Node) -> bool:
+    """Return whether the node's own newest list has its disk as a voter."""
+    membership = node.process.wal.membership
+    return membership is not None and node.disk.id in membership.voters.values()
 
 
 def _check_service(cluster: Cluster, absent: str) -> None:
@@ -118,5 +141,5 @@ def _check_service(cluster: Cluster, absent: str) -> None:
         ]
         if not waiting:
             return
-    if _has_majorities(cluster):
+    if _has_majority(cluster):
         raise Violation("member does not serve", f"{waiting} lack entry {index} or a read index")

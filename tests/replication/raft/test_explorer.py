@@ -103,11 +103,13 @@ def test_invalid_schedule_is_refused(text: str) -> None:
         parse_schedule(text)
 
 
-@pytest.mark.parametrize(("voters", "demoted", "absent"), [(2, "B", ""), (4, "D", "A")])
+@pytest.mark.parametrize(
+    ("voters", "demoted", "absent"), [(2, "B", ""), (3, "C", "A"), (4, "D", "A")]
+)
 def test_demotion_that_the_leader_loses_leaves_a_leader(
     voters: int, demoted: str, absent: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The leader of two voters returns, and that of four stays down."""
+    """The leader of two voters returns, and that of three or four stays down."""
     text = f"""
         nodes={voters} founders={voters}
         A quiesce
