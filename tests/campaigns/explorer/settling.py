@@ -123,7 +123,10 @@ def _is_voter(node: Node) -> bool:
 
 
 def _check_service(cluster: Cluster, absent: str) -> None:
-    """Check that every member applies a new entry, and gets an index for a new read."""
+    """Check that every member applies a new entry, and gets an index for a new read.
+
+    Catching up is paced, so the limit counts only rounds in which no member gets closer.
+    """
     leader = _leader(cluster)
     members = _running_members(cluster, leader)
     cluster.do(leader, "propose")
@@ -131,8 +134,15 @@ def _check_service(cluster: Cluster, absent: str) -> None:
     reads = {node.id: node.process.observer.reads.served for node in members}
     for node in members:
         cluster.do(node, "read")
-    for _ in range(STEADY_ROUNDS):
+
+    def count_missing_entries() -> int:
+        return sum(max(0, index - node.process.applied_index) for node in members)
+
+    idle_rounds = 0
+    while idle_rounds < STEADY_ROUNDS:
+        missing = count_missing_entries()
         _run_round(cluster, absent)
+        idle_rounds += count_missing_entries() == missing
         waiting = [
             node.id
             for node in members

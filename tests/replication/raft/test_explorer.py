@@ -178,6 +178,29 @@ def test_promotion_that_only_the_old_leader_has_leaves_a_leader(
         assert rule_broken_by(text) == "no leader"
 
 
+def test_member_gets_time_for_a_paced_catch_up() -> None:
+    election = """
+        nodes=3 founders=3 entry_bytes=3145728
+        A timer own
+        A quiesce
+        B timer followers 0
+        A quiesce
+        B propose
+        C deliver B
+        A timer followers 0
+        C deliver A
+        A deliver C
+        A deliver C
+        C fsync
+        C deliver A
+        C fsync
+        A deliver C
+        C quiesce
+    """
+    backlog = "C propose\n" * 21 + "C disconnect A 0\nC propose\n"
+    assert rule_broken_by(election + backlog + "A settle") is None
+
+
 def test_target_of_a_failed_transfer_follows_the_next_leader() -> None:
     text = """
         nodes=3 founders=3
