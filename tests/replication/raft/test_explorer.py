@@ -103,11 +103,13 @@ def test_invalid_schedule_is_refused(text: str) -> None:
         parse_schedule(text)
 
 
-@pytest.mark.parametrize(("voters", "demoted", "absent"), [(2, "B", ""), (4, "D", "A")])
+@pytest.mark.parametrize(
+    ("voters", "demoted", "absent"), [(2, "B", ""), (3, "C", "A"), (4, "D", "A")]
+)
 def test_demotion_that_the_leader_loses_leaves_a_leader(
     voters: int, demoted: str, absent: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The leader of two voters returns, and that of four stays down."""
+    """The leader of two voters returns, and that of three or four stays down."""
     text = f"""
         nodes={voters} founders={voters}
         A quiesce
@@ -126,6 +128,77 @@ def test_demotion_that_the_leader_loses_leaves_a_leader(
         assert rule_broken_by(text) == "learner gets an uncommitted list"
         monkeypatch.setattr(MemberChecks, "on_entries_sent", lambda *_: None)
         assert rule_broken_by(text) == "no leader"
+
+
+def test_promotion_that_only_the_old_leader_has_leaves_a_leader(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Two of three voters run, and the learner, which alone has heard the second leader."""
+    text = """
+        nodes=4 founders=3
+        A quiesce
+        A timer own
+        A quiesce
+        A change learner D
+        A quiesce
+        A timer all
+        A quiesce
+        A change voter D
+        B deliver A
+        B fsync
+        C deliver A
+        C fsync
+        A fsync
+        A deliver B
+        A timer own     # the commit index reaches B
+        B deliver A
+        D deliver A
+        D fsync
+        A deliver D     # A appends the promotion
+        A fsync
+        A crash
+        B disconnect A
+        C disconnect A
+        B timer own
+        C deliver B
+        B deliver C
+        B fsync
+        C deliver B
+        C fsync
+        B deliver C     # B leads
+        D deliver B
+        D fsync
+        B crash
+        C settle B
+    """
+    assert rule_broken_by(text) is None
+    with planted(BUGS["learner-gets-the-noop-at-once"]):
+        assert rule_broken_by(text) == "learner is ahead of the voters"
+        monkeypatch.setattr(MemberChecks, "on_entries_sent", lambda *_: None)
+        assert rule_broken_by(text) == "no leader"
+
+
+def test_member_gets_time_for_a_paced_catch_up() -> None:
+    election = """
+        nodes=3 founders=3 entry_bytes=3145728
+        A timer own
+        A quiesce
+        B timer followers 0
+        A quiesce
+        B propose
+        C deliver B
+        A timer followers 0
+        C deliver A
+        A deliver C
+        A deliver C
+        C fsync
+        C deliver A
+        C fsync
+        A deliver C
+        C quiesce
+    """
+    backlog = "C propose\n" * 21 + "C disconnect A 0\nC propose\n"
+    assert rule_broken_by(election + backlog + "A settle") is None
 
 
 def test_target_of_a_failed_transfer_follows_the_next_leader() -> None:
