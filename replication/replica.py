@@ -102,6 +102,7 @@ class Replica:
             config.rack,
         )
         self.resolver = self._peers.resolver
+        self.handshake_outcomes = self._peers.handshake_outcomes
         self.measures = Counters(file_limit=descriptors.file_limit())
         self._memory = MemoryWatch(self.measures, self._adopt_memory_limit)
         self._detect_memory()

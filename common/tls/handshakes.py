@@ -5,7 +5,8 @@ port, and the oldest one makes room for the next; none waits for its peer above 
 A connection without TLS is recognised by the first byte.
 
 A handshake costs as much as many messages, so only one starts per event loop iteration: a burst of
-a hundred must not delay the leader's heartbeats.
+a hundred must not delay the leader's heartbeats. A client that has left by its turn costs no
+signature and no iteration, or clients that time out and reconnect would keep a slow node slow.
 """
 
 from __future__ import annotations
@@ -14,11 +15,12 @@ import asyncio
 import os
 import socket
 import ssl
+from collections import Counter
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final, TypeAlias, cast
+from typing import Any, Final, Literal, TypeAlias, cast
 
-from .protocol import TlsProtocol
+from .protocol import RECORD_BYTES, TlsProtocol
 
 BACKLOG: Final = 1024
 """Size of the kernel's queue of connections that wait to be accepted."""
@@ -38,6 +40,8 @@ _SOCKET_BYTES: Final = 256 * 1024
 
 SpeaksClear: TypeAlias = Callable[[asyncio.Transport, bytes], None]
 """A callback that takes over a plaintext connection, with its first bytes."""
+Outcome: TypeAlias = Literal["completed", "failed", "abandoned", "timed_out", "evicted"]
+"""The end of a handshake. It is abandoned if the client left before the server's first response."""
 
 
 async def listen(
@@ -74,6 +78,7 @@ class Handshakes:
 
     Their limit is `in_flight_max`, plus `free_slots()`: the number of further connections that the
     port may have. A burst of clients thus waits with the descriptors that it will use afterwards.
+    Those that end are counted in `outcomes`.
     """
 
     def __init__(
@@ -82,7 +87,9 @@ class Handshakes:
         speaks_clear: SpeaksClear,
         in_flight_max: int,
         free_slots: Callable[[], int] = lambda: 0,
+        outcomes: Counter[Outcome] | None = None,
     ) -> None:
+        self._outcomes: Counter[Outcome] = Counter() if outcomes is None else outcomes
         self._in_flight_max = in_flight_max
         self._free_slots = free_slots
         self.context = context
@@ -95,20 +102,28 @@ class Handshakes:
 
     def begin(self, transport: asyncio.Transport) -> None:
         while len(self._in_flight) >= self._in_flight_max + self._free_slots():
-            oldest = next(iter(self._in_flight))
-            self.end(oldest)
-            oldest.abort()
+            self.abort(next(iter(self._in_flight)), "evicted")
         self._start_timer(transport)
 
     def _start_timer(self, transport: asyncio.Transport) -> None:
-        timer = asyncio.get_running_loop().call_later(HANDSHAKE_S, transport.abort)
+        timer = asyncio.get_running_loop().call_later(
+            HANDSHAKE_S, self.abort, transport, "timed_out"
+        )
         self._in_flight[transport] = timer
 
-    def end(self, transport: asyncio.Transport) -> None:
+    def abort(self, transport: asyncio.Transport, outcome: Outcome) -> None:
+        self.end(transport, outcome)
+        transport.abort()
+
+    def end(self, transport: asyncio.Transport, outcome: Outcome | None = None) -> None:
+        """Forget a connection, and count its first `outcome`; None if it began no handshake."""
         self._responses.pop(transport, None)
         timer = self._in_flight.pop(transport, None)
-        if timer is not None:
-            timer.cancel()
+        if timer is None:
+            return
+        timer.cancel()
+        if outcome is not None:
+            self._outcomes[outcome] += 1
 
     def queue_response(self, transport: asyncio.Transport, respond: Callable[[], None]) -> None:
         self._in_flight[transport].cancel()  # the client is not to blame for this wait
@@ -122,11 +137,17 @@ class Handshakes:
             self._is_responding = False
             return
         asyncio.get_running_loop().call_soon(self._respond)
+        while self._responses:
+            transport = self._next_in_line()
+            self._start_timer(transport)
+            self._responses.pop(transport)()
+            if transport in self._in_flight:  # otherwise its client had left
+                return
+
+    def _next_in_line(self) -> asyncio.Transport:
         # In arrival order, a lasting flood would leave only clients that have given up to answer.
         is_long = len(self._responses) > self._in_flight_max
-        transport = next(reversed(self._responses) if is_long else iter(self._responses))
-        self._start_timer(transport)
-        self._responses.pop(transport)()
+        return next(reversed(self._responses) if is_long else iter(self._responses))
 
     def close(self) -> None:
         for transport in self._in_flight:
@@ -179,15 +200,17 @@ class PendingConnection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         if data[0] != _HANDSHAKE_RECORD:
-            self._handshakes.end(self._transport)
+            self._handshakes.end(self._transport, "failed")
             self._handshakes.speaks_clear(self._transport, data)
             return
         self._transport.pause_reading()
         self._handshakes.queue_response(self._transport, partial(self._respond, data))
 
-    def _respond(self, data: bytes) -> None:
-        """Answer the first message of a handshake."""
-        if self._transport.is_closing():
+    def _respond(self, begun: bytes) -> None:
+        """Answer the first message of a handshake, unless the client has left."""
+        data = self._with_later_bytes(begun)
+        if data is None:
+            self._handshakes.abort(self._transport, "abandoned")
             return
         self._transport.resume_reading()
         shaken: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -198,6 +221,25 @@ class PendingConnection(asyncio.Protocol):
         wrapped.get_buffer(len(data))[: len(data)] = data
         wrapped.buffer_updated(len(data))
 
+    def _with_later_bytes(self, data: bytes) -> bytes | None:
+        """Return `data` and what has arrived since, up to a record; None if the client has left.
+
+        A paused transport misses the end of its connection, which may follow unread bytes.
+        """
+        if self._transport.is_closing():
+            return None
+        descriptor = self._transport.get_extra_info("socket").fileno()
+        while len(data) < RECORD_BYTES:
+            try:
+                more = os.read(descriptor, RECORD_BYTES - len(data))
+            except BlockingIOError:
+                break
+            except OSError:
+                return None
+            if not more:
+                return None
+            data += more
+        return data
+
     def _on_handshake_done(self, done: asyncio.Future[None]) -> None:
-        done.exception()  # a peer's failed handshake is not our error
-        self._handshakes.end(self._transport)
+        self._handshakes.end(self._transport, "failed" if done.exception() else "completed")

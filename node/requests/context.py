@@ -8,12 +8,14 @@ import re
 import secrets
 import threading
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from math import inf
 from typing import Final, NamedTuple
 
 from cute_logger.common.tls.certificates import Certificates
+from cute_logger.common.tls.handshakes import Outcome
 from cute_logger.common.units import MiB
 from cute_logger.replication.errors import NotReady, ReplicationError, UnknownStream
 from cute_logger.replication.model.derived_work import report
@@ -92,6 +94,7 @@ class Context:
         self.fitness = Fitness()
         self.shares = descriptor_shares()
         self.connections = Connections()
+        self.handshake_outcomes: Counter[Outcome] = Counter()
         self.slow_uploads = SlowUploads()
         self.load = LoadTally()
         self.admission = Admission(self.load, clock.now)

@@ -23,7 +23,7 @@ from typing import Any
 from ...common.health.model import ConnectionFault
 from ...common.rate_limit import rate_limited
 from ...common.tls.certificates import Certificates, node_named_by, ssl_error_text
-from ...common.tls.handshakes import Handshakes, PendingConnection, listen, stop_listening
+from ...common.tls.handshakes import Handshakes, Outcome, PendingConnection, listen, stop_listening
 from ...common.tls.protocol import connect
 from ...storage.folder.node_mark import Succession
 from ..config import Address, address_text
@@ -74,6 +74,7 @@ class Peers:
         """The IP address from which each peer's newest `Hello` came, by node id."""
         self.strangers_max = descriptor_shares().strangers
         self.strangers: dict[Inbound, None] = {}
+        self.handshake_outcomes: Counter[Outcome] = Counter()
         self.inbound: dict[str, Inbound] = {}
         self.outbound: dict[str, Outbound] = {}
         self.resolver = Resolver()
@@ -126,7 +127,10 @@ class Peers:
             reject(transport, None, "the peer does not use TLS")
 
         handshakes = self._handshakes = Handshakes(
-            lambda: certificates.current.from_nodes, refuse_plaintext, self.strangers_max
+            lambda: certificates.current.from_nodes,
+            refuse_plaintext,
+            self.strangers_max,
+            outcomes=self.handshake_outcomes,
         )
         return lambda: PendingConnection(handshakes, Inbound(self))
 
