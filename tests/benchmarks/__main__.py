@@ -85,6 +85,7 @@ LOADS = {
     "sends": Load("benchmarks.loads.appends", "--records 5000 --rounds 1"),
     "restarts": Load("benchmarks.loads.appends", "--rounds 1 --rate 20 --quiet-s 1"),
     "freeze": Load("benchmarks.loads.freeze", "--nodes 3 --clients 20 --seconds 8 --rounds 1"),
+    "fleet": Load("benchmarks.loads.fleet", "--clients 16 --limits 0 --seconds 4 --rounds 1"),
     "slow-nodes": Load("benchmarks.loads.slow_nodes", "--rounds 1 --seconds 10"),
     "paths": Load("benchmarks.loads.paths", "--rounds 1 --seconds 0.2 --pages 1 --write 0"),
     "calls": Load("benchmarks.loads.calls", "--rounds 1 --seconds 0.2 --write 0"),

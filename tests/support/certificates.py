@@ -11,6 +11,7 @@ from unittest import mock
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.asymmetric.types import CertificateIssuerPrivateKeyTypes
 from cryptography.hazmat.primitives.serialization import (
     Encoding,
     NoEncryption,
@@ -53,12 +54,18 @@ def settings_of(folder: Path, node: str) -> dict[str, str]:
     return {"tls_cert": files.cert, "tls_key": files.key, "tls_ca": files.ca}
 
 
-def sign(folder: Path, name: str, common_name: str, names: Iterable[x509.GeneralName]) -> TlsFiles:
+def sign(
+    folder: Path,
+    name: str,
+    common_name: str,
+    names: Iterable[x509.GeneralName],
+    key: CertificateIssuerPrivateKeyTypes | None = None,
+) -> TlsFiles:
     """Sign a certificate with arbitrary names by the folder's CA, and save it as `NAME.pem`."""
     ca = x509.load_pem_x509_certificate((folder / "ca.pem").read_bytes())
     ca_key = load_pem_private_key((folder / "ca-key.pem").read_bytes(), None)
     assert isinstance(ca_key, ec.EllipticCurvePrivateKey)
-    key = ec.generate_private_key(ec.SECP256R1())
+    key = key or ec.generate_private_key(ec.SECP256R1())
     now = datetime.datetime.now(datetime.UTC)
     certificate = (
         x509.CertificateBuilder()
