@@ -53,6 +53,7 @@ from .api.tokens import Tokens
 from .api.writes import Writes
 from .config import Limits, ReplicaConfig, Timing, copy_settings
 from .engine.assembly import assemble
+from .engine.cpu_watch import CpuWatch
 from .engine.engine import Engine, Host
 from .engine.forced_recovery import recover_at_startup
 from .engine.memory_watch import MemoryWatch
@@ -106,6 +107,9 @@ class Replica:
         self.measures = Counters(file_limit=descriptors.file_limit())
         self._memory = MemoryWatch(self.measures, self._adopt_memory_limit)
         self._detect_memory()
+        self._cpu = CpuWatch(self.measures)
+        if self._is_real:
+            self._cpu.start()
         self._opening = asyncio.Lock()
         self._is_stopping = False
         self._alarms = Alarms()
@@ -164,6 +168,7 @@ class Replica:
             if self._is_real:
                 self.measures.open_files = descriptors.open_files()
                 self._memory.poll()
+                self._cpu.poll()
             asyncio.get_running_loop().call_later(CHECK_S, self._check_alarms)
 
     def _report_state_size(self) -> None:

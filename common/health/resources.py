@@ -30,6 +30,9 @@ FILES_MIN: Final = 4_096
 FILES_USED_MAX: Final = 0.8
 MEMORY_HIGH_SHARE: Final = 0.9
 MEMORY_HIGH_MS: Final = 300_000
+THROTTLING_WINDOW_S: Final = 15
+"""Time over which throttling is measured; longer than a leader's memory of slow flushes."""
+THROTTLED_PERCENT: Final = 10
 CPU_SHARE: Final = 0.25
 """Share of a slow operation's time that a node's timer delay must reach to explain it.
 
@@ -68,8 +71,12 @@ def findings(status: ClusterInfo, views: Sequence[ClusterInfo]) -> Iterator[Find
                 yield node_finding(node, *found)
 
 
-def notes(status: ClusterInfo) -> Iterator[Finding]:
+def notes(status: ClusterInfo, views: Sequence[ClusterInfo]) -> Iterator[Finding]:
+    own = {view.node: member_of(view, view.node) for view in views}
     for node in status.nodes:
+        # An older leader lacks these figures.
+        if (found := _check_throttling(own.get(node.id) or node)) is not None:
+            yield node_finding(node, *found)
         if node.links_are_full:
             yield node_finding(node, "links_full", _full_links_reason(status, node), "slow")
 
@@ -296,6 +303,19 @@ def _check_disk_latency(node: NodeInfo) -> _Found:
     else:
         return None
     return "slow_disk", blame_processor(reason, taken_ms, node) or reason, "slow"
+
+
+def _check_throttling(node: NodeInfo) -> _Found:
+    """Report throttling once it can explain a slow round trip: short stops do no harm."""
+    percent, delay_ms = node.cpu_throttled_percent or 0, node.timer_delay_ms or 0
+    if percent < THROTTLED_PERCENT or delay_ms < CPU_SHARE * ROUND_TRIP_SLOW_MS:
+        return None
+    reason = (
+        f"{node.id} reaches its CPU limit of {node.cpu_limit_millicores}m, and was throttled in"
+        f" {percent}% of the periods in the last {THROTTLING_WINDOW_S} s. Raise the limit, or"
+        " reduce the load"
+    )
+    return "cpu_throttled", reason, "slow"
 
 
 def _check_file_limit(node: NodeInfo) -> _Found:

@@ -156,6 +156,12 @@ class NodeInfo:
     """True for a learner on which the setting `keep_readers` is in effect; None before 0.13.0."""
     is_receiving: bool | None = None
     """True if such a learner hears the leader, and gets what it lacks; None for other nodes."""
+    cpu_limit_millicores: int | None = None
+    """The CPU limit of the node's container or service, or 0 without one; None before 0.16.0."""
+    cpu_throttled_percent: int | None = None
+    """Share of that limit's periods, in the last 15 s, in which the node was stopped for having
+    reached it; None before 0.16.0.
+    """
 
 
 @dataclass(frozen=True, slots=True)

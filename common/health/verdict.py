@@ -32,6 +32,7 @@ CODES: Final = (
     catch_up.CODE,
     "names_no_leader",
     *("bootstraps_alone", "address_differs"),
+    "cpu_throttled",
     *load.CODES,
     "links_full",
     "dead_letters",
@@ -80,7 +81,7 @@ def assess(status: ClusterInfo, now_ms: int, peers: Sequence[ClusterInfo] = ()) 
     notes = [
         *availability.notes(status),
         *catch_up.notes(status, views),
-        *resources.notes(status),
+        *resources.notes(status, views),
         *load.notes(status, views),
         *maintenance.notes(status, views, now_ms),
     ]

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import logging
 import math
+from collections import defaultdict
 from collections.abc import Iterable
 from typing import NamedTuple
 
@@ -16,6 +17,7 @@ from ...common.health.leadership import is_electable
 from ..model.cluster_status import Latency
 from ..model.metrics import Counters
 from ..raft.core import RaftCore
+from .excuses import Excuse, excuse_towards
 from .flush_times import HORIZONS_S
 from .reports import Reports, Tenure
 
@@ -47,6 +49,7 @@ By then the other nodes have reported whether they are low on space too, and a f
 stopping has closed its links.
 """
 SLOW_DISK = "the disk is slow"
+LITTLE_CPU = "this process gets too little CPU time"
 
 
 class Cost(NamedTuple):
@@ -62,7 +65,7 @@ REASONS = (
     SLOW_DISK,
     "this node or its network is slow",
     "the streams' files are slow",
-    "this process gets too little CPU time",
+    LITTLE_CPU,
 )
 """The reason for a transfer, for each part of a `Cost`."""
 
@@ -254,31 +257,47 @@ class Handover:
 
     def _slowness(self, now: float, peers: dict[str, Latency]) -> Fault | None:
         """Find a wait that is markedly shorter with another leader, as is the whole append."""
+        cpu, is_busy = self._measures.cpu_limit, self._own.is_busy()
         for horizon in range(len(HORIZONS_S)):
-            own = self._own_cost(now, horizon, peers)
-            if not self._floor_s < max(own) < math.inf:
-                continue
-            costs = {peer: self._cost_with(peer, peers, horizon) for peer in peers}
-            # The part of this node's round trips that its own traffic cannot explain.
-            unexplained = {
-                peer: own._replace(network_s=own.network_s - self._queue_s(peer, peers))
-                for peer, cost in costs.items()
-                if GAIN * (cost.disk_s + cost.network_s) < sum(own)
-            }
-            for part, reason in enumerate(REASONS):
-                better = {
-                    peer: costs[peer][part]
-                    for peer, rest in unexplained.items()
-                    if RATIO * costs[peer][part] < rest[part] and self._floor_s < own[part]
-                }
-                if better:
-                    return Fault(reason, own[part], better)
+            candidates: dict[Excuse, list[str]] = defaultdict(list)
+            for peer, latency in peers.items():
+                candidates[excuse_towards(latency, cpu, horizon, is_busy=is_busy)].append(peer)
+            for excuse, among in candidates.items():
+                if fault := self._slowness_beside(among, excuse, now, horizon, peers):
+                    return fault
         return None
 
-    def _own_cost(self, now: float, horizon: int, peers: dict[str, Latency]) -> Cost:
+    def _slowness_beside(
+        self, among: list[str], excuse: Excuse, now: float, horizon: int, peers: dict[str, Latency]
+    ) -> Fault | None:
+        own = self._own_cost(now, horizon, peers, is_busy=excuse.is_busy)
+        floor_s = self._floor_s + excuse.shared_s
+        if not floor_s < max(own) < math.inf:
+            return None
+        costs = {peer: self._cost_with(peer, peers, horizon) for peer in among}
+        # The part of this node's round trips that its own traffic cannot explain.
+        unexplained = {
+            peer: own._replace(network_s=own.network_s - self._queue_s(peer, peers))
+            for peer, cost in costs.items()
+            if GAIN * (cost.disk_s + cost.network_s) < sum(own)
+        }
+        for part, reason in enumerate(REASONS):
+            better = {
+                peer: costs[peer][part]
+                for peer, rest in unexplained.items()
+                if RATIO * costs[peer][part] < rest[part] and floor_s < own[part]
+            }
+            if better:
+                is_throttling = own[part] <= floor_s + excuse.own_s
+                return Fault(LITTLE_CPU if is_throttling else reason, own[part], better)
+        return None
+
+    def _own_cost(
+        self, now: float, horizon: int, peers: dict[str, Latency], *, is_busy: bool
+    ) -> Cost:
         own = self._own
         disk_s = own.flushes.sustained_s(now, HORIZONS_S[horizon])
-        if own.is_busy():  # another leader would be as busy, and would respond as late
+        if is_busy:
             return Cost(disk_s, 0.0, 0.0, 0.0)
         trips_s = self._at_majority(own.round_trip_s(peer)[0] for peer in peers)
         return Cost(

@@ -9,6 +9,7 @@ from concurrent.futures import Future
 from statistics import median_high
 
 from ..model.cluster_status import Latency
+from ..model.metrics import CpuLimit
 from ..runtime import clock
 from ..runtime.runtime import Jobs, WorkerThread
 from .flush_times import HORIZONS_S, FlushTimes
@@ -148,7 +149,7 @@ class Latencies:
         (began_at, before_s), (ended_at, after_s) = self._cpu[0], self._cpu[-1]
         return after_s - before_s >= BUSY_SHARE * (ended_at - began_at)
 
-    def report(self, now: float, peers: Sequence[str]) -> Latency:
+    def report(self, now: float, peers: Sequence[str], cpu: CpuLimit | None = None) -> Latency:
         """Return the figures for other nodes, with the round trips to `peers`."""
         flush_s = self.flushes.typical_s()
         measured = [peer for peer in peers if peer in self._round_trips]
@@ -165,6 +166,8 @@ class Latencies:
             ),
             link_probes=self.load.results(int(now * 1e6)),
             longest_trips_us={peer: int(max(self._round_trips[peer]) * 1e6) for peer in measured},
+            cpu_limit_millicores=None if cpu is None else cpu.millicores,
+            cpu_throttled_percent=None if cpu is None else round(100 * cpu.throttled_share),
         )
 
 

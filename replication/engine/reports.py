@@ -106,6 +106,7 @@ class Reports:
         self._report_at = float("-inf")
         self._reported_inodes: object = None
         self._reported_short = False
+        self._reported_cores: float | None = None
         self._memory_limits: dict[str, MemoryLimit | None] = {}
         """The limit that each node last reported, which outlasts its connection."""
         self._led_at = clock.now()
@@ -215,7 +216,7 @@ class Reports:
             open_files=measures.open_files,
             disk_free_inodes=None if inodes is None else inodes.free,
             disk_reserve_inodes=None if inodes is None else inodes.reserve,
-            latency=self.latencies.report(clock.now(), peers),
+            latency=self.latencies.report(clock.now(), peers, measures.cpu_limit),
             bootstraps_alone=self._core.members.bootstraps_alone,
             service=self.service.report(links_us),
         )
@@ -337,6 +338,9 @@ class Reports:
         if self._capacity.is_short() != self._reported_short:
             self._reported_short = not self._reported_short
             self.poll_soon()  # the leader may refuse appends at once, and must name the cause
+        if (cpu := self._measures.cpu_limit) is not None and cpu.cores != self._reported_cores:
+            self._reported_cores = cpu.cores
+            self.poll_soon()  # a leader whose limit fell too must not take this node for larger
         if now >= self._report_at:
             self._report_at = now + REPORT_S
             self._led_at = max(self._led_at, now - self._core.silence_s())

@@ -35,6 +35,9 @@ class Latency(msgspec.Struct, frozen=True, array_like=True):
     """Size in bytes and duration in microseconds of a recent bandwidth probe, by peer."""
     longest_trips_us: dict[str, Number] = {}
     """The longest of the recent round trips to each peer in `round_trips_us`."""
+    cpu_limit_millicores: Number | None = None
+    """The CPU limit, or 0 without one; None from a build that does not report it."""
+    cpu_throttled_percent: Number | None = None
 
 
 class CatchUpReport(NamedTuple):
@@ -98,6 +101,8 @@ class Health(msgspec.Struct, frozen=True, array_like=True):
             fields["wal_wait_ms"] = latency.wal_wait_us // 1000
             fields["files_wait_ms"] = latency.streams_wait_us // 1000
             fields["timer_delay_ms"] = latency.timer_delay_us // 1000
+            fields["cpu_limit_millicores"] = latency.cpu_limit_millicores
+            fields["cpu_throttled_percent"] = latency.cpu_throttled_percent
         if (service := fields.pop("service")) is not None:
             fields |= msgspec.structs.asdict(service)
             links = fields.pop("links_us")

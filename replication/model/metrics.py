@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import math
 from bisect import bisect_left
 from collections import deque
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import Final, Literal, TypeAlias, get_args
+from typing import Final, Literal, NamedTuple, TypeAlias, get_args
 
 from ..runtime import clock
 
@@ -63,6 +64,31 @@ class Durations:
             yield bound_s, count
 
 
+class Throttling(NamedTuple):
+    """The periods in which the process's own work used up a quota of less than a core."""
+
+    exhausted_s: float = 0.0
+    """Total length of those periods."""
+    stopped_s: float = 0.0
+    """Time for which the quota can have stopped a single operation."""
+
+
+@dataclass(frozen=True, slots=True)
+class CpuLimit:
+    """The process's CPU limit, and its recent effects; `engine/cpu_watch.py` measures them."""
+
+    cores: float = math.inf
+    throttled_share: float = 0.0
+    """Share of the periods under this limit in which the quota ran out."""
+    throttling: tuple[Throttling, ...] = (Throttling(), Throttling())
+    """The throttling within each of `flush_times.HORIZONS_S`, also under an earlier limit."""
+
+    @property
+    def millicores(self) -> int:
+        """The limit in thousandths of a core; 0 if there is none."""
+        return 0 if self.cores == math.inf else max(1, round(self.cores * 1000))
+
+
 @dataclass(slots=True)
 class Counters:
     """Counters since the process started. Changed on the event loop only."""
@@ -78,6 +104,11 @@ class Counters:
     """Resident memory that no file backs; None if that is unknown."""
     memory_high_ms: int | None = None
     """Time for which the anonymous memory has been close to `system_memory_bytes`."""
+    cpu_limit: CpuLimit | None = None
+    """None if the limit was not looked up, as in a simulation."""
+    cpu_periods: int = 0
+    """Number of periods of a CPU limit in which the process's control group ran."""
+    cpu_throttled_periods: int = 0
     flushes: Durations = field(default_factory=lambda: Durations(FLUSH_BOUNDS_S))
     """Durations of writes of the write-ahead log, with their fdatasync."""
     flushed_bytes: int = 0

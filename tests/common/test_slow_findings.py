@@ -65,3 +65,30 @@ def test_full_links_are_a_note_and_blame_no_node() -> None:
     slow = {"round_trip_ms": 300}
     found = assessed(n1={"links_are_full": True}, n2=slow, n3=slow)
     assert (found.verdict, [note.code for note in found.notes]) == ("fine", ["links_full"])
+
+
+THROTTLED = {"cpu_limit_millicores": 250, "cpu_throttled_percent": 87, "timer_delay_ms": 75}
+
+
+def test_throttling_is_a_note_with_the_limit_and_the_share() -> None:
+    found = assessed(n2=THROTTLED)
+    (note,) = found.notes
+    assert (found.verdict, note.code, note.node) == ("fine", "cpu_throttled", "n2")
+    assert "CPU limit of 250m, and was throttled in 87% of the periods" in note.reason
+
+
+@pytest.mark.parametrize(
+    "harmless",
+    [{"cpu_throttled_percent": 9}, {"cpu_throttled_percent": None}, {"timer_delay_ms": 12}],
+)
+def test_rare_or_brief_throttling_is_no_note(harmless: dict[str, Any]) -> None:
+    assert assessed(n2=THROTTLED | harmless).notes == []
+
+
+def test_throttling_is_noted_although_the_leader_is_too_old_to_pass_it_on() -> None:
+    nodes = [NodeInfo(name, None, None, "voter", "", 9, True, 0) for name in ("n1", "n2", "n3")]
+    leaders = ClusterInfo("c", "n1", "n1", 1, 9, 9, 7, nodes)
+    own = replace(leaders, node="n2", nodes=[nodes[0], replace(nodes[1], **THROTTLED), nodes[2]])
+    assert [(note.code, note.node) for note in assess(leaders, 0, [own]).notes] == [
+        ("cpu_throttled", "n2")
+    ]

@@ -18,7 +18,7 @@ from cute_logger.replication.config import Timing
 from cute_logger.replication.engine.handover import Handover
 from cute_logger.replication.engine.link_load import LinkLoad
 from cute_logger.replication.engine.reports import Reports
-from cute_logger.replication.model.metrics import Counters
+from cute_logger.replication.model.metrics import Counters, CpuLimit, Throttling
 from cute_logger.replication.raft.messages import Reach
 from cute_logger.replication.runtime import clock
 
@@ -367,6 +367,82 @@ def test_busy_leader_may_respond_slowly(cluster) -> None:
     busy.link_s = busy.late_s = busy.streams_s = 0.2
     busy.is_apply_paused = True
     assert cluster.run(20) == "n1"
+
+
+STOPPED_S = 0.09
+"""Time for which a quota of a quarter core can stop an operation."""
+THROTTLED_WAITS = [("flush_s", 0.09), ("link_s", 0.045), ("late_s", 0.08)]
+
+
+def throttle(cluster: Cluster, cores: float, peers: float | None, exhausted_s: float = 5) -> Node:
+    """Let the leader use up its limit, and return it; with None, the peers report no limits."""
+    for node in cluster.nodes.values():
+        node.measures.cpu_limit = None if peers is None else CpuLimit(peers)
+    throttling = Throttling(exhausted_s, STOPPED_S)
+    cluster.leader.measures.cpu_limit = CpuLimit(cores, 1.0, (throttling, throttling))
+    cluster.cpu_share = cores
+    return cluster.leader
+
+
+@pytest.mark.parametrize(("part", "seconds"), [*THROTTLED_WAITS, ("link_s", 0.4), ("late_s", 0.4)])
+@pytest.mark.parametrize(
+    ("cores", "peers"), [(0.15, 0.15), (0.3, 0.3), (0.15, 0.3), (0.2, 0.1), (0.5, 4)]
+)
+def test_throttled_leader_stays_among_similar_limits(cluster, cores, peers, part, seconds) -> None:
+    setattr(throttle(cluster, cores, peers), part, seconds)
+    assert cluster.run(20) == "n1"
+
+
+@pytest.mark.parametrize(("part", "seconds"), THROTTLED_WAITS)
+@pytest.mark.parametrize(("cores", "peers"), [(0.1, 0.25), (0.15, math.inf), (0.3, 2)])
+def test_throttled_leader_hands_over_to_a_much_larger_limit(
+    cluster, caplog, cores, peers, part, seconds
+) -> None:
+    setattr(throttle(cluster, cores, peers), part, seconds)
+    assert cluster.run(7) == "n2"
+    assert caplog.messages == ["transferring leadership: this process gets too little CPU time"]
+
+
+def test_throttled_leader_chooses_the_peer_with_the_larger_limit(cluster) -> None:
+    throttle(cluster, 0.2, 0.2).late_s = 0.08
+    cluster.nodes["n3"].measures.cpu_limit = CpuLimit(1)
+    assert cluster.run(7) == "n3"
+
+
+@pytest.mark.parametrize("peers", [0.25, math.inf])
+def test_throttled_leader_with_a_slow_disk_hands_over(cluster, caplog, peers) -> None:
+    throttle(cluster, 0.25, peers).flush_s = 0.3
+    assert cluster.run(5) == "n2"
+    assert caplog.messages == ["transferring leadership: the disk is slow"]
+
+
+@pytest.mark.parametrize(("part", "seconds"), THROTTLED_WAITS)
+@pytest.mark.parametrize(("peers", "exhausted_s"), [(None, 5), (0.2, 0.2)], ids=["old", "rare"])
+def test_limit_is_no_excuse_beside_old_builds_or_if_it_is_rarely_reached(
+    cluster, peers, exhausted_s, part, seconds
+) -> None:
+    setattr(throttle(cluster, 0.2, peers, exhausted_s), part, seconds)
+    assert cluster.run(7) == "n2"
+
+
+@pytest.mark.parametrize(("link_s", "leader"), [(0.045, "n1"), (0.3, "n2")])
+def test_occasional_throttling_excuses_only_short_waits(cluster, link_s, leader) -> None:
+    throttle(cluster, 0.2, 0.2, exhausted_s=0.5).link_s = link_s
+    assert cluster.run(10) == leader
+
+
+def test_throttling_that_has_ended_does_not_protect_a_slow_disk(cluster) -> None:
+    leader = throttle(cluster, 0.2, 0.2)
+    leader.measures.cpu_limit = CpuLimit(0.2, 0.5, (Throttling(), Throttling(5, STOPPED_S)))
+    leader.flush_s = 0.09
+    assert cluster.run(5) == "n2"
+
+
+def test_new_limit_is_reported_at_once(cluster) -> None:
+    for millicores in (100, 200, 300):
+        cluster.nodes["n2"].measures.cpu_limit = CpuLimit(millicores / 1000)
+        cluster.run(2 * STEP_S)
+        assert cluster.leader.reports.health_of("n2").latency.cpu_limit_millicores == millicores
 
 
 @pytest.mark.parametrize("seconds", [0.2, 1.5, 4.0])

@@ -227,6 +227,12 @@ KINDS: Final = {
         "moved-address",
         "A node's Raft address differs from the one that the cluster lists.",
     ),
+    "cpu_throttled": Kind(
+        "note",
+        "slow",
+        f"A node's CPU limit has stopped it in {resources.THROTTLED_PERCENT}% of the recent"
+        " periods, and its timers are late.",
+    ),
     "overload": Kind(
         "note",
         "overload",
