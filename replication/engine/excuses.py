@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from ..model.cluster_status import Latency
 from ..model.metrics import CpuLimit
 
 THROTTLED_S = 0.25
@@ -30,16 +29,16 @@ class Excuse(NamedTuple):
     """Time that only the leader's limit adds to its waits."""
 
 
-def excuse_towards(peer: Latency, cpu: CpuLimit | None, horizon: int, *, is_busy: bool) -> Excuse:
+def excuse_towards(
+    peer_cores: float | None, cpu: CpuLimit | None, horizon: int, *, is_busy: bool
+) -> Excuse:
     """Return the excuse of a leader with the limit `cpu`; `is_busy` is relative to a whole core."""
-    if cpu is None or peer.cpu_limit_millicores is None:
+    if cpu is None or peer_cores is None:
         return Excuse(is_busy)
     exhausted_s, stopped_s = cpu.throttling[horizon]
     if exhausted_s < THROTTLED_S:
         return Excuse(is_busy)
     is_saturated = exhausted_s >= SATURATED_S
-    # An event loop cannot use more than one core.
-    peer_cores = min(1.0, peer.cpu_limit_millicores / 1000 or 1.0)
-    if peer_cores > LARGER * cpu.cores:
+    if min(peer_cores, 1.0) > LARGER * cpu.cores:  # an event loop cannot use more than one core
         return Excuse(is_busy and not is_saturated, own_s=stopped_s)
     return Excuse(is_busy or is_saturated, shared_s=stopped_s)

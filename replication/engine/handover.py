@@ -260,8 +260,9 @@ class Handover:
         cpu, is_busy = self._measures.cpu_limit, self._own.is_busy()
         for horizon in range(len(HORIZONS_S)):
             candidates: dict[Excuse, list[str]] = defaultdict(list)
-            for peer, latency in peers.items():
-                candidates[excuse_towards(latency, cpu, horizon, is_busy=is_busy)].append(peer)
+            for peer in peers:
+                cores = self._reports.cpu_cores_of(peer)
+                candidates[excuse_towards(cores, cpu, horizon, is_busy=is_busy)].append(peer)
             for excuse, among in candidates.items():
                 if fault := self._slowness_beside(among, excuse, now, horizon, peers):
                     return fault

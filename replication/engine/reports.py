@@ -36,6 +36,8 @@ LAG_S = 5.0
 """Time by which a node must be behind another voter to be lagging."""
 CAUGHT_UP_S = 2.0
 """Time to which a lagging node must reduce its lag."""
+RESIZE_S = 2.0
+"""Time after which a peer's raised CPU limit counts: this node's may have risen too, unnoticed."""
 STEADY = 8
 """Smoothing factor of round-trip times: a new sample has the weight 1 / STEADY."""
 
@@ -67,6 +69,9 @@ class PeerReport:
     """Time at which a round trip was last passed to `Latencies`."""
     applied: deque[tuple[float, int]] = field(default_factory=deque)
     """Arrival time and applied index of the last LAG_S of reports, and of the one before them."""
+    former_cores: float = math.inf
+    """The peer's CPU limit before `resized_at`."""
+    resized_at: float = -math.inf
 
 
 class Reports:
@@ -154,6 +159,13 @@ class Reports:
         """Return the limit of the process that runs as `peer` now; None if it has reported none."""
         report = self._current_report(peer)
         return None if report is None else report.memory
+
+    def cpu_cores_of(self, peer: str) -> float | None:
+        """Return the CPU limit of `peer`, or infinity; None if it does not report one."""
+        cores = _cpu_cores(self._current_report(peer))
+        if cores is not None and clock.now() < self._heard[peer].resized_at + RESIZE_S:
+            return min(cores, self._heard[peer].former_cores)
+        return cores
 
     def _current_report(self, peer: str) -> Report | None:
         return self._heard[peer].report if self.is_responsive(peer) else None
@@ -273,6 +285,8 @@ class Reports:
         now = clock.now()
         heard = self._heard[peer]
         is_first = heard.report is None
+        if (cores := _cpu_cores(heard.report)) is not None and cores != _cpu_cores(report):
+            heard.former_cores, heard.resized_at = cores, now
         heard.at, heard.report = now, report
         self._memory_limits[peer] = report.memory
         if report.echo is not None:
@@ -351,6 +365,15 @@ class Reports:
             health = self._health() if self._heard else None
             for peer in sorted(self._heard):
                 self.send_report(peer, health=health)
+
+
+def _cpu_cores(report: Report | None) -> float | None:
+    if report is None or report.health is None or report.health.latency is None:
+        return None
+    millicores = report.health.latency.cpu_limit_millicores
+    if millicores is None:
+        return None
+    return millicores / 1000 if millicores else math.inf
 
 
 def _to_us(seconds: float) -> int:

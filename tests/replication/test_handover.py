@@ -6,6 +6,7 @@ import heapq
 import itertools
 import math
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from random import Random
 from types import SimpleNamespace
@@ -436,6 +437,18 @@ def test_throttling_that_has_ended_does_not_protect_a_slow_disk(cluster) -> None
     leader.measures.cpu_limit = CpuLimit(0.2, 0.5, (Throttling(), Throttling(5, STOPPED_S)))
     leader.flush_s = 0.09
     assert cluster.run(5) == "n2"
+
+
+@pytest.mark.parametrize(("raised_to", "leader"), [(1, "n1"), (0.2, "n2")], ids=["all", "peers"])
+def test_leader_has_time_to_notice_that_its_limit_rose_too(cluster, raised_to, leader) -> None:
+    throttled = throttle(cluster, 0.2, 0.2)
+    throttled.late_s = 0.08
+    cluster.run(10)
+    for node in {*cluster.nodes.values()} - {throttled}:
+        node.measures.cpu_limit = CpuLimit(1)
+    cluster.run(1.2)
+    throttled.measures.cpu_limit = replace(throttled.measures.cpu_limit, cores=raised_to)
+    assert cluster.run(3) == leader
 
 
 def test_new_limit_is_reported_at_once(cluster) -> None:
