@@ -31,7 +31,7 @@ def groups() -> Iterator[Groups]:
 
 @asynccontextmanager
 async def running(
-    folder: Path, groups: Groups, *settings: str, old: str | None = None
+    folder: Path, groups: Groups, old: str | None = None
 ) -> AsyncIterator[ProcessCluster]:
     """Yield a cluster with a node in each group; the node `old` runs 0.15.0."""
     builds = {old: command_of(BY_VERSION["0.15.0"])} if old else {}
@@ -39,7 +39,7 @@ async def running(
         name: Site("127.0.0.1", folder, group.prefix + builds.get(name, ()))
         for name, group in groups.items()
     }
-    cluster = ProcessCluster(folder, settings=settings, sites=sites)
+    cluster = ProcessCluster(folder, settings=PATIENT, sites=sites)
     try:
         cluster.start()
         await cluster.leader(DEADLINE_S)
@@ -69,8 +69,8 @@ async def flooded(url: str) -> AsyncIterator[None]:
             task.cancel()
 
 
-def transfers(cluster: ProcessCluster, *names: str) -> list[str]:
-    logs = "".join(map(cluster.log_of, names or cluster.processes))
+def transfers(cluster: ProcessCluster) -> list[str]:
+    logs = "".join(map(cluster.log_of, cluster.processes))
     return re.findall(r"transferring leadership: .*", logs)
 
 
@@ -80,26 +80,23 @@ async def test_equal_limits_keep_the_leader(tmp_path: Path, groups: Groups) -> N
         for group in groups.values():
             group.limit(0.15)
         async with flooded(cluster.url(leader)):
-            await until(lambda: groups[leader].throttled_periods() >= 10, "throttling")
-            before = transfers(cluster, leader)  # a busy machine can cause one earlier
-            await until(lambda: groups[leader].throttled_periods() >= 80, "more throttling")
-            assert transfers(cluster, leader) == before
+            await until(lambda: groups[leader].throttled_periods() >= 15, "lasting throttling")
+        assert transfers(cluster) == []
 
 
 async def test_much_smaller_limit_hands_over(tmp_path: Path, groups: Groups) -> None:
     async with running(tmp_path, groups) as cluster:
         leader = await cluster.leader()
-        before = len(transfers(cluster, leader))
         groups[leader].limit(0.1)
         async with flooded(cluster.url(leader)):
-            found = await until(lambda: transfers(cluster, leader)[before:], "a transfer")
+            found = await until(lambda: transfers(cluster), "a transfer")
         assert "too little CPU time" in found[0]
 
 
 async def test_limit_is_reported_in_a_cluster_with_an_older_node(
     tmp_path: Path, groups: Groups
 ) -> None:
-    async with running(tmp_path, groups, *PATIENT, old="n3") as cluster:
+    async with running(tmp_path, groups, old="n3") as cluster:
         groups["n1"].limit(0.1)
 
         async def reported(by: str) -> dict[str, tuple[int | None, bool]]:

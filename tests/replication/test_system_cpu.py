@@ -189,9 +189,11 @@ async def test_a_new_limit_and_its_throttling_show_in_the_next_reading(pod, capl
 
 
 async def test_a_lifted_limit_still_explains_the_last_seconds(pod) -> None:
-    before = pod.run(3, throttled=10)
+    pod.run(3, throttled=10)
     pod.limit("max 100000")
-    assert pod.run() == CpuLimit(math.inf, 0.0, before.throttling)
+    limit = pod.run()
+    assert (limit.cores, limit.throttled_share) == (math.inf, 0.0)
+    assert [each.exhausted_s for each in limit.throttling] == [3, 3]
 
 
 async def test_a_quota_that_other_processes_use_up_excuses_nothing(pod) -> None:

@@ -12,7 +12,8 @@ import pytest
 
 from cute_logger.replication.runtime.system_cpu import find_groups
 
-PERIOD_US = 100_000
+PERIOD_US = 800_000
+"""A long period, whose stops stand out from those of a busy machine, or of the tests' own quota."""
 
 
 class CpuGroup:
@@ -26,6 +27,7 @@ class CpuGroup:
         if (self.folder / "cpu.max").exists():
             (self.folder / "cpu.max").write_text(f"{quota_us or 'max'} {PERIOD_US}")
         else:
+            (self.folder / "cpu.cfs_period_us").write_text(str(PERIOD_US))
             (self.folder / "cpu.cfs_quota_us").write_text(str(quota_us or -1))
 
     def throttled_periods(self) -> int:
