@@ -178,6 +178,41 @@ def test_promotion_that_only_the_old_leader_has_leaves_a_leader(
         assert rule_broken_by(text) == "no leader"
 
 
+def test_leader_may_step_down_a_heartbeat_after_it_demotes_the_voter_that_it_hears() -> None:
+    text = """
+        nodes=3 founders=3 entry_bytes=64
+        C quiesce
+        B timer all
+        B quiesce
+        C timer all 0
+        A deliver C
+        C deliver A
+        B crash 99 0
+        B replace_disk
+        C disconnect B
+        C fsync
+        A deliver C
+        A fsync
+        C deliver A
+        A deliver C
+        C deliver A
+        B start
+        B dial C
+        C dial B
+        C deliver B
+        C propose
+        B deliver C
+        A fsync
+        C deliver A
+        B timer all
+        B deliver C
+        C deliver B
+        B timer all
+        C quiesce
+    """
+    assert rule_broken_by(text) is None
+
+
 def test_member_gets_time_for_a_paced_catch_up() -> None:
     election = """
         nodes=3 founders=3 entry_bytes=3145728

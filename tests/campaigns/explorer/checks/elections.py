@@ -223,8 +223,9 @@ class ElectionChecks(Checks):
 
     def check_quorum(self) -> None:
         tenure = self.observer.tenure
-        horizon = self.process.node.now - TIMING.check_quorum_s - 2 * TIMING.append_period_s
-        if tenure.grace_at < horizon:
+        checked_at = self.process.node.now - 2 * TIMING.append_period_s
+        horizon = checked_at - TIMING.check_quorum_s
+        if tenure.grace_at < horizon and tenure.changed_at < checked_at:
             # Check-quorum concerns only liveness, so any disk of a voter counts.
             heard = {disk_id[0] for disk_id, at in tenure.heard_at.items() if at >= horizon}
             if not self._is_quorum({self.id, *heard}):

@@ -47,6 +47,7 @@ class MemberChecks(Checks):
                 self._check_majority_responds(new)
         if new.voters.get(self.id) != self.disk.id:
             self.fail("leader loses its vote", f"appends {new.voters}")
+        tenure.changed_at = self.process.node.now
         has_grown = old is None or len(new.config.members) > len(old.config.members)
         if has_grown or len(new.voters) > len(old.voters):
             tenure.grace_at = self.process.node.now

@@ -59,6 +59,8 @@ class Tenure:
     grace_at: float = 0.0
     """The leader's time of its election, or of the last new member, voter or disk. Silence before
     that time proves nothing."""
+    changed_at: float = 0.0
+    """The leader's time of its last member list, for check-quorum at its next heartbeat."""
     has_old_echo: bool = False
 
 
