@@ -10,7 +10,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:  # a command imports only the parts of the client that it uses
-    from collections.abc import AsyncGenerator
+    from collections.abc import AsyncGenerator, Mapping
 
     from ..common.health.model import Finding
     from .api.base import Calls
@@ -18,13 +18,14 @@ if TYPE_CHECKING:  # a command imports only the parts of the client that it uses
     from .api.dead_letters import DeadLetterCalls, Selection
     from .api.groups import GroupCalls
     from .api.partial_results import PartialResults
+    from .api.streams import StreamCalls
     from .async_client import AsyncClient
     from .errors import Refused
     from .models.dead_letters import LetterPage, OpenLetters
     from .models.groups import GroupInfo
     from .models.indexes import IndexInfo
     from .models.log import LogGap, LogPage
-    from .models.streams import Page, Receipt
+    from .models.streams import Page, Receipt, StreamInfo
     from .models.tokens import TokenInfo
     from .read_budget import PageDecoder
     from .sync_client import Client
@@ -71,6 +72,13 @@ async def require_latest_state(client: Calls) -> None:
     call = Call.read("/v1/streams", {"consistency": "linearizable"})
     # Every token may ask for this empty listing, whose response has the Raft index.
     await list_streams(client._caller, call, "_none", client._new_attempts(None))
+
+
+async def add_partitions(
+    client: StreamCalls, stream: StreamInfo, total: int, config: Mapping[str, int | str | bool]
+) -> StreamInfo:
+    """Like `alter_stream`, but raises UnknownStream if `stream` was recreated since it was read."""
+    return await client._add_partitions(stream.name, total, config or None, stream_id=stream.id)
 
 
 async def groups_on_patterns(client: GroupCalls, timeout: float | None = None) -> list[GroupInfo]:

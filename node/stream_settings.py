@@ -30,6 +30,11 @@ KAFKA_CODECS: Final[Mapping[str, str]] = {"gzip": "zstd", "snappy": "lz4", "unco
 """Kafka-only values of `compression.type`, each mapped to the closest native codec."""
 RECORDS_MAX: Final = 10_000
 """Limit on the records in one append."""
+_PARTITION_NAMES: Final = ("partitions", "num.partitions")
+_NOT_A_SETTING: Final = (
+    "not a setting: use the option --partitions N of `cute stream alter` or `create`;"
+    " in HTTP and Python, give `partitions` beside `config`"
+)
 
 
 class StreamConfigError(ValueError):
@@ -92,6 +97,8 @@ def parse_stream_config(given: Mapping[str, Given]) -> dict[str, int | str | boo
     """Return the settings that are `given`, parsed. Raises StreamConfigError."""
     config = {}
     for name, value in given.items():
+        if name in _PARTITION_NAMES:
+            raise StreamConfigError(name, _NOT_A_SETTING)
         setting = STREAM_SETTINGS.get(name)
         if setting is None:
             raise StreamConfigError(name, unknown_name_message("setting", name, STREAM_SETTINGS))

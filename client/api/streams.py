@@ -17,7 +17,7 @@ from ..arguments import (
     checked_min_index,
     checked_stream,
 )
-from ..errors import EXIST_OK_HINT, Refused, StreamExists, UnknownStream
+from ..errors import EXIST_OK_HINT, InvalidRequest, Refused, StreamExists, UnknownStream
 from ..loggers import get_logger
 from ..models.streams import StreamInfo, log_start_from, stream_info_from
 from ..partitions import EXPECTED_MAX, Partitioner, partition_of
@@ -36,6 +36,12 @@ _log = get_logger(__name__)
 
 _NO_STREAM = "none"
 """An id that no stream has."""
+_UNKNOWN_PARTITIONS = "partitions: unknown field"
+"""The start of the refusal from a leader that alters only settings."""
+_NEEDS_NEWER_LEADER = (
+    "partitions: expected a leader of 0.16.0 or later, got an older one."
+    " Upgrade the nodes, or add the partitions with a Kafka admin client"
+)
 
 
 class StreamCalls(Calls):
@@ -151,14 +157,53 @@ class StreamCalls(Calls):
     async def alter_stream(
         self,
         name: str,
-        config: Mapping[str, int | str | bool],
+        config: Mapping[str, int | str | bool] | None = None,
         *,
+        partitions: int | None = None,
         timeout: float | None = None,
     ) -> StreamInfo:
-        """Change the settings in `config`; the others stay. Raises UnknownStream."""
+        """Change the settings in `config`, add partitions, or both. Other settings stay.
+
+        `partitions` (1,000 at most) is the new total, so a repeated call changes nothing. Adding
+        partitions cannot be undone, and maps most keys to other partitions:
+        `cute stream alter NAME --partitions N --dry-run` shows what that affects.
+
+        Raises UnknownStream; InvalidRequest if the stream has more partitions, or if a leader
+        before 0.16.0 gets `partitions`.
+        """
+        if partitions is not None:
+            return await self._add_partitions(name, partitions, config, timeout=timeout)
+        if config is None:
+            raise TypeError("alter_stream: expected config, partitions or both, got neither")
         body = wire.json_body({"config": checked_config(config)})
         call = Call("PATCH", _stream_path(name), body=body, writes=True)
         return await self._caller.call(call, self._new_attempts(timeout), stream_info_from)
+
+    async def _add_partitions(
+        self,
+        name: str,
+        total: int,
+        config: Mapping[str, int | str | bool] | None,
+        *,
+        stream_id: str | None = None,
+        timeout: float | None = None,
+    ) -> StreamInfo:
+        """Alter the stream with the id `stream_id`; by default, the one that has `name` now."""
+        shape: dict[str, object] = {"partitions": checked_count("partitions", total, least=1)}
+        if config is not None:
+            shape["config"] = checked_config(config)
+        call = Call("PATCH", _stream_path(name), body=wire.json_body(shape), writes=True)
+        attempts = self._new_attempts(timeout)
+        try:
+            if stream_id is None:
+                return await self._write_to_same_stream(name, call, attempts, stream_info_from)
+            call = replace(call, headers={IF_STREAM_ID_HEADER: stream_id})
+            return await self._caller.call(call, attempts, stream_info_from)
+        except InvalidRequest as refusal:
+            if refusal.detail.startswith(_UNKNOWN_PARTITIONS):
+                refusal.detail = _NEEDS_NEWER_LEADER
+                refusal.args = (refusal.detail,)
+            raise
 
     async def trim(
         self,

@@ -27,6 +27,7 @@ from ..errors import (
     ShuttingDown,
     Throttled,
 )
+from ..model.partitions import base_stream_name
 from ..model.types import Append, Receipt, StreamConfig, StreamInfo
 from ..raft.fence import why_fenced
 from ..runtime import clock
@@ -49,7 +50,7 @@ from ..state.commands import (
 from ..state.duplicates import FirstReceipt, may_be_duplicate
 from ..state.idempotency_keys import body_digest
 from ..state.level_checks import check_level
-from ..state.machine import StateMachine
+from ..state.machine import StateMachine, partition_refusal, settings_refusal
 from ..state.settings import LATER_SETTINGS, without_later_defaults
 from ..state.stream import stream_number
 from ..state.transactions import TxRecord
@@ -258,22 +259,34 @@ class Writes:
         command = CreateStream(name, stored, self.wall_ms(), partitions)
         return cast("tuple[StreamInfo, bool]", await self._create(command, timeout_s))
 
-    async def add_partitions(self, name: str, partitions: int, *, timeout_s: float) -> None:
+    async def add_partitions(
+        self, name: str, partitions: int, stream_id: str | None = None, *, timeout_s: float
+    ) -> None:
         """Increase a stream's total number of partitions to `partitions`.
 
-        Raises UnknownStream, or InvalidRequest if the stream already has more.
+        Raises UnknownStream, also if its id is not `stream_id`; InvalidRequest if the stream
+        already has more, or `name` is that of a partition.
         """
+        if base_stream_name(name) != name:  # apply would take it for a whole stream
+            raise partition_refusal(name)
         check_kafka_level(self._engine.machine)
-        await self._create(AddPartitions(name, partitions, self.wall_ms()), timeout_s)
+        deadline = clock.now() + timeout_s
+        outcome = Verdict.RECHECK
+        while outcome is Verdict.RECHECK:  # the command has waited for memory, without its guard
+            command = AddPartitions(name, partitions, self.wall_ms())
+            guard = self._same_stream(name, stream_id)
+            outcome = await self._create(command, deadline - clock.now(), guard)
 
-    async def _create(self, command: CreateStream | AddPartitions, timeout_s: float) -> Any:
+    async def _create(
+        self, command: CreateStream | AddPartitions, timeout_s: float, guard: AnyGuard | None = None
+    ) -> Any:
         """Propose new partitions, holding inodes and memory. Raises DiskFull, LimitReached."""
         inodes = self._engine.background.inodes
         with (
             inodes.reserve_for_partitions(command.name, command.partitions),
             self._growth.creating(command.name),
         ):
-            return await self.call(command, timeout_s)
+            return await self.call(command, timeout_s, guard=guard)
 
     async def delete_stream(
         self, name: str, stream_id: str | None = None, *, timeout_s: float
@@ -288,11 +301,21 @@ class Writes:
         return SameStream(name, stream_id, self._engine.machine, knows_all=self.knows_all)
 
     async def alter_stream(
-        self, name: str, changes: StreamConfig, *, timeout_s: float
+        self, name: str, changes: StreamConfig, stream_id: str | None = None, *, timeout_s: float
     ) -> StreamInfo:
-        """Change some of a stream's settings, from the next append on. Raises UnknownStream."""
+        """Change some of a stream's settings, from the next append on.
+
+        Raises UnknownStream, also if its id is not `stream_id`.
+        """
         command = AlterStream(name, self._storable_settings(changes), self.wall_ms())
-        return cast("StreamInfo", await self.call(command, timeout_s))
+        guard = self._same_stream(name, stream_id)
+        return cast("StreamInfo", await self.call(command, timeout_s, guard=guard))
+
+    def check_settings(self, name: str, changes: StreamConfig) -> None:
+        """Raise the refusal that `alter_stream` would get for `changes` in the current state."""
+        refusal = settings_refusal(self._reads.find(name), self._storable_settings(changes))
+        if refusal is not None:
+            raise refusal
 
     def _storable_settings(self, config: StreamConfig) -> dict[str, int | str | bool]:
         """Return `config` without the settings that the cluster's feature level lacks.

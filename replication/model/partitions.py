@@ -35,3 +35,12 @@ def partitions_of(streams: Container[str], whole: str) -> list[str]:
     while (name := partition_name(whole, len(names))) in streams:
         names.append(name)
     return names
+
+
+def why_not_fewer(name: str, count: int, wanted: int) -> str:
+    """Return the reason why a stream of `count` partitions cannot have `wanted`, with a way out."""
+    return (
+        f"stream {name} has {count} partitions and cannot have fewer: expected {count} or more,"
+        f" got {wanted}. Copy it instead: `cute stream create NEW --partitions {wanted}`,"
+        f" then `cute export {name} | cute import NEW`"
+    )

@@ -287,6 +287,28 @@ async def test_kafka_clients_keep_their_topics_and_groups(node) -> None:
             assert joined["error"] == error
 
 
+async def test_refused_partitions_leave_the_settings_as_they_were(node) -> None:
+    await node.create("orders")
+    set_limit(node, FULL)
+    both = {"partitions": 2, "config": {"retention.records": 7}}
+    await refused(node, "PATCH", "/v1/streams/orders", json=both)
+    same = await node.call("PATCH", "/v1/streams/orders", status=200, json={"partitions": 1})
+    assert (same["config"]["retention.records"], "partitions" in same) == (-1, False)
+
+
+async def test_partitions_are_added_if_room_appears_while_they_wait(node) -> None:
+    await node.create("orders")
+    stream_id = node.replica.reads.stream("orders").id
+    set_limit(node, FULL)
+    adding = asyncio.create_task(
+        node.replica.writes.add_partitions("orders", 3, stream_id, timeout_s=60)
+    )
+    await asyncio.sleep(0)  # the command is queued, with a refusal that is not final yet
+    set_limit(node, 0)
+    await adding
+    assert node.replica.reads.partition_count("orders") == 3
+
+
 async def test_shipping_a_pipe_waits_for_room(node) -> None:
     await node.create("logs")
     set_limit(node, FULL)

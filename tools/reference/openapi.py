@@ -23,7 +23,7 @@ from cute_logger.node.http.handlers.global_order.forms import LOG
 from cute_logger.node.http.handlers.global_order.log import read_log
 from cute_logger.node.http.handlers.reads import read_records
 from cute_logger.node.http.handlers.records import append_records
-from cute_logger.node.http.handlers.streams import delete_stream, trim_stream
+from cute_logger.node.http.handlers.streams import delete_stream, patch_stream, trim_stream
 from cute_logger.node.http.handlers.tx import transact
 from cute_logger.node.http.ingest.lines import append_lines
 from cute_logger.node.http.ingest.otlp import PROTOBUF, export_logs
@@ -187,7 +187,7 @@ def _request_headers(route: Route) -> Iterator[str]:
         yield "Cute-Uploads"
     if route.takes_attempts:
         yield "Cute-Attempt"
-    if route.handler in (delete_stream, trim_stream):
+    if route.handler in (delete_stream, patch_stream, trim_stream):
         yield "Cute-If-Stream-Id"
     if route.query is not None:
         if issubclass(route.query, StreamQuery):

@@ -37,6 +37,8 @@ _RESPONSE_NAMES: Final = _NAMES | {"StreamSettings": "StreamConfig", "QuotaBody"
 _DESCRIPTIONS: Final = {"StreamSettings": "Stream settings. Sizes are in bytes, durations in ms."}
 _OMITTED_FIELDS: Final = {("CommitBody", "open")}
 """Fields that a generator could misuse: even an empty `open` ends the lease."""
+_REQUIRED_FIELDS: Final = {"AlterBody": ["config"]}
+"""Fields that stay required, because generated constructors take them as arguments."""
 _OMITTED_PARAMETERS: Final = {
     "Content-Encoding",
     "Last-Event-ID",
@@ -159,7 +161,7 @@ class _Schemas:
 
     def _object(self, name: str) -> Json:
         full = self._full[name]
-        required = full.get("required", [])
+        required = _REQUIRED_FIELDS.get(name, full.get("required", []))
         schema: Json = {"type": "object"}
         if "description" in full:
             schema["description"] = _DESCRIPTIONS.get(name, full["description"])

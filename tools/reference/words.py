@@ -45,7 +45,7 @@ _LOGS: Final = (
 )
 CODES: Final = {
     "put_stream": ("stream_exists", "not_implemented", "limit_reached"),
-    "patch_stream": ("not_implemented",),
+    "patch_stream": ("not_implemented", "not_caught_up", "limit_reached"),
     "trim_stream": ("beyond_high_watermark",),
     "append_records": (*_APPEND, "limit_reached"),
     "append_lines": _LOGS,

@@ -153,6 +153,25 @@ async def test_retry_at_a_new_leader_spares_a_recreated_stream(node, is_deletion
     assert [each["value"] for each in (await node.read("orders"))["records"]] == ["new"]
 
 
+@pytest.mark.parametrize("is_recreated", [False, True])
+async def test_retry_at_a_new_leader_adds_partitions_once(node, is_recreated) -> None:
+    await node.create("orders")
+    async with behind_proxy([node], timeout=120) as (proxy, log):
+        proxy.choose_fate = lambda: "lose response"
+        retried = asyncio.create_task(log.alter_stream("orders", partitions=3))
+        await until(lambda: node.replica.reads.partition_count("orders") == 3)
+        proxy.choose_fate = lambda: "hold"
+        await node.restart()
+        if is_recreated:
+            await node.call("DELETE", "/v1/streams/orders", status=204)
+            await node.create("orders")
+        before = await node.call("GET", "/v1/streams", status=200)
+        proxy.choose_fate = lambda: "pass"
+        with pytest.raises(UnknownStream) if is_recreated else nullcontext():
+            assert len((await retried).partitions) == 3
+    assert await node.call("GET", "/v1/streams", status=200) == before
+
+
 @asynccontextmanager
 async def behind_gateway(node, own_status, dropped_headers=()):
     """Yield a client, and the headers of the forwarded writes that succeeded.
