@@ -179,7 +179,9 @@ async def plan_declaration(
     count = len(plan.partitions)
     if partitions is None or partitions == count:
         return plan
-    refusal = f"expected {partitions} partitions, got {count}; a Kafka admin client can add some"
+    refusal = f"expected {partitions} partitions, got {count}"
+    if partitions > count:
+        refusal += f"; `cute stream alter {name} --partitions {partitions}` adds them"
     changes = [*plan.changes, Change("partitions", count, partitions)]
     return StreamPlan(name, plan.partitions, changes, refusal)
 

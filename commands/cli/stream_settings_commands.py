@@ -7,13 +7,16 @@ from __future__ import annotations
 
 import sys
 import time
+from dataclasses import asdict
 from functools import partial
 from typing import TYPE_CHECKING
 
 import click
 
 from ...client.api.streams import StreamCalls
+from ...client.internal import add_partitions
 from ...common.units import approx_duration, count_text
+from ...replication.model.partitions import PARTITIONS_MAX
 from ..admin.selection import recreated_topics
 from .changes import (
     dry_run_option,
@@ -34,6 +37,7 @@ from .connect import (
 )
 from .loss_warnings import loss_fields, loss_text, note_cut_off, unread_texts, warn_of_losses
 from .output import print_result
+from .partition_warnings import warn_of_new_partitions
 from .stream_views import print_stream
 
 if TYPE_CHECKING:
@@ -144,10 +148,17 @@ def _note_drift(stream: StreamInfo, config: StreamConfig) -> None:
 
 @click.command(
     epilog="Examples: cute stream alter orders --config retention.ms=7d        "
-    "cute stream alter 'logs-*' --config retention.ms=1h --dry-run"
+    "cute stream alter 'logs-*' --config retention.ms=1h --dry-run        "
+    "cute stream alter orders --partitions 6 --dry-run"
 )
 @click.argument("name", shell_complete=complete_stream_names)
-@_config_option(required=True)
+@_config_option()
+@click.option(
+    "--partitions",
+    type=click.IntRange(1, PARTITIONS_MAX),
+    metavar="N",
+    help="Add partitions, to a total of N. This cannot be undone.",
+)
 @yes_option
 @dry_run_option
 @server_option
@@ -156,23 +167,36 @@ def _note_drift(stream: StreamInfo, config: StreamConfig) -> None:
 async def alter(
     name: str,
     settings: tuple[str, ...],
+    partitions: int | None,
     is_sure: bool,
     is_dry: bool,
     server: str | None,
     as_json: bool,
 ) -> int:
-    """Change settings of one or many streams.
+    """Change settings of streams, or add partitions.
 
     Other settings keep their values. NAME can be a quoted pattern or a list, such as
     'logs-*,stock'. The changes are then listed first; without a terminal, they require --yes.
 
     --dry-run shows the old and new values. With or without it, the command estimates the records
     that lower retention removes, and warns of unread records, open jobs, dead letters and state.
+
+    --partitions takes one stream. The command first says what the new partitions change for its
+    keys, groups and indexes, and asks; without a terminal, it requires --yes or --dry-run.
     """
     from ..admin.settings import check_alteration, plan_alterations
 
+    if not settings and partitions is None:
+        raise click.UsageError("Missing option '--config' or '--partitions'.")
+    if partitions is not None and is_pattern(name):
+        raise click.UsageError(f"--partitions: expected one stream, got the pattern {name}")
     config = _parse_settings(settings)
     async with connected_client(server) as client:
+        if partitions is not None:
+            await _add_partitions(
+                client, name, partitions, config, is_sure=is_sure, is_dry=is_dry, as_json=as_json
+            )
+            return 0
         if is_dry or is_pattern(name):
             plans = await plan_alterations(client, name, config)
             return await _alter_all(
@@ -182,6 +206,34 @@ async def alter(
         print_stream(await client.alter_stream(name, config), as_json=as_json)
     _warn(plans)
     return 0
+
+
+async def _add_partitions(
+    client: AsyncClient,
+    name: str,
+    total: int,
+    config: StreamConfig,
+    *,
+    is_sure: bool,
+    is_dry: bool,
+    as_json: bool,
+) -> None:
+    from ..admin.partitions import plan_partitions
+
+    plan, effects = await plan_partitions(client, name, total, config)
+    if is_dry:
+        fields = _stream_fields(plan) | {"effects": None if effects is None else asdict(effects)}
+        print_result({"streams": [fields]}, _preview_text(plan), as_json=as_json)
+    else:
+        print(_plan_text(plan), file=sys.stderr)
+    _warn([plan])
+    if effects is not None:
+        warn_of_new_partitions(name, effects)
+    if is_dry:
+        return
+    if effects is not None and not is_sure:
+        require_consent(client, f"add {count_text(len(effects.added), 'partition')} to {name}")
+    print_stream(await add_partitions(client, plan.partitions[0], total, config), as_json=as_json)
 
 
 async def _alter_all(
@@ -272,17 +324,17 @@ def _preview_text(plan: StreamPlan) -> str:
 
 
 def _plan_fields(plans: list[StreamPlan]) -> dict[str, object]:
-    streams = [
-        {
-            "name": plan.name,
-            "exists": bool(plan.partitions),
-            "changes": [change._asdict() for change in plan.changes],
-            "refusal": plan.refusal,
-            "loss": loss_fields(plan.loss),
-        }
-        for plan in plans
-    ]
-    return {"streams": streams}
+    return {"streams": [*map(_stream_fields, plans)]}
+
+
+def _stream_fields(plan: StreamPlan) -> dict[str, object]:
+    return {
+        "name": plan.name,
+        "exists": bool(plan.partitions),
+        "changes": [change._asdict() for change in plan.changes],
+        "refusal": plan.refusal,
+        "loss": loss_fields(plan.loss),
+    }
 
 
 def _parse_settings(texts: tuple[str, ...]) -> StreamConfig:
