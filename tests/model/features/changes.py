@@ -1,14 +1,16 @@
-"""The commands that move a whole group, trim by time, alter by pattern, and produce by key."""
+"""The commands that move a whole group, trim by time, alter streams, and produce by key."""
 
 from __future__ import annotations
 
 import json
+from contextlib import suppress
 from typing import Any
 
+from cute_logger.client import InvalidRequest
 from cute_logger.common.moments import END_MS
 from support.command import cute_here
 
-from ..model import Content, Partition, expect, require
+from ..model import Content, Difference, Partition, expect, require
 from ..run import Run, operation
 
 
@@ -58,6 +60,32 @@ async def move_group(run: Run) -> None:
         require(len(skipped) <= move["skipped"] <= len(passed), f"{move} skips {skipped}")
         require(all(move["return_offset"] <= each for each in skipped), f"{move} has no way back")
         partition.offsets["replayer"] = move["offset"]
+
+
+@operation(is_retried=True)
+async def add_partitions(run: Run) -> None:
+    """Raise a topic's total with the command or the client; a repetition adds nothing."""
+    partition = await run.partition(lambda each: len(run.model.topic(each.topic)) < 4)
+    topic, after = partition.topic, await run.applied_index()
+    total = min(4, len(run.model.topic(topic)) + run.random.randint(1, 2))
+    run.note(f"{topic} to {total}")
+
+    async def with_command() -> list[str]:
+        words = "stream", "alter", topic, "--partitions", str(total), "--yes"
+        return (await _cute(run, *words))["partitions"]
+
+    async def with_client() -> list[str]:
+        return [*(await run.log.alter_stream(topic, partitions=total)).partitions]
+
+    first, second = run.random.sample([with_command, with_client], 2)
+    reported = await first()
+    run.model.add_partitions(topic, total, partition.config, after)
+    names = [each.name for each in run.model.topic(topic)]
+    expect("partitions", reported, names)
+    expect("partitions after a repetition", await second(), names)
+    with suppress(InvalidRequest):
+        await run.log.alter_stream(topic, partitions=total - 1)
+        raise Difference(f"{topic} accepted fewer partitions")
 
 
 @operation(is_retried=True)
