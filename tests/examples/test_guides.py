@@ -133,6 +133,13 @@ def test_shell_sessions_print_the_documented_output(cluster: CuteCluster, page: 
     type_session(cluster, page)
 
 
+def test_each_interface_adds_partitions(cluster: CuteCluster) -> None:
+    section = "docs/reference/topics.md#Adding partitions"
+    type_session(cluster, section)
+    (program,) = programs(section)
+    assert python(cluster, program) == "8\n"
+
+
 def test_append_recreates_an_idle_stream_with_its_settings(cluster: CuteCluster) -> None:
     (program,) = programs("docs/retention.md#Idle streams")
     python(cluster, program)
