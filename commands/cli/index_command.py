@@ -102,8 +102,6 @@ async def rm(
 ) -> None:
     """Remove the index NAME of STREAM."""
     async with responding_client(_Calls, server) as client:
-        if all_partitions:  # a follower may not know the newest ones yet
-            await require_latest_state(client)
         first, *others = await _partition_names(client, stream, all_partitions=all_partitions)
         for each in others:
             with suppress(UnknownIndex):
@@ -123,6 +121,7 @@ async def _partition_names(client: _Calls, stream: str, *, all_partitions: bool)
     if not all_partitions:
         return [stream]
     silence_partition_warning(stream)
+    await require_latest_state(client)  # a follower may not know the newest partitions yet
     return (await client.stream(stream)).partitions or [stream]
 
 

@@ -85,6 +85,17 @@ def test_stream_that_is_recreated_during_the_prompt_stays(cute_cluster, monkeypa
     assert len(log.read("chat-1")) == 1
 
 
+def test_index_is_created_in_added_partitions(cute_cluster) -> None:
+    log = cute_cluster.client(read_from="leader")
+    log.create_stream("s")
+    cute_cluster.hold_back()
+    partitions = log.alter_stream("s", partitions=2).partitions
+
+    done = at_follower(cute_cluster, "index create s user value:/user --all-partitions")
+    assert done.code == 0, done.stderr
+    assert [len(log.indexes(name)) for name in partitions] == [1, 1]
+
+
 def test_index_is_removed_from_new_partitions(cute_cluster) -> None:
     log = cute_cluster.client(read_from="leader")
     log.create_stream("s")
