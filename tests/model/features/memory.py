@@ -32,6 +32,7 @@ async def run_out_of_memory(run: Run) -> None:
     node = run.node()
     await _restart(run, node, "1MiB")
     await eventually(partial(_expect_exhausted, run, True))
+    await eventually(partial(_expect_refused_group, run))
 
     await _expect_refusal(run.log.create_stream(key))
     await _expect_refusal(run.log.commit_offset(key, partition.name, partition.end))
@@ -79,6 +80,15 @@ async def _expect_exhausted(run: Run, expected: bool) -> None:
             limits = (await response.json())["limits"]
         reached = [limit["name"] for limit in limits if limit["used"] >= limit["limit"]]
         expect(f"{url}: memory is exhausted", "memory" in reached, expected)
+
+
+async def _expect_refused_group(run: Run) -> None:
+    """Probe the leader's admission, which notices exhaustion only at its next poll."""
+    try:
+        await _expect_refusal(run.log.commit_offset(BALLAST, BALLAST, 0))
+    except Difference:
+        await run.log.delete_group(BALLAST)
+        raise
 
 
 async def _expect_refusal(call: Awaitable[object]) -> None:

@@ -90,6 +90,7 @@ def test_index_is_created_in_added_partitions(cute_cluster) -> None:
     log.create_stream("s")
     cute_cluster.hold_back()
     partitions = log.alter_stream("s", partitions=2).partitions
+    log.produce("s@1", "new")
 
     done = at_follower(cute_cluster, "index create s user value:/user --all-partitions")
     assert done.code == 0, done.stderr
