@@ -29,16 +29,21 @@ from .request import Outgoing, Request
 SHORT_OF_ROOM: Final = "Cute-Short-Of-Room"
 """Header with which a follower asks for a small response. Leaders before 0.16.0 ignore it."""
 _JOBS: Final = "Cute-Jobs"
+_JOBS_WITH_REPORTS: Final = "Cute-Jobs-With-Reports"
+"""Replaces `_JOBS` in a response that reports removed jobs, which no retry would. A follower reads
+it even without room; those before 0.16.0 do so because they ignore this header.
+"""
 _JOBS_CHARS_MAX: Final = 3_000
-"""Length of that header which a proxy before the leader still accepts."""
+"""Length of those headers which a proxy before the leader still accepts."""
 _RECONNECT_S: Final = 0.1
 _NOT_RETURNED: Final = "the jobs could be neither delivered nor returned"
 
 
-def jobs_header(lease: int, offsets: Sequence[int]) -> dict[str, str]:
+def jobs_header(lease: int, offsets: Sequence[int], *, has_reports: bool = False) -> dict[str, str]:
     """Return the header that lets a follower give back the jobs at the ascending `offsets`."""
     text = _jobs_text(lease, offsets)
-    return {_JOBS: text} if len(text) <= _JOBS_CHARS_MAX else {}
+    name = _JOBS_WITH_REPORTS if has_reports else _JOBS
+    return {name: text} if len(text) <= _JOBS_CHARS_MAX else {}
 
 
 def _jobs_text(lease: int, offsets: Sequence[int]) -> str:
@@ -125,13 +130,13 @@ class JobsReply:
     async def read(self, reply: aiohttp.ClientResponse) -> bytes:
         """Return the body. Raises UnwantedJobs, and aiohttp's errors.
 
-        Without the header, as from a leader before 0.15.0, it is read even beyond the budget.
+        Without `Cute-Jobs`, as from a leader before 0.15.0, it is read even beyond the budget.
         """
         size = capped(reply.content_length or 0)
-        if _JOBS in reply.headers:
-            self.unread = UnwantedJobs(size, reply.headers[_JOBS])
+        if named := reply.headers.get(_JOBS) or reply.headers.get(_JOBS_WITH_REPORTS):
+            self.unread = UnwantedJobs(size, named)
         if size > SMALL_BYTES:
-            if self.unread and not self._budget.may_send_before_waiters(size, size):
+            if _JOBS in reply.headers and not self._budget.may_send_before_waiters(size, size):
                 raise UnwantedJobs(size, reply.headers[_JOBS])
             self._budget.count_unsent(size)
             self._held_bytes = size

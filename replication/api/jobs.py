@@ -251,6 +251,13 @@ class Jobs:
         """
         return self._machine.groups.jobs.removed.take_for_workers(group, stream)
 
+    def return_removal_reports(self, reports: Sequence[RemovedJobs]) -> None:
+        """Keep reports that were taken, but not sent, for the group's next response."""
+        queues = self._machine.groups.jobs
+        for report in reports:
+            if queues.find(report.group, report.stream) is not None:
+                queues.removed.report_to_workers(report)
+
     async def report_and_take(
         self, work: WorkerRequest, *, wait_s: float, timeout_s: float
     ) -> TakenJobs:

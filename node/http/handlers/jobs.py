@@ -216,21 +216,36 @@ class _Recipient:
 
     async def deliver(self, call: WorkerCall[Any], assigned: AssignedJobs) -> web.Response:
         """Send the response; without room for all jobs, with as many as a small one takes."""
-        request = self._request
         if assigned.records:
-            self._check_in_time()  # before the reports of removed jobs are taken
+            self._check_in_time()
+        calls = self._request.context.live_replica().jobs
         described = await self._describe(assigned)
-        body = await encode_records(request, described, assigned.held_bytes)
-        if not described.jobs or described.removed:  # no retry would get `removed`
+        try:
+            return await self._send(call, described, assigned.held_bytes)
+        except BaseException:
+            if described.removed:
+                calls.return_removal_reports(described.removed)
+            raise
+
+    async def _send(
+        self, call: WorkerCall[Any], described: Jobs[Any], held_bytes: int
+    ) -> web.Response:
+        request = self._request
+        body = await encode_records(request, described, held_bytes)
+        if not described.jobs and not described.removed:
             return send_encoded(request, body)
-        if len(body) > SMALL_BYTES and not self._has_room(len(body), assigned.held_bytes):
+        has_reports = bool(described.removed)  # they do not wait for room
+        if len(body) > SMALL_BYTES and not (has_reports or self._has_room(len(body), held_bytes)):
             body = await self._shorten(call, described, body)
         self._check_in_time()
-        if len(body) <= SMALL_BYTES:
+        if len(body) <= SMALL_BYTES or not described.jobs:
             return send_encoded(request, body)
-        check_room(request, len(body), assigned.held_bytes)
-        offsets = [job.record.offset for job in described.jobs]
-        headers = jobs_header(described.lease or 0, offsets) if self._is_forwarded else {}
+        if not has_reports:
+            check_room(request, len(body), held_bytes)
+        headers = {}
+        if self._is_forwarded:
+            offsets = [job.record.offset for job in described.jobs]
+            headers = jobs_header(described.lease or 0, offsets, has_reports=has_reports)
         kind = MSGPACK if request.wants_msgpack else JSON
         response = web.Response(body=body, headers=headers, content_type=kind)
         send(request, response)

@@ -52,6 +52,14 @@ async def attempts_of_next_jobs(node: Any) -> list[tuple[int, int]]:
     return [(job["record"]["offset"], job["attempt"]) for job in taken["jobs"]]
 
 
+async def remove_an_unfinished_job(node: Any) -> None:
+    """Leave a report on the job at offset 0 for the next worker."""
+    await fill(node, [b"removed"])
+    assert await attempts_of_next_jobs(node) == [(0, 1)]
+    async with AsyncClient(node.config.http_url, timeout=DEADLINE_S) as log:
+        await log.trim("s", 1)
+
+
 async def ask_and_keep_open(node: Any, work: dict[str, Any]) -> DepartingClient:
     worker = DepartingClient()
     await worker.connect(node.config.http)
@@ -227,8 +235,13 @@ async def test_follower_returns_the_jobs_of_a_worker_that_has_left(cluster, monk
     assert await attempts_of_next_jobs(leader) == [(0, 1), (1, 1)]
 
 
-async def test_follower_returns_the_jobs_whose_body_is_still_arriving(cluster, monkeypatch) -> None:
+@pytest.mark.parametrize("has_report", [False, True], ids=["jobs", "jobs and a report"])
+async def test_follower_returns_the_jobs_whose_body_is_still_arriving(
+    cluster, monkeypatch, has_report
+) -> None:
     leader, follower, _ = cluster
+    if has_report:
+        await remove_an_unfinished_job(leader)
     await fill(leader, [b"x" * 100_000] * 2)
     read, is_reading = JobsReply.read, asyncio.Event()
 
@@ -246,7 +259,8 @@ async def test_follower_returns_the_jobs_whose_body_is_still_arriving(cluster, m
     await until(is_reading.is_set)
     await worker.leave("reset")
     await until(lambda: not follower.context.in_flight)
-    assert await attempts_of_next_jobs(leader) == [(0, 1), (1, 1)]
+    first = 1 if has_report else 0
+    assert await attempts_of_next_jobs(leader) == [(first, 1), (first + 1, 1)]
 
 
 async def test_last_attempt_is_kept_if_its_poll_ends_before_it_is_taken_ahead(node, monkeypatch):
@@ -308,3 +322,32 @@ async def test_leader_sends_no_jobs_when_the_follower_is_about_to_give_up(cluste
         patch.setattr(handlers, "perf_counter", lambda: time.perf_counter() + 11)
         await follower.refused("POST", JOBS, "outcome_unknown", json=WORK)
         assert await attempts_of_next_jobs(leader) == [(0, 1)]
+
+
+@pytest.mark.parametrize("size", [1, 100_000], ids=["small", "large"])
+async def test_response_that_becomes_late_keeps_its_jobs_and_its_report(cluster, monkeypatch, size):
+    leader, follower, _ = cluster
+    await remove_an_unfinished_job(leader)
+    await fill(leader, [b"x" * size])
+    encode = handlers.encode_records
+    with monkeypatch.context() as patch:
+
+        async def encode_slowly(*arguments):
+            patch.setattr(handlers, "perf_counter", lambda: time.perf_counter() + 11)
+            return await encode(*arguments)
+
+        patch.setattr(handlers, "encode_records", encode_slowly)
+        await follower.refused("POST", JOBS, "outcome_unknown", json=WORK)
+    report = await leader.call("POST", JOBS, status=200, json={})
+    assert [(each["start"], each["count"]) for each in report["removed"]] == [(0, 1)]
+    assert await attempts_of_next_jobs(leader) == [(1, 1)]
+
+
+async def test_follower_without_room_passes_on_a_report_with_its_jobs(cluster) -> None:
+    leader, follower, _ = cluster
+    await remove_an_unfinished_job(leader)
+    await fill(leader, [b"x" * 100_000])
+    with no_room(follower):
+        taken = await follower.call("POST", JOBS, status=200, json=WORK)
+    assert [(each["start"], each["count"]) for each in taken["removed"]] == [(0, 1)]
+    assert [(job["record"]["offset"], job["attempt"]) for job in taken["jobs"]] == [(1, 1)]
