@@ -287,10 +287,11 @@ class WorkerCall(Generic[T]):
 
     async def _return_before_ending(self, taken: TakenJobs, *, is_refusal: bool) -> None:
         """Release the jobs. A refusal promises that, so it gives way to an error here."""
+        jobs = untried(taken)
         try:
-            await self.return_undelivered(taken.lease or 0, [offset for offset, _ in taken.jobs])
+            await self.return_undelivered(jobs.lease, jobs.offsets)
         except (ReplicationError, asyncio.CancelledError) as error:
-            self._submit_return(untried(taken))
+            self._submit_return(jobs)
             if is_refusal or isinstance(error, asyncio.CancelledError):
                 raise
 
