@@ -177,7 +177,7 @@ def tail_partition(
     key: str | None = None,
     **filters: Any,
 ) -> AsyncGenerator[Page, None]:
-    """Like `tail_pages`, within the budget of `decoder`. A page counts until the next is wanted."""
+    """Like `tail_pages`, within `decoder`'s budget. A page counts until the next is requested."""
     from .api.record_filter import record_filter
     from .tail.partition_tail import catch_up_and_follow
 
