@@ -28,7 +28,7 @@ def read_secrets(path: str, *, is_quiet: bool = False) -> list[str]:
     Raises ValueError, which names the path and never the file's content.
     """
     try:
-        lines = [line.rstrip() for line in read_plain(path).splitlines() if line.strip()]
+        lines = [line.strip() for line in read_plain(path).splitlines() if line.strip()]
     except OSError as error:
         raise ValueError(f"{path} cannot be read: {error.strerror}") from error
     except NotPlainText as error:

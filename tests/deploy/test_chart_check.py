@@ -109,13 +109,13 @@ def test_a_wrong_key_identifier_is_refused(tmp_path: Path, monkeypatch: pytest.M
 
 def test_root_tokens_are_checked_as_by_a_node(tmp_path: Path) -> None:
     revision = new_revision(tmp_path)
-    for text in ("\n", "<no value>", " a", "a\nb\nc", "é", "a" * 1025):
+    for text in ("\n", "<no value>", "a\nb\nc", "é", "a" * 1025):
         revision.token_file.write_bytes(text.encode())
         with pytest.raises(ValueError, match="expected one line"):
             read_secrets(str(revision.token_file))
         with pytest.raises(hook.Mismatch, match="is empty or invalid"):
             hook.check_secrets(revision)
-    for text in ("a \r\n\r\nb\r\n", "a" * 1024):
+    for text in ("a \r\n\r\nb\r\n", " a\n\tb", "a" * 1024):
         revision.token_file.write_bytes(text.encode())
         assert read_secrets(str(revision.token_file)) == text.split()
         hook.check_secrets(revision)

@@ -119,7 +119,7 @@ def is_trusted(chain: list[x509.Certificate], authorities: list[x509.Certificate
 
 def check_root_tokens(text: bytes) -> None:
     """Raise Mismatch for a file that running nodes ignore, but with which no new pod starts."""
-    lines = [line.rstrip() for line in text.splitlines() if line.strip()]
+    lines = [line.strip() for line in text.splitlines() if line.strip()]
     if not 1 <= len(lines) <= 2 or not all(map(TOKEN.fullmatch, lines)):
         raise Mismatch(
             "the root token of this revision is empty or invalid:"

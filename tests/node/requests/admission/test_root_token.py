@@ -42,9 +42,14 @@ def test_root_token_is_the_only_line_of_its_file(file, end, caplog) -> None:
     assert not caplog.records
 
 
+def test_spaces_before_a_token_are_ignored(file) -> None:
+    file.write_bytes(b" s3cret \n\t other\n")
+    assert root_tokens(replace(CONFIG, root_token_file=str(file))) == ["s3cret", "other"]
+
+
 @pytest.mark.parametrize(
     "content",
-    [b"", b"\n", b"s3cret\nother\nthird\n", b"s3 cret", b" s3cret", b"s3cret\xff", b"x" * 1025],
+    [b"", b"\n", b"s3cret\nother\nthird\n", b"s3 cret", b"s3cret\xff", b"x" * 1025],
 )
 def test_invalid_token_file_is_refused_without_showing_its_content(file, content) -> None:
     file.write_bytes(content)
