@@ -16,7 +16,7 @@ from typing import Any, Final
 from ..common.plain_text import read_plain
 from .config import SETTINGS, VARIABLE_PREFIX, ConfigError, NodeConfig, Setting
 from .setting_values import Number, parse_path
-from .suggestions import unknown_name_message
+from .suggestions import is_similar, unknown_name_message
 
 logger = logging.getLogger(__name__)
 
@@ -73,6 +73,8 @@ def _config_path(flags: Mapping[str, object], environment: Mapping[str, str]) ->
 def _parse_settings(given: Mapping[str, object], source: str) -> dict[str, Any]:
     values = {}
     for name, value in given.items():
+        if _is_section(name, value):
+            raise ConfigError(f"{source}: {_section_message(name, value)}")
         if name not in SETTINGS:
             raise ConfigError(f"{source}: {unknown_name_message('setting', name, SETTINGS)}")
         try:
@@ -80,6 +82,19 @@ def _parse_settings(given: Mapping[str, object], source: str) -> dict[str, Any]:
         except ValueError as error:
             raise ConfigError(f"{name} ({source}): {error}") from error
     return values
+
+
+def _is_section(name: str, value: object) -> bool:
+    """Return whether a value is a TOML table, or a list of them, and not meant as `cluster`."""
+    tables = value if isinstance(value, list) else [value]
+    return any(isinstance(each, dict) for each in tables) and not is_similar(name, "cluster")
+
+
+def _section_message(name: str, value: object) -> str:
+    message = f"settings have no sections: expected lines of NAME = VALUE, got the section [{name}]"
+    joined = [f"{name}_{key}" for key in value] if isinstance(value, dict) else []
+    meant = [each for each in joined if each in SETTINGS]
+    return f"{message}; write {', '.join(meant)}" if meant else message
 
 
 def _parse_value(name: str, value: object, source: str) -> object:

@@ -152,6 +152,27 @@ def test_uppercase_config_key_suggests_the_lowercase_one(tmp_path) -> None:
         load(config=file(tmp_path, 'ID = "n1"'))
 
 
+@pytest.mark.parametrize(
+    ("text", "ending"),
+    [
+        ('[node]\nid = "n1"', "got the section [node]"),
+        ('[[node]]\nid = "n1"', "got the section [node]"),
+        ("[raft]\nport = 9101", "got the section [raft]"),
+        ('[tls]\ncert = "n1.pem"', "got the section [tls]; write tls_cert"),
+        ('log.level = "debug"', "got the section [log]; write log_level"),
+    ],
+)
+def test_section_is_refused_as_such(tmp_path, text: str, ending: str) -> None:
+    with pytest.raises(ConfigError, match="settings have no sections") as refused:
+        load(config=file(tmp_path, text))
+    assert str(refused.value).endswith(ending)
+
+
+def test_mistyped_table_of_members_suggests_its_name(tmp_path) -> None:
+    with pytest.raises(ConfigError, match="the nearest known one is 'cluster'"):
+        load(config=file(tmp_path, '[clustre]\nn1 = "127.0.0.1:9101"'))
+
+
 def test_mistyped_variable_suggests_the_closest_one() -> None:
     with pytest.raises(ConfigError, match="'CUTE_LOG_LEVEL'"):
         load({"CUTE_LOG_LEVL": "debug"})
