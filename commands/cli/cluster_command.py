@@ -12,6 +12,7 @@ import click
 
 from cute_logger.node.setting_values import parse_cluster
 
+from ...client.api.base import Calls
 from ...client.api.cluster import ClusterCalls, ProbeCalls
 from ...client.errors import ClusterUnreachable, CuteError, NoLeader, OutcomeUnknown, Unavailable
 from ...client.models.cluster import ClusterInfo, NodeInfo
@@ -20,7 +21,9 @@ from ...common.health.availability import bootstrap_notes
 from ...common.health.status import MEMORY_LIMIT, member_of
 from ..health.diagnosis import other_cluster_findings
 from ..health.quorum import Verdict, check_can_stop
+from ..health.restarts import find_restart_warning
 from ..health.survey import Survey
+from .changes import print_note
 from .connect import async_command, json_option, responding_client, server_option, server_urls
 from .failback import fail_back
 from .health.views import fetch_views, single_cluster_client
@@ -300,11 +303,16 @@ async def can_stop(node: str, server: str | None, as_json: bool) -> int:
     of them would lead must reach a majority. With --json, `is_member` is false if the cluster has
     no such node, and null without a leader.
 
+    A warning on stderr says if NODE could not start again with its certificate files. It changes
+    neither the answer nor the exit status.
+
     Exit status: 0 if it can, 1 if not, 2 if there is no leader (appends have already stopped).
     """
     try:
         async with responding_client(ProbeCalls, server) as client:
             answer = await check_can_stop(client, node, server_urls(server))
+            if answer.can_stop:
+                await _warn_of_restart(client, node, server)
     except (Unavailable, ClusterUnreachable) as error:
         answer, code = Verdict(False, str(error), is_member=None), DOWN
     else:
@@ -312,6 +320,11 @@ async def can_stop(node: str, server: str | None, as_json: bool) -> int:
     text = f"{'yes' if answer.can_stop else 'no'}: {answer.reason}"
     print_result({"node": node, **asdict(answer)}, text, as_json=as_json)
     return code
+
+
+async def _warn_of_restart(client: Calls, node: str, server: str | None) -> None:
+    if warning := await find_restart_warning(client, node, server_urls(server)):
+        print_note(f"warning: {warning}")
 
 
 @cluster.command(epilog="Example: cute cluster drain n2")
@@ -326,6 +339,7 @@ async def drain(node: str, server: str | None, as_json: bool) -> None:
     """
     async with single_cluster_client(server) as client:
         leader = await client.drain(node)
+        await _warn_of_restart(client, node, server)
     _print_drained(node, leader, as_json, is_drained=True)
 
 

@@ -84,10 +84,16 @@ def notes(status: ClusterInfo, views: Sequence[ClusterInfo], now_ms: int) -> Ite
     yield from _verification_notes(status, now_ms)
 
 
+def restart_warning(view: ClusterInfo) -> str | None:
+    """Return why the node whose own status is `view` would not start again; None if it would."""
+    if not view.certificate_fault:
+        return None
+    warning = f"{view.node} keeps its old certificate, and must not be restarted"
+    return f"{warning}: {view.certificate_fault}"
+
+
 def _certificate_findings(view: ClusterInfo, now_ms: int) -> Iterator[Finding]:
-    if view.certificate_fault:
-        reason = f"{view.node} keeps its old certificate, and must not be restarted"
-        reason = f"{reason}: {view.certificate_fault}"
+    if reason := restart_warning(view):
         yield own_finding(view, "certificate_files", reason, "certificates")
     first_ends: dict[tuple[str, bool], int] = {}
     for each in sorted(certificates_of(view), key=lambda each: (not each.is_own, each.expires_at)):
