@@ -28,8 +28,13 @@ FIRST_CONTACT_S = 5.0
 
 COMPLETION_S = 1.0
 
-SKIP_GAPS_HINT = "use --skip-gaps to continue with the remaining records"
-STOP_CONSUMERS_HINT = "stop the group's consumers, commit again, and then restart them"
+
+class Hint(str):
+    """A note of an error that `cute` prints in place of its usual hint."""
+
+
+SKIP_GAPS_HINT = Hint("use --skip-gaps to continue with the remaining records")
+STOP_CONSUMERS_HINT = Hint("stop the group's consumers, commit again, and then restart them")
 
 _UNFIT_STATES = {
     "not_a_member": "is not a member of the cluster",

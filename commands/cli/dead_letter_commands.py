@@ -6,23 +6,31 @@ import os
 import re
 import sys
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from contextlib import aclosing, contextmanager
+from contextlib import aclosing, asynccontextmanager, contextmanager
 from dataclasses import asdict
 from typing import TYPE_CHECKING, ParamSpec, TypeVar, get_args
 
 import click
 
 from ...client.api.dead_letters import DeadLetterCalls, Selection
-from ...client.errors import InvalidRequest, Refused
+from ...client.errors import InvalidRequest, Refused, UnknownStream
 from ...client.internal import dead_letter_pages, resend_dead_letters
 from ...client.protocol.wire import json_shape
 from ...common.dead_letters import UNVERIFIED_ORIGIN, WantedState
+from ..admin.mistaken_names import find_group, find_letter_streams
 from ..admin.resends import OtherGroups, find_other_groups
-from .connect import async_command, connected_client, json_option, server_option, stream_argument
+from .connect import (
+    Hint,
+    async_command,
+    connected_client,
+    json_option,
+    server_option,
+    stream_argument,
+)
 from .output import Timestamp, escape_controls, print_json, print_result, print_table
 
 if TYPE_CHECKING:
-    from ...client import DeadLetter, Receipt
+    from ...client import AsyncClient, DeadLetter, Receipt
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -76,7 +84,7 @@ async def dead_letters(
     A terminal also shows the beginning of each job; --json has the whole record.
     """
     selection = _checked(Selection(stream, error, group, until, state))
-    async with connected_client(server) as client:
+    async with _client_for_letters(server, stream) as client:
         if not await _list(client, selection, count or sys.maxsize, as_json=as_json):
             await _explain_no_match(client, selection)
 
@@ -111,7 +119,7 @@ async def resend(
     only, run its workers on STREAM itself, and then dismiss the letters.
     """
     selection = _checked(Selection(stream, error, group, until), offsets)
-    async with connected_client(server) as client:
+    async with _client_for_letters(server, stream) as client:
         for warning in _repeat_warnings(await find_other_groups(client, selection, offsets)):
             print(escape_controls(warning), file=sys.stderr)
         if is_dry_run:
@@ -150,7 +158,7 @@ async def dismiss(
     selection = _checked(Selection(stream, error, group, until), offsets)
     if bool(offsets) == (is_all or selection != Selection(stream)):
         raise click.UsageError("specify either OFFSETS, or --all, --error, --group or --until")
-    async with connected_client(server) as client:
+    async with _client_for_letters(server, stream) as client:
         if is_dry_run:
             await _dry_run(client, selection, offsets, as_json=as_json)
             return
@@ -165,6 +173,31 @@ async def dismiss(
         print(f"{stream} {offset} was already resent or removed", file=sys.stderr)
     text = f"{_letters_text(len(dismissed))} dismissed"
     print_result({"dismissed": dismissed}, text, as_json=as_json)
+
+
+@asynccontextmanager
+async def _client_for_letters(server: str | None, stream: str) -> AsyncIterator[AsyncClient]:
+    """Yield a client. If `stream` is missing, add a hint at the stream that may be meant."""
+    async with connected_client(server) as client:
+        try:
+            yield client
+        except UnknownStream as error:
+            if error.facts.get("stream") == stream and error.replaced_by is None:
+                error.add_note(Hint(await _missing_stream_hint(client, stream)))
+            raise
+
+
+async def _missing_stream_hint(client: AsyncClient, name: str) -> str:
+    expected = "expected the stream that {} workers name in dead_letters="
+    group = await find_group(client, name)
+    if group is None:
+        return f"{expected.format('the')}; see `cute stream ls`"
+    if streams := await find_letter_streams(client, name):
+        noun = "stream" if len(streams) == 1 else "streams"
+        return f"{name} is a group; its open dead letters are in the {noun} {', '.join(streams)}"
+    topics = [each.stream.partition("@")[0] for each in group.streams]
+    example = next(filter(None, topics), "jobs")
+    return f"{name} is a group: {expected.format('its')}, such as {example}.dead"
 
 
 def _checked(selection: Selection, offsets: Sequence[int] = ()) -> Selection:
@@ -206,26 +239,42 @@ async def _resend_named(
 
 
 async def _resend_open(client: DeadLetterCalls, selection: Selection, *, as_json: bool) -> None:
-    """Resend the open letters. Without a filter, also print where the recently resent ones are."""
+    """Resend the open letters. Without a filter, also print where the recently resent ones are.
+
+    A terminal gets only their number.
+    """
     stream = selection.stream
     shown = Selection(stream, state="all") if selection == Selection(stream) else selection
-    if not await _print_outcomes(stream, resend_dead_letters(client, shown), as_json=as_json):
+    outcomes = resend_dead_letters(client, shown)
+    is_brief = sys.stdout.isatty() and not as_json  # scripts rely on a line for each letter
+    if not await _print_outcomes(stream, outcomes, as_json=as_json, is_brief=is_brief):
         await _explain_no_match(client, selection)
 
 
 async def _print_outcomes(
-    stream: str, outcomes: AsyncIterator[tuple[int, Receipt | Refused]], *, as_json: bool
+    stream: str,
+    outcomes: AsyncIterator[tuple[int, Receipt | Refused]],
+    *,
+    as_json: bool,
+    is_brief: bool = False,
 ) -> int:
-    """Print the outcome of each letter, and return their number. Then raises the first refusal."""
-    count = 0
+    """Print the outcome of each letter, and return their number. Then raises the first refusal.
+
+    With `is_brief`, the letters that had been resent earlier share one line.
+    """
+    count = skipped = 0
     refusal: Refused | None = None
     async for offset, outcome in outcomes:
         count += 1
         if isinstance(outcome, Refused):
             refusal = refusal or outcome
             print(escape_controls(f"{stream} {offset} was not resent: {outcome}"), file=sys.stderr)
+        elif is_brief and outcome.duplicate:
+            skipped += 1
         else:
             _print_receipt(stream, offset, outcome, as_json=as_json)
+    if skipped:
+        print(f"skipped {_letters_text(skipped)} that had been resent earlier")
     if refusal is not None:
         raise refusal
     return count

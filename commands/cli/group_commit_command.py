@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import re
-from contextlib import suppress
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
 from dataclasses import asdict
 from typing import TYPE_CHECKING
 
 import click
 
-from ...client.errors import CuteError, LeaseLost, OutcomeUnknown
+from ...client.errors import CuteError, LeaseLost, OutcomeUnknown, UnknownStream
 from ...client.internal import partial_results, require_latest_state
 from ...client.partitions import silence_partition_warning
 from ...common.moments import END_MS
@@ -24,6 +25,7 @@ from ..admin.group_moves import (
     plan_move,
     plan_move_to_time,
 )
+from ..admin.mistaken_names import find_group
 from .changes import (
     advice_on_partitions,
     dry_run_option,
@@ -33,6 +35,7 @@ from .changes import (
 )
 from .connect import (
     STOP_CONSUMERS_HINT,
+    Hint,
     async_command,
     complete_stream_names,
     connected_client,
@@ -113,7 +116,7 @@ async def commit(
         raise click.UsageError(f"--all: expected a time, earliest or latest, got {position.offset}")
     if lease is not None and (is_all or is_dry):
         raise click.UsageError("--lease cannot be used with --all or --dry-run")
-    async with connected_client(server) as client:
+    async with connected_client(server) as client, _hinting_at_swap(client, name, stream):
         if scope is not None and scope.startswith("@"):
             await warn_of_unmatched_patterns(client, scope[1:])
         try:
@@ -145,6 +148,18 @@ async def commit(
             await checks.inspect_token(client)
             note_unchecked(checks.unchecked)
     return code
+
+
+@asynccontextmanager
+async def _hinting_at_swap(client: AsyncClient, name: str, stream: str) -> AsyncIterator[None]:
+    """Add a hint if the missing `stream` is a group, and `name` one of that group's streams."""
+    try:
+        yield
+    except UnknownStream as error:
+        group = await find_group(client, stream) if error.facts.get("stream") == stream else None
+        if group is not None and any(each.stream == name for each in group.streams):
+            error.add_note(Hint(f"{stream} is a group: expected the group first, then the stream"))
+        raise
 
 
 async def _commit_one(

@@ -21,7 +21,7 @@ import click
 
 from ...commands.platforms.console import prepare_output  # this file also runs as node.cli.main
 from ...common.platforms import UnsupportedPlatform, is_unix, require_unix
-from .connect import SKIP_GAPS_HINT, STOP_CONSUMERS_HINT, ca_option, token_option
+from .connect import Hint, ca_option, token_option
 from .output import escape_terminal_output
 from .repeated_options import REPEATED, find_repetitions, print_notes
 
@@ -360,21 +360,22 @@ def _error_text(error: Exception) -> str:
     return str(error).replace(CA_HINT, "").removesuffix(EXIST_OK_HINT)
 
 
+def _noted_hint(error: Exception) -> str | None:
+    """Return the hint that a command or the client has added to the error as a note."""
+    from ...client.api.record_filter import NEEDS_0_8_NODES, NEEDS_0_9_NODES, NEEDS_NEWER_NODES
+
+    of_client = NEEDS_NEWER_NODES, NEEDS_0_8_NODES, NEEDS_0_9_NODES
+    notes = getattr(error, "__notes__", ())
+    return next((note for note in notes if isinstance(note, Hint) or note in of_client), None)
+
+
 def _error_hint(error: Exception) -> str | None:
     """Return a hint for an unreachable cluster, a missing token or stream, or a gap."""
-    from ...client.api.record_filter import NEEDS_0_8_NODES, NEEDS_0_9_NODES, NEEDS_NEWER_NODES
     from ...client.errors import ClusterUnreachable, StreamExists, Unauthenticated, UnknownStream
     from ...client.transport.proxies import is_from_proxy
 
-    for hint in (
-        SKIP_GAPS_HINT,
-        STOP_CONSUMERS_HINT,
-        NEEDS_NEWER_NODES,
-        NEEDS_0_8_NODES,
-        NEEDS_0_9_NODES,
-    ):
-        if hint in getattr(error, "__notes__", ()):
-            return hint
+    if hint := _noted_hint(error):
+        return hint
     if isinstance(error, Unauthenticated) and is_from_proxy(error):
         return "pass a proxy's password in the URL: --server https://USER:PASSWORD@HOST"
     if isinstance(error, Unauthenticated):

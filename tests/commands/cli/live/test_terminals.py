@@ -59,6 +59,21 @@ async def test_a_terminal_shows_the_job_of_a_dead_letter(node, monkeypatch) -> N
     assert (await cute_here(*words)).stdout.count(b"\t") == 2 * 5
 
 
+async def test_a_terminal_counts_the_letters_that_were_resent_earlier(node) -> None:
+    words = "group", "resend", "dead", "--server", node.config.http_url
+    async with AsyncClient(node.config.http_url) as log:
+        await fail_jobs(log, "a", "b", "c")
+        await log.resend("dead", 0)
+        await log.resend("dead", 1)
+    assert (await asyncio.to_thread(seen, *words)).splitlines() == [
+        "dead 2 is at offset 5 of jobs",
+        "skipped 2 dead letters that had been resent earlier",
+    ]
+    assert (await cute_here(*words)).stdout.count(b", where it was already\n") == 3
+    assert (await asyncio.to_thread(seen, *words, "--json")).count('"duplicate": true') == 3
+    assert "is at offset 3 of jobs" in await asyncio.to_thread(seen, *words, "0")
+
+
 async def test_produce_to_a_missing_stream_begins_with_the_cause(node) -> None:
     words = "produce", "absent", "hello", "--server", node.config.http_url
     shown = await asyncio.to_thread(seen, *words)
