@@ -4,6 +4,7 @@
     @1769860800                             seconds since the epoch, as `date +%s` prints them
     -10m, 10 minutes ago, now               the same in every time zone
     09:00, yesterday, yesterday 09:00       with a time zone, as in 09:00Z, or in local time
+    31 Jan 2026 13:00Z, 31.01.2026          likewise; see `written_dates`
 
 Nothing is guessed: 01/02/2026 is a day in January to some and in February to others.
 """
@@ -20,6 +21,7 @@ from typing import Final
 
 from .platforms import to_local_time
 from .units import normalize_text, parse_span_ms, quote_short
+from .written_dates import to_iso
 
 END_MS: Final = 2**63 - 1
 """A timestamp later than any record's, in ms."""
@@ -254,7 +256,7 @@ def _parse_date_or_time(text: str, short: str, local: LocalTimeMode, age_ms: int
     on_day = _ON_DAY.fullmatch(short) if short else None
     try:
         moment = (
-            _parse_iso(short, text)
+            _parse_date(short, text)
             if on_day is None
             else _time_on_day(text, age_ms, *on_day.groups())
         )
@@ -270,6 +272,17 @@ def _parse_date_or_time(text: str, short: str, local: LocalTimeMode, age_ms: int
             f"{quote_short(text)} has no time zone: write {zoned}, or an offset such as +01:00"
         )
     raise ValueError(f"{quote_short(text)} has no time zone: {_ZONED}")
+
+
+def _parse_date(short: str, text: str) -> datetime:
+    """Parse ISO 8601, or else a date as people write it. Raises ValueError."""
+    try:
+        return _parse_iso(short, text)
+    except ValueError:
+        if (iso := to_iso(short)) is None:
+            raise
+    us = timestamp_us(iso)  # it knows more spellings of zones
+    return _parse_iso(iso, text) if us is None else _EPOCH + us * _MICROSECOND
 
 
 def _time_on_day(text: str, age_ms: int, day: str | None, clock: str | None) -> datetime:

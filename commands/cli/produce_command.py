@@ -21,7 +21,7 @@ from ...client import (
     Record,
     StreamExists,
 )
-from ...client.partitions import Partitioner
+from ...common.written_dates import DateOrder
 from ...replication.model.partitions import base_stream_name
 from ..admin.calls import advisory
 from ..admin.keys import KeyRouter, Records, router_for
@@ -30,6 +30,7 @@ from ..platforms.console import END_OF_INPUT_KEYS
 from ..platforms.paths import with_slashes
 from .changes import advice_on_partitions, advised_command, print_note
 from .connect import async_command, connected_client, json_option, server_option, stream_argument
+from .key_options import by_key_option, partitioner_option
 from .lines import open_input, read_lines
 from .option_types import LocalPath
 from .output import Counter, progress
@@ -120,18 +121,8 @@ def _value_advice(text: str) -> str:
     is_flag=True,
     help="With --tombstone: search every partition, and delete the key wherever it has a value.",
 )
-@click.option(
-    "is_by_key",
-    "--by-key",
-    is_flag=True,
-    help="Send each record to its key's partition, not to the first; see --partitioner.",
-)
-@click.option(
-    "--partitioner",
-    type=click.Choice(get_args(Partitioner), case_sensitive=False),
-    help="The hash of --by-key: murmur2 as in Kafka's Java client (the default), or crc32 as in"
-    " librdkafka, confluent-kafka and kcat.",
-)
+@by_key_option
+@partitioner_option
 @click.option(
     "--key-sep",
     metavar="SEP",
@@ -152,6 +143,11 @@ def _value_advice(text: str) -> str:
     "--time-field",
     metavar="NAME",
     help="Take the time from this field of each JSON line or row; one without a zone is local.",
+)
+@click.option(
+    "--date-order",
+    type=click.Choice(get_args(DateOrder), case_sensitive=False),
+    help="The order of day, month and year in dates of --time-field such as 1/2/2026.",
 )
 @click.option(
     "--compression",
@@ -268,7 +264,12 @@ def _open_records(
         return
     fields = None
     if options.has_fields:
-        fields = FieldExtractor(options.key_field, options.time_field, is_rows=options.is_rows)
+        fields = FieldExtractor(
+            options.key_field,
+            options.time_field,
+            is_rows=options.is_rows,
+            date_order=options.date_order,
+        )
     converter = LineRecords(
         plan.separator,
         fields,

@@ -12,6 +12,7 @@ import click
 
 from ...client.partitions import Partitioner
 from ...client.record import Record, build_record
+from ...common.written_dates import DateOrder
 from .transfer.line_records import parse_separator
 
 BATCH_RECORDS_MAX: Final = 10_000
@@ -31,6 +32,7 @@ class ProduceOptions:
     is_rows: bool = False
     key_field: str | None = None
     time_field: str | None = None
+    date_order: DateOrder | None = None
     batch: int | None = None
     if_offset: int | None = None
     idempotency_key: str | None = None
@@ -90,6 +92,8 @@ def plan_produce(options: ProduceOptions) -> ProducePlan:
         _check_by_key(options, appends)
     elif options.partitioner is not None:
         raise click.UsageError("--partitioner needs --by-key")
+    if options.date_order is not None and options.time_field is None:
+        raise click.UsageError("--date-order needs --time-field")
     if options.all_partitions:
         _check_all_partitions(options, appends)
     return ProducePlan(

@@ -2,28 +2,34 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping
-from typing import Final
 
 import click
 import msgspec
 
 from cute_logger.client import Record
 from cute_logger.common.moments import LocalTimeMode, looks_like_seconds, moment_text, timestamp_us
+from cute_logger.common.written_dates import DateOrder
 from cute_logger.node.json_fields import field_ms, field_text, raw_fields
 
+from ...formats.date_column import ORDER_TEXTS, DateColumn
 from ..option_types import has_zone
-
-_YEAR_FIRST: Final = re.compile(r"\s*(\d{4})([-/.])(\d\d?)\2(\d\d?)(?:[T ]+(\d\d?)(:.*))?\s*")
 
 
 class FieldExtractor:
     """A converter of JSON objects to records. Each kind of note goes to stderr once."""
 
-    def __init__(self, key_field: str | None, time_field: str | None, *, is_rows: bool) -> None:
+    def __init__(
+        self,
+        key_field: str | None,
+        time_field: str | None,
+        *,
+        is_rows: bool,
+        date_order: DateOrder | None = None,
+    ) -> None:
         self._key_field = key_field
         self._time_field = time_field
+        self._dates = DateColumn(date_order)
         self._is_rows = is_rows
         self._unit = "row" if is_rows else "line"
         self._noted: set[str] = set()
@@ -54,13 +60,16 @@ class FieldExtractor:
     def _extract_time(self, fields: Mapping[str, msgspec.Raw]) -> int | None:
         if self._time_field is None:
             return None
-        text = _with_iso_date(self._text_of(fields, self._time_field))
+        given, known_order = self._text_of(fields, self._time_field), self._dates.order
+        text = self._dates.rewrite(given)
         ms = field_ms(text, LocalTimeMode.ALL)
+        if known_order is None and (order := self._dates.order):
+            self._warn_once("order", f"dates are read with the {ORDER_TEXTS[order]}, as in {given}")
         is_number = text.strip().replace(".", "", 1).isdigit()
         if is_number and looks_like_seconds(int(float(text))):
             self._warn_once("seconds", f"{text} is read as seconds: {moment_text(ms)}")
         elif not (is_number or "zone" in self._noted or timestamp_us(text) or has_zone(text)):
-            self._warn_once("zone", f"times without a zone are local: {text} is {moment_text(ms)}")
+            self._warn_once("zone", f"times without a zone are local: {given} is {moment_text(ms)}")
         return ms
 
     def _text_of(self, fields: Mapping[str, msgspec.Raw], name: str) -> str:
@@ -75,13 +84,3 @@ class FieldExtractor:
         if kind not in self._noted:
             self._noted.add(kind)
             click.echo(f"cute: {text}", err=True)
-
-
-def _with_iso_date(text: str) -> str:
-    """Rewrite a time such as 2026/1/31 9:00 as ISO 8601: with the year first, it is unambiguous."""
-    is_iso = text[4:5] == text[7:8] == "-" and text[13:14] == ":"
-    if is_iso or not (found := _YEAR_FIRST.fullmatch(text)):
-        return text
-    year, _, month, day, hour, rest = found.groups()
-    date = f"{year}-{month:0>2}-{day:0>2}"
-    return f"{date} {hour:0>2}{rest}" if hour else date

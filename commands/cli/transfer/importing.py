@@ -20,6 +20,7 @@ from cute_logger.client.record import build_record
 from cute_logger.client.transport.transfer_size import TransferSize
 from cute_logger.common.moments import is_ambiguous_number, moment_text, parse_moment
 
+from ...admin.keys import KeyRouter
 from ...formats.columns import FIELDS
 from ...formats.kcat import parse_kcat_line
 from ..changes import print_note
@@ -49,13 +50,20 @@ class ImportRun:
     """
 
     def __init__(
-        self, client: AsyncClient, stream: str, count_more: Counter, *, is_again: bool | None = None
+        self,
+        client: AsyncClient,
+        stream: str,
+        count_more: Counter,
+        *,
+        is_again: bool | None = None,
+        router: KeyRouter | None = None,
     ) -> None:
         """With `is_again`, start over if an earlier import's first record has been removed.
 
-        If it is None, do so only in an empty stream.
+        If it is None, do so only in an empty stream. With `router`, keys choose the partitions.
         """
         self._is_again = is_again
+        self._router = router
         self._client = client
         treat_trace_headers_as_data(client)  # in a file they tell records apart
         self._stream = stream
@@ -117,7 +125,10 @@ class ImportRun:
 
     async def add_record(self, record: Record, said: bytes, source: str | None, size: int) -> None:
         """Buffer a record of `size` bytes from the partition `source`; `said` identifies it."""
-        name = self._stream if source is None else await self._partition_for(source)
+        if self._router is not None:
+            name = self._router.partition_for(record.key)
+        else:
+            name = self._stream if source is None else await self._partition_for(source)
         if name not in self._targets:
             self._targets[name] = _Target(self._client, name, self._count_more, self._is_again)
         target = self._targets[name]

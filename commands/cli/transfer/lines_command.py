@@ -16,11 +16,13 @@ from itertools import count
 import click
 
 from cute_logger.client import StreamExists
+from cute_logger.client.partitions import Partitioner
 
+from ...admin.keys import router_for
 from ...formats import LINE_BYTES_MAX
 from ...formats.detection import PLAIN_TEXT, InputFormat, detect_format
 from ...formats.kcat import KCAT_BEGINNING
-from ..changes import print_note
+from ..changes import advice_on_partitions, print_note
 from ..connect import (
     async_command,
     connected_client,
@@ -32,6 +34,7 @@ from ..connect import (
 )
 from ..global_order.gaps import ReadPages, pages_skipping_gaps, skip_gaps_option
 from ..global_order.log import read_global_order
+from ..key_options import by_key_option, partitioner_option
 from ..lines import open_input, read_lines, report_file, suggested_command
 from ..option_types import LocalPath, Position, PositionType
 from ..output import print_json, progress
@@ -46,6 +49,10 @@ _UNDOES = {"gzip": "zcat", "UTF-16": "iconv -f utf-16 -t utf-8"}
 """Shell commands that decode the input encodings which `read_lines` supports, for use in suggested
 pipelines.
 """
+_KEY_ADVICE = (
+    "the input names no partitions. --by-key sends each key to its partition, but does not move"
+    " the records that are already imported"
+)
 
 
 @click.command(
@@ -127,6 +134,8 @@ def _parse_source(ctx: click.Context, param: click.Parameter, value: str) -> str
     " from JSON in any layout. To store whole rows as values, use `cute produce --rows`.",
 )
 @encoding_option
+@by_key_option
+@partitioner_option
 @click.option(
     "is_again",
     "--again",
@@ -161,6 +170,8 @@ async def import_(
     create: bool,
     is_rows: bool,
     encoding: str | None,
+    is_by_key: bool,
+    partitioner: Partitioner | None,
     is_again: bool,
     start: Position | None,
     until: int | None,
@@ -178,7 +189,8 @@ async def import_(
     retention has removed some of them since, the exit code is 1; an empty stream gets them again,
     except with --lost.
 
-    A line that names a partition goes to the partition of STREAM with the same number.
+    A line that names a partition goes to the partition of STREAM with the same number, and any
+    other to the first. With --by-key, only the key decides; resume with the same options.
 
     FILE can also be the output of `kcat -J`; or a location of `cute history`, its folder
     stream=NAME, or one local Parquet file with its columns.
@@ -189,6 +201,8 @@ async def import_(
     times = range(-(2**63) if since is None else since, 2**63 if until is None else until)
     if encoding is not None and not is_rows:
         raise click.UsageError("--encoding needs --rows")
+    if partitioner is not None and not is_by_key:
+        raise click.UsageError("--partitioner needs --by-key")
     if is_history_location(file) and is_rows:
         raise click.UsageError("--rows applies to CSV and JSON, not to history")
     if not is_history_location(file) and (
@@ -210,10 +224,14 @@ async def import_(
             if create:
                 with suppress(StreamExists):  # with other settings
                     await client.create_stream(stream)
+            router = None
+            if is_by_key:
+                router = await router_for(client, stream, None, partitioner or "murmur2")
+            stack.enter_context(advice_on_partitions(_KEY_ADVICE))
             count_more = stack.enter_context(progress("imported"))
             # Recovered records that a trim has removed are in history, and would be replayed twice.
             again = is_again if is_again or is_lost_only else None
-            importing = ImportRun(client, stream, count_more, is_again=again)
+            importing = ImportRun(client, stream, count_more, is_again=again, router=router)
             with importing.report_on_failure():
                 if is_history_location(file):
                     await import_history(

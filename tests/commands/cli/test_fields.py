@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from datetime import UTC, datetime
 
 import click
 import pytest
@@ -88,3 +89,64 @@ async def test_import_hint_suggests_key_and_time_fields(url: str) -> None:
         told = json.loads(cut.stdout)
         appended = (await log.stream("s")).high_watermark - 2
         assert told["count"] <= appended <= told["count"] + told.get("unknown", 0)
+
+
+def days_of(*dates: str, **options: str) -> list[str]:
+    fields = FieldExtractor(None, "at", is_rows=True, **options)
+    rows = [json.dumps({"at": f"{date} 12:00 UTC"}).encode() for date in dates]
+    times = [fields.record_of(row, number).timestamp for number, row in enumerate(rows, 1)]
+    return [datetime.fromtimestamp(ms / 1000, UTC).date().isoformat() for ms in times]
+
+
+@pytest.mark.parametrize(
+    ("dates", "note"),
+    [
+        (["31 Jan 2026", "Feb 1 2026"], ""),
+        (["31.01.2026", "01.02.2026"], "day first"),
+        (["31/01/2026", "01/02/2026"], "day first"),
+        (["01-31-2026", "02-01-2026"], "month first"),
+        (["1/31/26", "2/1/26"], "month first"),
+    ],
+)
+def test_first_date_with_one_reading_sets_the_order(dates, note, capsys) -> None:
+    assert days_of(*dates) == ["2026-01-31", "2026-02-01"]
+    told = capsys.readouterr().err
+    assert (note in told, told.count("\n")) == (True, bool(note))
+
+
+@pytest.mark.parametrize(
+    ("dates", "reason"),
+    [
+        (["01/01/2026", "01/02/2026"], "row 2: .* 2026-02-01 or 2026-01-02: .*--date-order"),
+        (["31/01/26"], "2026-01-31 or 2031-01-26"),
+        (["31/01/2026", "01/31/2026"], "row 2: expected a date with the day first"),
+        (["01.31.2026"], "expected a date with the day first.*--date-order"),
+        (["31/31/2026"], "is not a valid time"),
+    ],
+)
+def test_date_of_unknown_or_another_order_is_refused(dates: list[str], reason: str) -> None:
+    with pytest.raises(click.ClickException, match=reason):
+        days_of(*dates)
+
+
+@pytest.mark.parametrize(
+    ("order", "day"), [("dmy", "2003-02-01"), ("mdy", "2003-01-02"), ("ymd", "2001-02-03")]
+)
+def test_given_order_applies_only_to_dates_that_need_one(order: str, day: str) -> None:
+    dates = "01/02/03", "01.02.03", "2026/1/2", "2 Jan 2026"
+    assert days_of(*dates, date_order=order) == [day, day, "2026-01-02", "2026-01-02"]
+
+
+async def test_date_order_lets_a_refused_table_in(url: str) -> None:
+    table = b"id,at\nc7,1/2/2026 1:00 PM\nc8,1/31/2026 1:00 PM\n"
+    command = "produce", "s", "--create", "--rows", "--server", url
+    refused = await cute_here(*command, *FIELDS, stdin=table)
+    assert (refused.code, "--date-order" in refused.stderr) == (1, True)
+    alone = await cute_here(*command, "--date-order", "mdy", stdin=table)
+    assert (alone.code, "--date-order needs --time-field" in alone.stderr) == (2, True)
+    done = await cute(*command, *FIELDS, "--date-order", "mdy", stdin=table, TZ="CET-1")
+    assert done.code == 0
+    async with AsyncClient(url) as log:
+        assert [each.timestamp for each in await log.read("s")] == [NOON - 29 * 86_400_000, NOON]
+    later = await cute("read", "s", "--from", "Jan 3 2026", "--server", url)
+    assert [json.loads(line)["id"] for line in later.stdout.splitlines()] == ["c8"]

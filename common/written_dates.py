@@ -1,0 +1,120 @@
+"""Dates as people and spreadsheets write them, rewritten as ISO 8601.
+
+    31 Jan 2026, 31-Jan-26, January 31st, 2026      with the month's English name, in any locale
+    2026/1/31, 31.01.2026                           with the year first; with dots, the day first
+    1/31/2026, 31/01/26                             only in a given order
+
+A weekday may precede the date. A time of day may follow it, with AM or PM and a zone.
+"""
+
+from __future__ import annotations
+
+import re
+from datetime import date
+from functools import cache
+from typing import Final, Literal, TypeAlias
+
+DateOrder: TypeAlias = Literal["dmy", "mdy", "ymd"]
+"""The order of day, month and year in a date of three numbers."""
+
+_MONTH_NAMES: Final = (
+    "january february march april may june july august september october november december"
+)
+_MONTHS: Final = {
+    spelling: number
+    for number, name in enumerate(_MONTH_NAMES.split(), 1)
+    for spelling in (name, name[:3])
+} | {"sept": 9}
+_PIVOT_YEAR: Final = 69
+"""Two-digit years from this one on are in the 20th century, as in POSIX."""
+
+_WEEKDAY: Final = r"(?:(?:mon|tues?|wed(?:nes)?|thu(?:rs?)?|fri|sat(?:ur)?|sun)(?:day)?\.?,? )?"
+_DAY: Final = r"(?P<day>\d\d?)(?:st|nd|rd|th)?"
+_MONTH: Final = r"(?P<month>[a-z]{3,9})\.?"
+_YEAR: Final = r"(?P<year>\d{4})"
+_TIME: Final = r"(?:(?:,? at |,? |[T ]+|(?<=\d{4}):)(?P<time>\d.*))?"
+_DOTTED: Final = rf"(?P<day>\d\d?)\. ?(?P<month>\d\d?)\. ?{_YEAR}{_TIME}"
+_UNAMBIGUOUS: Final = (
+    rf"{_YEAR}(?P<mark>[-/.])(?P<month>\d\d?)(?P=mark)(?P<day>\d\d?){_TIME}",
+    _DOTTED,
+    rf"{_DAY}(?:[-/. ]|\. | of )?{_MONTH}(?:[-/ ]|, )?(?P<year>\d{{4}}|\d\d){_TIME}",
+    rf"{_MONTH}[-/ ]?{_DAY}(?:[-/, ]|, ){_YEAR}{_TIME}",
+    rf"{_YEAR}[-/. ]{_MONTH}[-/ ]?{_DAY}{_TIME}",
+    rf"{_MONTH} {_DAY} (?P<time>\d\d?:.*) {_YEAR}",  # as `date` prints it
+)
+_NUMBERS: Final = (
+    r"(?P<first>\d\d?)(?P<mark>[-/.]) ?(?P<second>\d\d?)(?P=mark) ?(?P<third>\d{4}|\d\d?)" + _TIME
+)
+_CLOCK: Final = (
+    r"(?P<hour>\d\d?)(?P<rest>:\d\d(?::\d\d(?:[.,]\d+)?)?)?"
+    r"(?: ?(?P<half>[ap])\.? ?m\.?)?(?P<zone>.*)"
+)
+
+
+def to_iso(text: str) -> str | None:
+    """Rewrite a date whose form has one meaning; return None for other text.
+
+    `text` has single spaces. Its zone is kept as it is, for the parser of the result to check.
+    """
+    for pattern in _UNAMBIGUOUS:
+        if found := _compiled(_WEEKDAY + pattern).fullmatch(text):
+            return _iso_text(found["year"], found["month"], found["day"], found["time"])
+    return None
+
+
+def is_dotted(text: str) -> bool:
+    """Return whether a date has the form of 31.01.2026, which has the day first."""
+    return _compiled(_WEEKDAY + _DOTTED).fullmatch(text) is not None
+
+
+def readings(text: str) -> dict[DateOrder, str]:
+    """Rewrite a date of three numbers in each order in which it is valid.
+
+    The result is empty for other text, also for a date that begins with a year of four digits.
+    """
+    found = _compiled(_WEEKDAY + _NUMBERS).fullmatch(text)
+    if found is None:
+        return {}
+    first, second, third, time = found.group("first", "second", "third", "time")
+    rewritten: dict[DateOrder, str | None] = {
+        "dmy": _iso_text(third, second, first, time),
+        "mdy": _iso_text(third, first, second, time),
+        "ymd": _iso_text(first, second, third, time) if len(third) < 4 else None,
+    }
+    return {order: iso for order, iso in rewritten.items() if iso is not None}
+
+
+@cache
+def _compiled(pattern: str) -> re.Pattern[str]:
+    """Compile on first use, to keep that out of every command's start."""
+    return re.compile(pattern, re.ASCII | re.IGNORECASE)
+
+
+def _iso_text(year: str, month: str, day: str, time: str | None) -> str | None:
+    """Return None unless the parts make a date."""
+    if len(year) == 2:
+        year = f"{19 if int(year) >= _PIVOT_YEAR else 20}{year}"
+    elif len(year) != 4:
+        return None
+    month_number = int(month) if month.isdigit() else _MONTHS.get(month.lower(), 0)
+    try:
+        day_text = date(int(year), month_number, int(day)).isoformat()
+    except ValueError:
+        return None
+    if time is None:
+        return day_text
+    clock = _iso_clock(time)
+    return None if clock is None else f"{day_text} {clock}"
+
+
+def _iso_clock(time: str) -> str | None:
+    """Rewrite a time of day for a clock of 24 hours; return None if it is none."""
+    found = _compiled(_CLOCK).fullmatch(time)
+    if found is None or not (found["rest"] or found["half"]):
+        return None
+    hour = int(found["hour"])
+    if found["half"]:
+        if not 1 <= hour <= 12:
+            return None
+        hour = hour % 12 + (12 if found["half"].lower() == "p" else 0)
+    return f"{hour:02}{found['rest'] or ':00'}{found['zone']}"

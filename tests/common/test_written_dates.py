@@ -1,0 +1,71 @@
+"""Dates as people and spreadsheets write them."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from cute_logger.common.moments import LocalTimeMode, parse_moment, to_ms
+
+ONE_PM = to_ms(datetime(2026, 1, 31, 13, tzinfo=UTC))
+DATES = (
+    *("31.01.2026", "31.1.2026", "31. 1. 2026", "2026/1/31", "2026.01.31", "2026-Jan-31"),
+    *("31 Jan 2026", "31 january 2026", "31-Jan-2026", "31-Jan-26", "31JAN2026", "31. Jan. 2026"),
+    *("Jan 31 2026", "Jan. 31, 2026", "January 31st, 2026", "31st of January, 2026"),
+    *("Sat, 31 Jan 2026", "Saturday, January 31, 2026", "Sat 31.01.2026", "31\xa0Jan\xa02026"),
+)
+CLOCKS = (
+    *(" 13:00Z", ", 13:00:00 UTC", " 14:00 +01:00", " 13:00:00.000 GMT", " 14:00 GMT+0100"),
+    *(" 1:00 PM UTC", " at 1pm UTC", " 1:00:00\u202fp.m. +0000", " 8:00 am -0500"),
+)
+
+
+@pytest.mark.parametrize("date", DATES)
+def test_each_date_goes_with_each_clock(date: str) -> None:
+    assert {clock: parse_moment(date + clock) for clock in CLOCKS} == dict.fromkeys(CLOCKS, ONE_PM)
+    assert parse_moment(date, LocalTimeMode.ALL) == parse_moment("2026-01-31", LocalTimeMode.ALL)
+    with pytest.raises(ValueError, match="has no time zone"):
+        parse_moment(f"{date} 13:00")
+
+
+@pytest.mark.parametrize(
+    ("text", "iso"),
+    [
+        ("Jan 1 2000 12:05 AM", "2000-01-01 00:05"),
+        ("Jan 1 2000 12:05 PM", "2000-01-01 12:05"),
+        ("01.02.2026", "2026-02-01"),
+        ("3 Sept 99", "1999-09-03"),
+        ("Sat Jan  3 13:00:05 2026", "2026-01-03 13:00:05"),
+        ("Sat Jan 31 01:00:05 PM UTC 2026", "2026-01-31 13:00:05Z"),
+        ("2026/1/31 T9:00 +0100 CET", "2026-01-31 08:00Z"),
+        ("31JAN2026:13:00:05", "2026-01-31 13:00:05"),
+    ],
+)
+def test_special_forms(text: str, iso: str) -> None:
+    assert parse_moment(text, LocalTimeMode.ALL) == parse_moment(iso, LocalTimeMode.ALL)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        *("01/02/2026", "01-02-2026", "31.01.26", "01.31.2026", "31 Feb 2026", "Jan 2026"),
+        *("Jan 31 13:00", "31 Jan 13:00", "31 Jan 11 pm", "31 Janu 2026", "31 Jan 202"),
+        *("31 Jan 2026 13", "31 Jan 2026 13:00 PM", "31 Jan 2026 0:30 AM", "31 Jan 2026 25:00"),
+        *("31 Jan 2026 13:00 CST", "Foo 31 Jan 2026", "31.01.2026 13.00"),
+    ],
+)
+def test_ambiguous_or_invalid_date_is_refused(text: str) -> None:
+    with pytest.raises(ValueError, match="is not a valid time"):
+        parse_moment(text, LocalTimeMode.ALL)
+
+
+@given(
+    st.datetimes(datetime(1971, 1, 1), datetime(2068, 1, 1), timezones=st.just(UTC)),
+    st.sampled_from(["%d.%m.%Y", "%d %b %Y", "%A, %B %d, %Y", "%d-%b-%y", "%Y/%m/%d"]),
+    st.sampled_from(["%H:%M:%S.%f", "%I:%M:%S.%f %p"]),
+)
+def test_formatted_time_is_read_back(moment: datetime, date: str, clock: str) -> None:
+    assert parse_moment(moment.strftime(f"{date} {clock} %z")) == to_ms(moment)
