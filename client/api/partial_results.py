@@ -17,7 +17,7 @@ from typing import Any, TypeAlias, TypeVar
 from ...common.moments import moment_text
 from ..errors import CuteError, Gap, OffsetTrimmed, UnknownStream
 from ..loggers import get_logger
-from ..models.log import log_page_from
+from ..models.log import LogPage, log_page_from
 from ..models.streams import Page, StreamInfo, parse_page, stream_info_from
 from ..partitions import no_partition_warning
 from ..protocol import wire
@@ -37,6 +37,8 @@ _CHECK_S = 1.0
 """Time limit of the requests for a warning, which must neither fail nor hold up a read."""
 _CHECKED_MAX = 16
 """Streams of one pattern that are examined for a warning. Nodes list those with retention last."""
+_NAMED_MAX = 5
+"""Other partitions that a topic's warning names."""
 _REMEMBERED_MAX = 1000
 _WARNED_MAX = 100
 _ADVICE = "use `cute read --history` or HistoryClient"
@@ -84,8 +86,19 @@ class PartialResults:
             with suppress(UnknownStream if self._is_strict else CuteError):
                 trim = await self._trim_of(stream, start, deadline)
                 if trim and await self._is_wanted(trim, times, deadline):
-                    self.report(asked, _trim_error(trim, advice))
+                    others = await self._other_trimmed(asked, trim.info, deadline)
+                    self.report(asked, _trim_error(trim, advice, others))
                     return
+
+    async def _other_trimmed(self, asked: str, info: StreamInfo, deadline: float) -> list[str]:
+        """Return a topic's other trimmed partitions, which will get no warning of their own."""
+        topic, at, _ = info.name.partition("@")
+        if self._is_strict or not (at or info.partitions) or asked.partition("@")[0] != topic:
+            return []
+        with suppress(CuteError):
+            trimmed = (await self._first_log_page(topic, deadline)).trimmed
+            return sorted(trimmed.keys() - {info.name}, key=lambda name: (len(name), name))
+        return []
 
     async def check_emptied(self, asked: str, emptied: Sequence[str], since: int | None) -> None:
         """Warn if a read of a pattern wanted the records of streams that were trimmed and deleted.
@@ -109,14 +122,18 @@ class PartialResults:
         if pattern not in self._oldest:
             if len(self._oldest) >= _REMEMBERED_MAX:
                 self._oldest.clear()
-            query: dict[str, int | str] = {"streams": pattern, "limit": 1, "within": ""}
-            call = Call("GET", "/v1/log", query, {"Accept": wire.LOG}, freshness=NO_SESSION)
-            decode = partial(log_page_from, is_down=False)
             self._oldest[pattern] = None  # a request that fails is not repeated
-            if records := (await self._caller.call(call, Attempts(deadline), decode)).records:
+            if records := (await self._first_log_page(pattern, deadline)).records:
                 info = await self._get(deadline, stream_info_from, "streams", records[0].stream)
                 self._oldest[pattern] = _Trim(info, records[0].timestamp)
         return self._oldest[pattern]
+
+    async def _first_log_page(self, pattern: str, deadline: float) -> LogPage:
+        await self._caller.lifetime.switch_to_loop()
+        query: dict[str, int | str] = {"streams": pattern, "limit": 1, "within": ""}
+        call = Call("GET", "/v1/log", query, {"Accept": wire.LOG}, freshness=NO_SESSION)
+        decode = partial(log_page_from, is_down=False)
+        return await self._caller.call(call, Attempts(deadline), decode)
 
     def warn(self, subject: str, text: str) -> None:
         """Log a warning once for each `subject`. A strict client does not raise it."""
@@ -205,13 +222,17 @@ def _has_copy(listing: Any) -> bool:
     )
 
 
-def _trim_error(trim: _Trim, advice: str) -> Gap:
+def _trim_error(trim: _Trim, advice: str, others: Sequence[str]) -> Gap:
     name, start = trim.info.name, trim.info.log_start_offset
     when = "" if trim.timestamp is None else f" ({moment_text(trim.timestamp)})"
     detail = (
         f"the result may be incomplete: the records of {name} before offset {start}{when} were"
         f" removed. If they were copied to history, {advice}"
     )
+    if others:
+        detail += f". Records were also removed from {', '.join(others[:_NAMED_MAX])}"
+    if len(others) > _NAMED_MAX:
+        detail += f" and {len(others) - _NAMED_MAX} more"
     facts = {"stream": name, "log_start_offset": start, "high_watermark": trim.info.high_watermark}
     return Gap(0, start, facts=facts, detail=detail)
 
