@@ -57,6 +57,7 @@ from ..record import build_records
 from ..transport.call import Call
 from ..transport.freshness import Freshness
 from ..transport.retry import refusal_or_unknown
+from ..wrong_calls import explains_async_arguments
 from .conditions import Conditions, build_conditions
 from .listings import call_with_filters
 from .retried_records import TRACE_HEADERS, with_original_headers
@@ -299,6 +300,7 @@ class GroupCalls(TermCalls):
 
     # --- transactions
 
+    @explains_async_arguments
     async def transact(
         self,
         appends: Sequence[TxAppend] = (),

@@ -10,7 +10,7 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass
 from time import monotonic
 from types import TracebackType
-from typing import Self, TypeVar
+from typing import TYPE_CHECKING, Self, TypeVar
 
 from ...common.removed_jobs import BEFORE_FIRST_WORKER, RemovedJobs
 from ...common.units import MiB
@@ -24,6 +24,7 @@ from ..record import Record
 from ..record_memory import emptied_on_failure, memory_of
 from ..transport.retry import Backoff
 from ..uptime import earliest_expiry, uptime_s
+from ..wrong_calls import Missing
 from .exchange import Exchange, Report, WorkResponse
 from .job import Job
 from .shutdown import is_cancellation, is_from_stop_signal
@@ -79,6 +80,9 @@ class Worker:
     (also for the stream of dead letters), and every other refusal that is not retryable. With
     `on_gap="raise"` it raises Gap when unfinished jobs were removed; the worker remains usable.
     """
+
+    if not TYPE_CHECKING:
+        run = Missing("only the blocking Client has it; with asyncio, use `async for job in jobs`")
 
     def __init__(
         self,
