@@ -71,7 +71,7 @@ class Replica:
 def replicas(cute_cluster: CuteCluster, tmp_path: Path) -> Iterator[list[Replica]]:
     recipes = blocks((DOCS / "recipes.md").read_text(), "python")
     (program,) = (each for each in recipes if "def queue_mails" in each)
-    for old, new in (CHANGES | {"localhost:8101": ",".join(cute_cluster.urls)}).items():
+    for old, new in CHANGES.items():
         assert old in program
         program = program.replace(old, new)
     (tmp_path / "service.py").write_text(program + HANDLER)

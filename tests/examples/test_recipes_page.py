@@ -68,8 +68,7 @@ class Programs:
         self, program: str, variables: Mapping[str, str] | None = None
     ) -> Iterator[subprocess.Popen[str]]:
         """Run a program during the block, then kill it."""
-        script = program.replace("localhost:8101", self.url)
-        with self.command([sys.executable, "-P", "-c", script], variables) as process:
+        with self.command([sys.executable, "-P", "-c", program], variables) as process:
             yield process
 
     @contextmanager
@@ -83,6 +82,7 @@ class Programs:
                 **os.environ,
                 **(variables or {}),
                 "PYTHONUNBUFFERED": "1",
+                "CUTE_SERVER": self.url,
                 "CUTE_TOKEN": self._token,
             },
             stdout=subprocess.PIPE,
@@ -209,7 +209,7 @@ def test_browsers_get_changes_from_fastapi(log: Client, page: Programs) -> None:
     (port,) = free_ports(1)
     command = f"-m uvicorn shop:app --timeout-graceful-shutdown 1 --port {port}"
     for script in before_and_after_trim(log, page, program):
-        (page.folder / "shop.py").write_text(script.replace("localhost:8101", page.url))
+        (page.folder / "shop.py").write_text(script)
         with page.command([sys.executable, *command.split()]) as server:
             check_events(log, port, server)
 
