@@ -1,4 +1,4 @@
-"""The errors for arguments and attributes that a class does not have."""
+"""The errors for arguments that a client's method does not take."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import re
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from functools import wraps
 from inspect import signature
-from typing import Any, Concatenate, NoReturn, ParamSpec, TypeVar
+from typing import Any, Concatenate, ParamSpec, TypeVar
 
 P = ParamSpec("P")
 S = TypeVar("S")
@@ -77,17 +77,3 @@ def explains_async_arguments(
         return await work
 
     return call
-
-
-class Missing:
-    """An attribute that users expect, but the class lacks. Its AttributeError gives `advice`."""
-
-    def __init__(self, advice: str) -> None:
-        self._advice = advice
-
-    def __set_name__(self, owner: type, name: str) -> None:
-        self._name = name
-
-    def __get__(self, instance: object, owner: type) -> NoReturn:
-        cause = f"{owner.__name__!r} object has no attribute {self._name!r}"
-        raise AttributeError(f"{cause}: {self._advice}")

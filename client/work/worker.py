@@ -24,7 +24,6 @@ from ..record import Record
 from ..record_memory import emptied_on_failure, memory_of
 from ..transport.retry import Backoff
 from ..uptime import earliest_expiry, uptime_s
-from ..wrong_calls import Missing
 from .exchange import Exchange, Report, WorkResponse
 from .job import Job
 from .shutdown import is_cancellation, is_from_stop_signal
@@ -80,9 +79,6 @@ class Worker:
     (also for the stream of dead letters), and every other refusal that is not retryable. With
     `on_gap="raise"` it raises Gap when unfinished jobs were removed; the worker remains usable.
     """
-
-    if not TYPE_CHECKING:
-        run = Missing("only the blocking Client has it; with asyncio, use `async for job in jobs`")
 
     def __init__(
         self,
@@ -168,6 +164,16 @@ class Worker:
         """True only if `until_empty` has ended the loops, and not `stop` or an error."""
         self._always_prefetches = False
         """True if no job may count as begun merely because a loop was waiting for it."""
+
+    if not TYPE_CHECKING:  # type checkers would accept any attribute
+
+        def __getattr__(self, name: str) -> object:
+            if name == "run":
+                raise AttributeError(
+                    "a worker of AsyncClient has no attribute 'run': loop over it, as in"
+                    " `async for job in jobs`, with `async with job` for each"
+                )
+            return object.__getattribute__(self, name)
 
     async def __aenter__(self) -> Self:
         self._loop = asyncio.get_running_loop()
