@@ -10,7 +10,7 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass
 from time import monotonic
 from types import TracebackType
-from typing import Self, TypeVar
+from typing import TYPE_CHECKING, Self, TypeVar
 
 from ...common.removed_jobs import BEFORE_FIRST_WORKER, RemovedJobs
 from ...common.units import MiB
@@ -164,6 +164,16 @@ class Worker:
         """True only if `until_empty` has ended the loops, and not `stop` or an error."""
         self._always_prefetches = False
         """True if no job may count as begun merely because a loop was waiting for it."""
+
+    if not TYPE_CHECKING:  # type checkers would accept any attribute
+
+        def __getattr__(self, name: str) -> object:
+            if name == "run":
+                raise AttributeError(
+                    "a worker of AsyncClient has no attribute 'run': loop over it, as in"
+                    " `async for job in jobs`, with `async with job` for each"
+                )
+            return object.__getattribute__(self, name)
 
     async def __aenter__(self) -> Self:
         self._loop = asyncio.get_running_loop()
