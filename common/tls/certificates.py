@@ -262,9 +262,7 @@ class Certificates:
                 ) from error
             if error.reason in _MISMATCHES:
                 raise BadCertificate(f"tls_key: {key} does not match certificate {cert}") from error
-            has_certificate = b"-----BEGIN CERTIFICATE-----" in _read("tls_cert", cert)
-            setting, path = ("tls_key", key) if has_certificate else ("tls_cert", cert)
-            raise BadCertificate(f"{setting}: {path} is not in PEM format") from error
+            raise BadCertificate(_content_fault(cert, key)) from error
         except NotPlainText as error:
             raise BadCertificate(f"tls_key: {key} cannot be read: {error}") from error
         return context
@@ -307,6 +305,17 @@ def ssl_error_text(error: ssl.SSLError) -> str:
     """Return OpenSSL's error message without its codes and line numbers."""
     text = error.verify_message if isinstance(error, ssl.SSLCertVerificationError) else error.reason
     return (text or str(error)).lower().replace("_", " ")
+
+
+def _content_fault(cert: str, key: str) -> str:
+    """Return the message for a certificate and a key that OpenSSL cannot parse."""
+    setting, path, kind = "tls_key", key, "private key"
+    if b"-----BEGIN CERTIFICATE-----" not in _read("tls_cert", cert):
+        setting, path, kind = "tls_cert", cert, "certificate"
+    content = _read(setting, path)
+    if b"-----BEGIN " in content and f"{kind.upper()}-----".encode() not in content:
+        return f"{setting}: {path} has no {kind}"
+    return f"{setting}: {path} is not in PEM format"
 
 
 def _read(setting: str, path: str) -> bytes:

@@ -312,6 +312,14 @@ WRONG: dict[str, tuple[Callable[[Path], object], str]] = {
     "no file": (lambda at: (at / "n1-key.pem").unlink(), "tls_key: .*n1-key.pem cannot be read"),
     "no certificate": (lambda at: _spoil(at, "n1.pem", b"x"), "tls_cert: .*n1.pem is not in PEM"),
     "no key": (lambda at: _spoil(at, "n1-key.pem", b"x"), "tls_key: .*n1-key.pem is not in PEM"),
+    "a certificate as the key": (
+        lambda at: _spoil(at, "n1-key.pem", (at / "n1.pem").read_bytes()),
+        "tls_key: .*n1-key.pem has no private key",
+    ),
+    "a key as the certificate": (
+        lambda at: _spoil(at, "n1.pem", (at / "n1-key.pem").read_bytes()),
+        "tls_cert: .*n1.pem has no certificate",
+    ),
     "no CA": (lambda at: _spoil(at, "ca.pem", b"x"), "tls_ca: .*ca.pem has no certificate"),
     "another key": (_swap_keys, "tls_key: .*n1-key.pem does not match certificate .*n1.pem"),
     "wrong order": (
