@@ -42,5 +42,5 @@ def why_not_fewer(name: str, count: int, wanted: int) -> str:
     return (
         f"stream {name} has {count} partitions and cannot have fewer: expected {count} or more,"
         f" got {wanted}. Copy it instead: `cute stream create NEW --partitions {wanted}`,"
-        f" then `cute export {name} | cute import NEW`"
+        f" then `cute export {name} | cute import NEW --by-key`"
     )
