@@ -49,11 +49,12 @@ async def connect_protocol(
     trust: ssl.SSLContext | None,
     on_accepted: Callable[[], None] = lambda: None,
     *,
-    is_patient: bool = False,
+    waits_for_handshake: bool = False,
 ) -> P:
     """Return a connected `protocol`, with TLS if `trust` is given.
 
-    `on_accepted` is called before the TLS handshake, which `is_patient` frees from the time limit.
+    `on_accepted` is called before the TLS handshake, which has no time limit with
+    `waits_for_handshake`.
     Raises OSError, including TimeoutError.
     """
     loop = asyncio.get_running_loop()
@@ -61,7 +62,7 @@ async def connect_protocol(
     async with asyncio.timeout(CONNECT_TIMEOUT_S) as limit:
         connection = await _connect_to_one(addresses)
         on_accepted()
-        if is_patient and not limit.expired():
+        if waits_for_handshake and not limit.expired():
             limit.reschedule(None)
         name = None if trust is None else host
         try:

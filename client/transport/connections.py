@@ -468,7 +468,7 @@ class Connections:
             reuses_connection=reuses_connection,
             owner=attempts,
             extra_time=Overtime(self.overtime, node, attempts, timeout_s).extra_s,
-            is_patient=call.waits_for_handshake,
+            waits_for_handshake=call.waits_for_handshake,
         )
         self._endpoints.record_fitness(node, response.headers.get(wire.UNFIT_HEADER))
         return response

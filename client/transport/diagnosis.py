@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import random
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from enum import Enum, auto
@@ -14,11 +13,12 @@ from typing import TypeAlias
 from ...common.uploads import SIZES_MAX, UPLOADS_HEADER, parse_sizes
 from ..models.cluster import ClusterInfo, NodeInfo
 from .http import HttpResponse
+from .late_probes import with_jitter
 
 PERIOD_S = 0.5
 """Shortest time between two probes."""
-SILENT_PERIOD_S = (1.3, 1.5)
-"""Range of that time while all probes time out."""
+SILENT_PERIOD_S = 1.5
+"""That time while all probes time out."""
 RESPONSE_S = 3.0
 """Time limit of a probe, which may reach a frozen node too."""
 VALID_S = 5.0
@@ -115,7 +115,9 @@ class Diagnosis:
         """Start a probe if one is due; return the latest result, or None without a recent one."""
         now = monotonic()
         if now >= self._next_probe_at:
-            period_s = random.uniform(*SILENT_PERIOD_S) if self._is_silent else PERIOD_S
+            if now >= self._next_probe_at + RESPONSE_S:
+                self._is_silent = False  # that was an earlier fault
+            period_s = with_jitter(SILENT_PERIOD_S) if self._is_silent else PERIOD_S
             self._next_probe_at = now + period_s
             probe = asyncio.create_task(self._probe(url))
             self._probes.add(probe)

@@ -91,11 +91,11 @@ class FramedPool:
         token: str | None = None,
         application_name: str | None = None,
         may_lead: Callable[[str], bool] = lambda _: True,
-        on_accepted: Callable[[], None] = lambda: None,
+        on_accepted: Callable[[str], None] = lambda _: None,
     ) -> None:
         """`trust` is the TLS context for https; None for the system's CAs.
 
-        `on_accepted` is called for each new connection, before its TLS handshake.
+        `on_accepted` gets the URL of each new connection, before its TLS handshake.
         """
         self._trust = trust
         self._on_accepted = on_accepted
@@ -199,7 +199,8 @@ class FramedPool:
         connection: FramedConnection | None = None
         try:
             made = partial(FramedConnection, self._token, self._application_name)
-            connection = await connect_protocol(made, url.hostname, port, tls, self._on_accepted)
+            on_accepted = partial(self._on_accepted, node)
+            connection = await connect_protocol(made, url.hostname, port, tls, on_accepted)
             async with asyncio.timeout(CONNECT_TIMEOUT_S):
                 await connection.hello
         except FramesUnsupported as error:

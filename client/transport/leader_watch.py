@@ -10,8 +10,7 @@ attempt is abandoned, and retried elsewhere, when
 - another node names another leader, of a newer term than was known when the attempt was sent: the
   node asked is no longer the leader, or forwarded the attempt to a former leader;
 - the node asked is silent for a while, and another node responds. A write waits longer for a node
-  that is still the leader: any other node would forward it there. All wait longer if the other
-  node was slow to respond too;
+  that is still the leader: any other node would forward it there;
 - a page or a long poll is overdue, and the leader has lost contact with that node too;
 - with `read_from`, a read waits for a Raft index that was committed `LAG_S` ago, and that the node
   has not applied;
@@ -45,7 +44,7 @@ from ..loggers import get_logger
 from ..models.cluster import ClusterInfo
 from . import selection, slow_links
 from .endpoints import Endpoints, Probe
-from .late_probes import SLOW_LATENCIES, Ask, LateProbes
+from .late_probes import Ask, LateProbes
 from .lifetime import BackgroundLoop, Lifetime
 from .outage import Outage, round_s
 from .progress import STALL_S, Download, Progress
@@ -166,8 +165,6 @@ def reason_to_abandon(waiting: Waiting, view: View, heard_at: float, now: float)
         return "the leader has lost contact with it too"
     silent_s = now - max(waiting.since, heard_at)
     patience_s = SILENT_S if other_leads or not waiting.writes else LEADER_SILENT_S
-    if view.latency_s >= SILENT_S and not view.has_lost(waiting.node):
-        patience_s = SLOW_LATENCIES * view.latency_s  # the other node is no faster
     return f"no response for {silent_s:.1f} s" if silent_s >= patience_s else None
 
 
@@ -190,7 +187,7 @@ class LeaderWatch:
     """The prober of one client, used on one event loop.
 
     It owns the waiting attempts and the probe tasks, and runs at most one probe per node.
-    `ask` sends a probe, and `ask_patiently` one that may stay in flight when it is overdue. `learn`
+    `ask` sends a probe, and `ask_patiently` one that may stay in flight when it is late. `learn`
     is called with each view.
     """
 
@@ -206,7 +203,7 @@ class LeaderWatch:
         self._session = session
         self.outage = Outage(lifetime)
         may_be_balancer = partial(selection.may_be_balancer, endpoints)
-        self.late_probes = LateProbes(ask_patiently or ask, self._use_late_view, may_be_balancer)
+        self.late_probes = LateProbes(ask_patiently or ask, may_be_balancer)
         self.needs_discovery = endpoints.read_from is not None
         """True while a read should call `discover` first."""
         self._search_ends_at: float | None = None
@@ -476,16 +473,11 @@ class LeaderWatch:
         if _is_steady(info):
             self._steady_at[node] = began
             self._steady_views[node] = now, now - began
-        self._abandon_stalled(_view_from(node, info, now - began), now)
+        gone = [member.id for member in info.nodes if (member.last_seen_ms or 0) >= NO_CONTACT_MS]
+        unheard = [_url_in(info, name) for name in gone]
+        view = View(node, info.term, _url_in(info, info.leader), unheard, now - began)
+        self._abandon_stalled(view, now)
         self._probe_due_nodes(now)  # the view may list new nodes
-
-    def _use_late_view(self, node: str, info: ClusterInfo | None, latency_s: float) -> None:
-        """Note the response to an overdue probe, which says nothing about distance or lag."""
-        now = self._heard_at[node] = monotonic()
-        if info is not None:
-            self.outage.record_response(info.leader)
-            self._learn(info)
-            self._abandon_stalled(_view_from(node, info, latency_s), now)
 
     def _abandon_stalled(self, view: View, now: float) -> None:
         for waiting in list(self._waiting):
@@ -535,12 +527,6 @@ class LeaderWatch:
             task.cancel()
         await asyncio.gather(*asking, return_exceptions=True)
         await self.late_probes.close()
-
-
-def _view_from(node: str, info: ClusterInfo, latency_s: float) -> View:
-    gone = [member.id for member in info.nodes if (member.last_seen_ms or 0) >= NO_CONTACT_MS]
-    unheard = [_url_in(info, name) for name in gone]
-    return View(node, info.term, _url_in(info, info.leader), unheard, latency_s)
 
 
 def probe_from(info: ClusterInfo | None, latency_s: float, needed_index: int | None) -> Probe:

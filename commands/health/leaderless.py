@@ -2,9 +2,9 @@
 
 Such a member still acknowledges entries, so the leader's status shows nothing. One status of its
 own proves nothing either: every member looks like that for a moment after an election or a start.
-A member may also look like that for long without a fault, until the leader's first message reaches
-it. That message may wait for a snapshot, a narrow link or a sole voter's fsync. So only a member
-that has acknowledged the leader's log counts.
+A member may also look like that for a long time without a fault, until the leader's first message
+reaches it. That message may wait for a snapshot, a narrow link or a sole voter's fsync. So only a
+member that has acknowledged the leader's log counts.
 """
 
 from __future__ import annotations

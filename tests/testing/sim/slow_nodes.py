@@ -26,6 +26,8 @@ if TYPE_CHECKING:
 
 DELAYS_S = (0.5, 1.5, 5.0)
 WINDOW_S = 20
+RENEWALS = {"consumer": WINDOW_S // 2}
+"""Renewals of a lease in that time. Each times out after 2 s, which closes its connection."""
 OUTAGES_S = (3.2, 6.5, 13)
 """Each ends just after one of TCP's retransmissions."""
 RESUMING_S = 2.2
@@ -46,9 +48,10 @@ class Network:
         self.connections = Counter[str]()
         """The connections that were accepted, and so would cost a TLS handshake."""
         self.requests = Counter[str]()
-        self.delay_s = 0.0
-        self.loses_until = 0.0
-        """Connections that are used before this time stay open, but never get a response."""
+        self.delays_s = defaultdict[str, float](float)
+        """The delay of each machine's responses."""
+        self.loses_until = defaultdict[str, float](float)
+        """A machine's connections that are used before this time never get a response."""
         self._lost: set[tcp.Endpoint] = set()
         self._sent_at = defaultdict[tcp.Endpoint, float](float)
         HttpConnection.ask = self._counting(HttpConnection.ask)
@@ -67,12 +70,14 @@ class Network:
     def _emit(self, emit: Callable[[Any], None], end: tcp.Endpoint, content: Any) -> None:
         self.connections[end.target.name] += content is tcp.Flag.SYN_ACK
         is_data = isinstance(content, bytes) or content is tcp.Flag.FIN
-        if not (is_data and end.target.name in PROGRAMS and end._machine is not end.target):
+        is_to_client = end.target.name in (*PROGRAMS, "director")
+        if not (is_data and is_to_client and end._machine is not end.target):
             emit(content)
-        elif now() < self.loses_until or end in self._lost:
+        elif now() < self.loses_until[end._machine.name] or end in self._lost:
             self._lost.add(end)
         else:
-            at = self._sent_at[end] = max(now() + self.delay_s, self._sent_at[end] + 1e-6)
+            delay_s = self.delays_s[end._machine.name]
+            at = self._sent_at[end] = max(now() + delay_s, self._sent_at[end] + 1e-6)
             kernel.scheduler.at(at, partial(emit, content))
 
     async def count(self) -> tuple[Counter[str], Counter[str]]:
@@ -137,6 +142,11 @@ class Scenario:
     def nodes(self) -> list[Any]:
         return self.sim._cluster.nodes
 
+    def names(self) -> list[str]:
+        """Return the names of the nodes' machines, the leader's first."""
+        leader = self.sim._cluster.leader()
+        return [node.machine.name for node in sorted(self.nodes, key=lambda n: n is not leader)]
+
     async def run_program(self, name: str) -> None:
         while "created" not in self.steps:
             await asyncio.sleep(0.1)
@@ -187,17 +197,16 @@ class Scenario:
     async def delay_responses(self) -> None:
         counts = []
         for delay_s in DELAYS_S:
-            self.network.delay_s = delay_s
+            self.network.delays_s |= dict.fromkeys(self.names(), delay_s)
             await asyncio.sleep(3 * delay_s)
             counts.append(await self.network.count())
-        self.network.delay_s = 0.0
+        self.network.delays_s.clear()
         for name in PROGRAMS:
             connections = [each[name] for each, _ in counts]
             requests = [each[name] for _, each in counts]
             self.sim.note(f"{name}: connections {connections}, requests {requests}")
             assert max(requests) <= requests[0] + 1, name
-            # A renewal of a lease ends after 2 s, with its connection.
-            assert max(connections) <= (WINDOW_S / 2 if name == "consumer" else 3), name
+            assert max(connections) <= max(3, RENEWALS.get(name, 0)), name
 
     async def resume_delays(self, end: float) -> dict[str, float]:
         """Return each program's time from `end` to its next result."""
@@ -217,7 +226,8 @@ class Scenario:
         if self.has_balancer:
             assert max(connections["writer"], connections["worker"]) <= 25
         else:
-            assert max(connections[name] for name in PROGRAMS) <= 20
+            for name in PROGRAMS:
+                assert connections[name] <= 20 + RENEWALS.get(name, 0), name
 
     async def drop_packets(self) -> None:
         for outage_s in OUTAGES_S:
@@ -232,11 +242,40 @@ class Scenario:
 
     async def lose_responses(self) -> None:
         for outage_s in OUTAGES_S:
-            end = self.network.loses_until = now() + outage_s
+            end = now() + outage_s
+            self.network.loses_until |= dict.fromkeys(self.names(), end)
             delays_s = await self.resume_delays(end)
             self.sim.note(f"{outage_s} s: delays {delays_s}")
             assert max(delays_s["writer"], delays_s["reader"]) <= RESUMING_S
             await asyncio.sleep(RECOVERY_S)
+
+    async def return_one_node(self) -> None:
+        """Calls keep starting at the silent leader, and only one follower comes back."""
+        for number in (1, 2):
+            names = self.names()
+            async with AsyncClient([self.sim._cluster.leader().url]) as log:
+                await log.cluster()
+                await asyncio.sleep(1)  # it finds the members
+                end = now() + 4.5
+                self.network.loses_until |= dict.fromkeys(names, inf) | {names[number]: end}
+                reads = []
+                while now() < end + RESUMING_S and not any(each.done() for each in reads):
+                    reads.append(asyncio.create_task(log.read("orders", limit=1)))
+                    await asyncio.sleep(0.1)
+                assert reads[0].done()
+                await asyncio.gather(*reads)
+            self.network.loses_until.clear()
+
+    async def delay_unevenly(self) -> None:
+        """A late view is no reason to leave a slower node, whose response is still in time."""
+        async with AsyncClient() as log:
+            for _ in range(5):
+                await log.produce("orders", b"x")
+                await asyncio.sleep(0.2)
+            leader, *followers = self.names()
+            self.network.delays_s |= dict.fromkeys(followers, 1.7) | {leader: 5.5}
+            await log.produce("orders", b"x", timeout=6)
+        self.network.delays_s.clear()
 
 
 CASES: dict[str, Callable[[Scenario], Awaitable[None]]] = {
@@ -244,6 +283,8 @@ CASES: dict[str, Callable[[Scenario], Awaitable[None]]] = {
     "paused nodes": Scenario.pause,
     "dropped packets": Scenario.drop_packets,
     "responses that a proxy loses": Scenario.lose_responses,
+    "return of one node": Scenario.return_one_node,
+    "uneven delays": Scenario.delay_unevenly,
     "paused nodes behind a balancer": Scenario.pause,
 }
 
