@@ -101,7 +101,8 @@ class LateProbes:
         self._slow = {
             node: slow for node, slow in self._slow.items() if now < slow.ended_at + PERIOD_S
         }
-        selected, queued = [], []
+        selected: list[str] = []
+        queued: list[str] = []
         for node in nodes:
             slow = self._slow.get(node)
             if slow is None or slow.request is None:
