@@ -13,6 +13,8 @@ from typing import Final, NamedTuple
 
 from .control_groups import KernelFiles, group_folders
 
+_CORES_MAX: Final = 100_000
+"""A larger quota limits no machine, and its millicores could overflow a report."""
 _QUOTA_AND_PERIOD: Final = re.compile(r"\s*([1-9][0-9]{0,19})\s+([1-9][0-9]{0,19})\s*")
 _PERIODS: Final = re.compile(r"^nr_periods ([0-9]+)\nnr_throttled ([0-9]+)$", re.MULTILINE)
 
@@ -68,7 +70,10 @@ def _quota_of(folder: Path, files: KernelFiles) -> Quota | None:
         period_us = files.read(folder / "cpu.cfs_period_us")
         text = f"{quota_us} {period_us}"
     found = _QUOTA_AND_PERIOD.fullmatch(text)
-    return Quota(int(found[1]) / int(found[2]), int(found[2]) / 1e6) if found else None
+    if found is None:
+        return None
+    quota = Quota(int(found[1]) / int(found[2]), int(found[2]) / 1e6)
+    return quota if quota.cores <= _CORES_MAX else None
 
 
 def _periods_of(folder: Path, files: KernelFiles) -> Periods:

@@ -82,6 +82,8 @@ UNLIMITED = {
     "no period": ("3:cpu,cpuacct:/", V1, {"cpu,cpuacct/cpu.cfs_quota_us": 25_000}),
     "period of zero": ("3:cpu,cpuacct:/", V1, version_1("cpu,cpuacct", 25_000, 0)),
     "quota of zero": ("0::/", V2, {"cg/cpu.max": "0 100000"}),
+    "absurd quota": ("0::/", V2, {"cg/cpu.max": f"{2**64 - 1} 1000"}),
+    "absurd quota in version 1": ("3:cpu,cpuacct:/", V1, version_1("cpu,cpuacct", 2**63 - 1)),
     "malformed": ("?\n0::/", f"- -\n{V2}", {"cg/cpu.max": "1x 100000"}),
     "never readable": ("0::/", V2, {"cg/cpu.max/a folder": ""}),
 }
