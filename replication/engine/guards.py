@@ -286,7 +286,10 @@ class UnlessDuplicate:
 
 
 class SameStream:
-    """A guard that lets a deletion or trim pass only if its name belongs to the intended stream."""
+    """A guard that lets a command pass only if its name belongs to the intended stream.
+
+    It guards deletions, trims, changes of settings, and added partitions.
+    """
 
     cleared = 0
     leadership: LeadershipCheck | None = None
