@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import wraps
 from inspect import signature
-from typing import Any, Concatenate, ParamSpec, TypeVar
+from typing import Concatenate, ParamSpec, TypeVar
 
 P = ParamSpec("P")
 S = TypeVar("S")
@@ -14,6 +14,7 @@ T = TypeVar("T")
 
 _APPENDS = ("produce", "producer", "transact")
 _APPEND_ADVICE = "append to log.partition(stream, key), or to a partition's name such as orders@1"
+_COUNT_ADVICE = "for the number of partitions, pass partitions=N"
 _NAME_ADVICE = "pass a partition's name, such as orders@1; log.partition(stream, key) gives a key's"
 
 
@@ -32,9 +33,15 @@ def explain_arguments(
     called = f"{type(args[0]).__name__}.{method.__name__}()"
     text = re.sub(r"^[\w.]+\(\)", called, str(error))
     if "unexpected keyword argument 'partition'" in text:
-        advice = _APPEND_ADVICE if method.__name__ in _APPENDS else _NAME_ADVICE
+        advice = _partition_advice(method)
         text = f"{called} got an unexpected keyword argument 'partition': {advice}"
     error.args = (text,)
+
+
+def _partition_advice(method: Callable[..., object]) -> str:
+    if "partitions" in signature(method).parameters:
+        return _COUNT_ADVICE
+    return _APPEND_ADVICE if method.__name__ in _APPENDS else _NAME_ADVICE
 
 
 def _accepts(
@@ -57,23 +64,5 @@ def explains_arguments(method: Callable[Concatenate[S, P], T]) -> Callable[Conca
         except TypeError as error:
             explain_arguments(error, method, (self, *args), options)
             raise
-
-    return call
-
-
-def explains_async_arguments(
-    method: Callable[Concatenate[S, P], Coroutine[Any, Any, T]],
-) -> Callable[Concatenate[S, P], Coroutine[Any, Any, T]]:
-    """Like `explains_arguments`, for a method that has to remain a coroutine function."""
-
-    @wraps(method)
-    async def call(self: S, /, *args: P.args, **options: P.kwargs) -> T:
-        try:
-            work = method(self, *args, **options)
-        except TypeError as error:
-            explain_arguments(error, method, (self, *args), options)
-            raise
-        del args, options  # the method decides how long it keeps the records
-        return await work
 
     return call

@@ -57,7 +57,6 @@ from ..record import build_records
 from ..transport.call import Call
 from ..transport.freshness import Freshness
 from ..transport.retry import refusal_or_unknown
-from ..wrong_calls import explains_async_arguments
 from .conditions import Conditions, build_conditions
 from .listings import call_with_filters
 from .retried_records import TRACE_HEADERS, with_original_headers
@@ -300,7 +299,6 @@ class GroupCalls(TermCalls):
 
     # --- transactions
 
-    @explains_async_arguments
     async def transact(
         self,
         appends: Sequence[TxAppend] = (),

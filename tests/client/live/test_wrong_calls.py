@@ -30,12 +30,24 @@ def test_blocking_call_without_partition_names_the_alternative(name: str, idle: 
     assert ("append to" in advice) == (name in APPENDS)
 
 
-@pytest.mark.parametrize("name", APPENDS)
-async def test_append_with_asyncio_names_the_alternative(name: str, node: Any) -> None:
+async def test_producer_with_asyncio_names_the_alternative(node: Any) -> None:
     async with AsyncClient(node.config.http_url) as log:
-        with pytest.raises(TypeError, match=rf"^AsyncClient\.{name}\(.* log\.partition\("):
-            await getattr(log, name)("orders", partition=1)
-    assert inspect.iscoroutinefunction(getattr(AsyncClient, name)) == (name != "producer")
+        with pytest.raises(TypeError, match=r"^AsyncClient\.producer\(.* log\.partition\("):
+            log.producer("orders", partition=1)
+
+
+@pytest.mark.parametrize("name", ["produce", "transact"])
+async def test_append_with_asyncio_refuses_arguments_before_the_await(name: str, node: Any) -> None:
+    async with AsyncClient(node.config.http_url) as log:
+        with pytest.raises(TypeError, match="unexpected keyword argument 'partition'"):
+            getattr(log, name)("orders", partition=1).close()
+    assert inspect.iscoroutinefunction(getattr(AsyncClient, name))
+
+
+@pytest.mark.parametrize("name", ["create_stream", "alter_stream"])
+def test_call_that_takes_a_number_of_partitions_names_its_option(name: str, idle: Client) -> None:
+    with pytest.raises(TypeError, match=rf"^Client\.{name}\(.*'partition': .* partitions=N$"):
+        getattr(idle, name)("orders", partition=3)
 
 
 @pytest.mark.parametrize("name", ["produce", "stream", "consume", "read_iter"])
