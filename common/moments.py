@@ -21,7 +21,7 @@ from typing import Final
 
 from .platforms import to_local_time
 from .units import normalize_text, parse_span_ms, quote_short
-from .written_dates import to_iso
+from .written_dates import hour_of_day, to_iso
 
 END_MS: Final = 2**63 - 1
 """A timestamp later than any record's, in ms."""
@@ -55,6 +55,10 @@ _DATES: Final = (
     r"(?:[A-Z]{3},? )?(?P<day>\d\d?)[-/ ](?P<month>[A-Z]{3})[-/ ](?P<year>\d{4})[: ]",
     r"(?:[A-Z]{3},? )?(?P<month>[A-Z]{3}) (?P<day>\d\d?),? (?P<year>\d{4}) ",
 )
+_SKIPPED_HALF: Final = (
+    r"(?P<hour>0[1-9]|1[0-2])(?P<rest>:?\d\d:?\d\d[.,]\d{6,}) ?(?P<half>[ap])\.? ?m\.?(?= ?[+-])"
+)
+"""AM or PM between microseconds and a zone, where `fromisoformat` skips any text."""
 _MONTHS: Final = "jan feb mar apr may jun jul aug sep oct nov dec"
 
 
@@ -301,6 +305,7 @@ def _parse_iso(
     `short` is all or part of `text`. Raises ValueError that quotes `text` and gives `examples`.
     """
     zoned = re.sub(" ?(UTC|GMT|Z)$", "+00:00", short, flags=re.IGNORECASE)
+    zoned = re.sub(_SKIPPED_HALF, _with_24_hours, zoned, flags=re.IGNORECASE)
     zoned = re.sub("(:[0-9.,]+) ([0-9]{2}:?[0-9]{2})$", r"\1+\2", zoned)
     zoned = re.sub("(:[0-9.,]+) (?=[+-])", r"\1", zoned)
     try:
@@ -309,6 +314,10 @@ def _parse_iso(
         raise ValueError(
             f"{quote_short(text)} is not a valid time: expected one such as {examples}"
         ) from error
+
+
+def _with_24_hours(clock: re.Match[str]) -> str:
+    return f"{hour_of_day(int(clock['hour']), clock['half']):02}{clock['rest']}"
 
 
 def _in_local_zone(text: str, moment: datetime, *, is_day: bool) -> datetime:

@@ -84,6 +84,11 @@ def readings(text: str) -> dict[DateOrder, str]:
     return {order: iso for order, iso in rewritten.items() if iso is not None}
 
 
+def hour_of_day(hour: int, half: str) -> int:
+    """Return the hour from 0 to 23 for one from 1 to 12; `half` is the A of AM or the P of PM."""
+    return hour % 12 + (12 if half.lower() == "p" else 0)
+
+
 @cache
 def _compiled(pattern: str) -> re.Pattern[str]:
     """Compile on first use, to keep that out of every command's start."""
@@ -116,5 +121,5 @@ def _iso_clock(time: str) -> str | None:
     if found["half"]:
         if not 1 <= hour <= 12:
             return None
-        hour = hour % 12 + (12 if found["half"].lower() == "p" else 0)
+        hour = hour_of_day(hour, found["half"])
     return f"{hour:02}{found['rest'] or ':00'}{found['zone']}"

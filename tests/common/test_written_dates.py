@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cute_logger.common.moments import LocalTimeMode, parse_moment, to_ms
+from cute_logger.common.moments import LocalTimeMode, due_ms, parse_moment, to_ms
 
 ONE_PM = to_ms(datetime(2026, 1, 31, 13, tzinfo=UTC))
 DATES = (
@@ -69,3 +69,19 @@ def test_ambiguous_or_invalid_date_is_refused(text: str) -> None:
 )
 def test_formatted_time_is_read_back(moment: datetime, date: str, clock: str) -> None:
     assert parse_moment(moment.strftime(f"{date} {clock} %z")) == to_ms(moment)
+
+
+@pytest.mark.parametrize("start", ["2026-01-31 01:00:00", "2026-01-31T01:00:00", "20260131T010000"])
+@pytest.mark.parametrize("end", [" PM UTC", "PM+00:00", "0 p.m. Z", " pm +0000"])
+def test_half_of_the_day_counts_after_microseconds(start: str, end: str) -> None:
+    text = f"{start}.000000{end}"
+    assert parse_moment(text) == due_ms(text) == ONE_PM
+
+
+@pytest.mark.parametrize(
+    ("clock", "hour"),
+    [("12:00:00.000000 AM", 0), ("12:00:00.000000 PM", 12), ("13:00:00.000000 PM", 13)],
+)
+@pytest.mark.parametrize("day", ["2026-01-31", "yesterday"])
+def test_hour_of_a_clock_with_microseconds(day: str, clock: str, hour: int) -> None:
+    assert parse_moment(f"{day} {clock} UTC") % 86_400_000 == hour * 3_600_000
