@@ -33,10 +33,9 @@ _DAY: Final = r"(?P<day>\d\d?)(?:st|nd|rd|th)?"
 _MONTH: Final = r"(?P<month>[a-z]{3,9})\.?"
 _YEAR: Final = r"(?P<year>\d{4})"
 _TIME: Final = r"(?:(?:,? at |,? |[T ]+|(?<=\d{4}):)(?P<time>\d.*))?"
-_DOTTED: Final = rf"(?P<day>\d\d?)\. ?(?P<month>\d\d?)\. ?{_YEAR}{_TIME}"
 _UNAMBIGUOUS: Final = (
     rf"{_YEAR}(?P<mark>[-/.])(?P<month>\d\d?)(?P=mark)(?P<day>\d\d?){_TIME}",
-    _DOTTED,
+    rf"(?P<day>\d\d?)\. ?(?P<month>\d\d?)\. ?{_YEAR}{_TIME}",
     rf"{_DAY}(?:[-/. ]|\. | of )?{_MONTH}(?:[-/ ]|, )?(?P<year>\d{{4}}|\d\d){_TIME}",
     rf"{_MONTH}[-/ ]?{_DAY}(?:[-/, ]|, ){_YEAR}{_TIME}",
     rf"{_YEAR}[-/. ]{_MONTH}[-/ ]?{_DAY}{_TIME}",
@@ -44,6 +43,9 @@ _UNAMBIGUOUS: Final = (
 )
 _NUMBERS: Final = (
     r"(?P<first>\d\d?)(?P<mark>[-/.]) ?(?P<second>\d\d?)(?P=mark) ?(?P<third>\d{4}|\d\d?)" + _TIME
+)
+_AROUND_NAME: Final = (
+    rf"(?P<first>\d\d?)(?:[-/. ]|\. )?{_MONTH}(?:[-/ ]|, )?(?P<third>\d\d?){_TIME}"
 )
 _CLOCK: Final = (
     r"(?P<hour>\d\d?)(?P<rest>:\d\d(?::\d\d(?:[.,]\d+)?)?)?"
@@ -63,8 +65,28 @@ def to_iso(text: str) -> str | None:
 
 
 def is_dotted(text: str) -> bool:
-    """Return whether a date has the form of 31.01.2026, which has the day first."""
-    return _compiled(_WEEKDAY + _DOTTED).fullmatch(text) is not None
+    """Return whether a date of three numbers has dots between them."""
+    found = _compiled(_WEEKDAY + _NUMBERS).fullmatch(text)
+    return found is not None and found["mark"] == "."
+
+
+def has_long_year(text: str) -> bool:
+    """Return whether a date of three numbers ends with a year of four digits."""
+    found = _compiled(_WEEKDAY + _NUMBERS).fullmatch(text)
+    return found is not None and len(found["third"]) == 4
+
+
+def named_readings(text: str) -> dict[DateOrder, str]:
+    """Like `readings`, for a month's name between two short numbers, as in 26-Jan-15."""
+    found = _compiled(_WEEKDAY + _AROUND_NAME).fullmatch(text)
+    if found is None:
+        return {}
+    first, month, third, time = found.group("first", "month", "third", "time")
+    rewritten: dict[DateOrder, str | None] = {
+        "dmy": _iso_text(third, month, first, time),
+        "ymd": _iso_text(first, month, third, time),
+    }
+    return {order: iso for order, iso in rewritten.items() if iso is not None}
 
 
 def readings(text: str) -> dict[DateOrder, str]:

@@ -121,6 +121,11 @@ def test_first_date_with_one_reading_sets_the_order(dates, note, capsys) -> None
         (["31/01/26"], "2026-01-31 or 2031-01-26"),
         (["31/01/2026", "01/31/2026"], "row 2: expected a date with the day first"),
         (["01.31.2026"], "expected a date with the day first.*--date-order"),
+        (["31/04/26", "01/05/26"], "row 1: .*2031-04-26.*--date-order ymd"),
+        (["29/02/25"], "--date-order ymd"),
+        (["10.15.30"], "--date-order mdy"),
+        (["1/31/2026", "01.02.2026"], "row 2: .*--date-order"),
+        (["1/31/2026", "01.02.26"], "row 2: .*--date-order"),
         (["31/31/2026"], "is not a valid time"),
     ],
 )
@@ -135,6 +140,22 @@ def test_date_of_unknown_or_another_order_is_refused(dates: list[str], reason: s
 def test_given_order_applies_only_to_dates_that_need_one(order: str, day: str) -> None:
     dates = "01/02/03", "01.02.03", "2026/1/2", "2 Jan 2026"
     assert days_of(*dates, date_order=order) == [day, day, "2026-01-02", "2026-01-02"]
+
+
+@pytest.mark.parametrize("date", ["26-Jan-15", "26 Jan 15", "26JAN15", "Thu 26/January/15"])
+def test_short_year_precedes_a_named_month_only_on_request(date: str) -> None:
+    assert days_of(date, date_order="ymd") == ["2026-01-15"]
+    assert days_of(date) == days_of(date, date_order="mdy") == ["2015-01-26"]
+
+
+def test_date_that_is_invalid_with_the_year_first_is_not_read_otherwise() -> None:
+    with pytest.raises(click.ClickException, match="expected a date with the year first"):
+        days_of("26-Feb-30", date_order="ymd")
+
+
+def test_orders_that_are_never_inferred_can_be_given() -> None:
+    assert days_of("31/04/26", date_order="ymd") == ["2031-04-26"]
+    assert days_of("10.15.30", date_order="mdy") == ["2030-10-15"]
 
 
 async def test_date_order_lets_a_refused_table_in(url: str) -> None:
