@@ -78,6 +78,8 @@ class ImportRun:
         """
         self._held_bytes = 0
         self._order = _OrderCheck()
+        self._all_lines = xxhash.xxh3_128()
+        """Digest of the input so far, which all targets share if keys choose the partitions."""
         self.has_several_sources = False
         """Whether the input has records of more than one partition, as a topic's export does."""
 
@@ -130,7 +132,10 @@ class ImportRun:
         else:
             name = self._stream if source is None else await self._partition_for(source)
         if name not in self._targets:
-            self._targets[name] = _Target(self._client, name, self._count_more, self._is_again)
+            lines = xxhash.xxh3_128() if self._router is None else self._all_lines
+            self._targets[name] = _Target(
+                self._client, name, self._count_more, self._is_again, lines
+            )
         target = self._targets[name]
         self._held_bytes -= target.size
         await target.add(record, said, size)
@@ -200,7 +205,8 @@ class _Target:
 
     Each batch's idempotency key is a digest of the partition's lines up to its first record. So a
     rerun finds each batch again, even if it ends earlier or later this time: a batch ends when the
-    input pauses or ends.
+    input pauses or ends. If keys choose the partitions, the digest covers the lines of all of them,
+    because different inputs often have the same lines for one partition.
 
     A slow link moves no batch's end: the batch is appended in parts. A rerun recognizes those by
     their keys, even if compaction has removed their records.
@@ -210,7 +216,12 @@ class _Target:
     """
 
     def __init__(
-        self, client: AsyncClient, stream: str, count_more: Counter, is_again: bool | None
+        self,
+        client: AsyncClient,
+        stream: str,
+        count_more: Counter,
+        is_again: bool | None,
+        lines: xxhash.xxh3_128,
     ) -> None:
         self.count = 0
         self.repeated = 0
@@ -224,7 +235,7 @@ class _Target:
         self._part_size = TransferSize(BATCH_BYTES, default_timeout_s(client))
         self._has_appended = False
         """True once this run is past the records of earlier ones."""
-        self._lines = xxhash.xxh3_128()
+        self._lines = lines
         self._keys: list[str] = []
         """The idempotency key for each buffered record: a digest of all lines up to and including
         its own.
