@@ -11,6 +11,8 @@ from collections.abc import Container
 from typing import Final
 
 PARTITIONS_MAX: Final = 1_000
+COPY_RECIPE: Final = "docs/reference/topics.md#copying-to-another-number-of-partitions"
+"""The manual's section that messages name for a copy with another number of partitions."""
 _MARK: Final = "@"
 
 
@@ -41,6 +43,5 @@ def why_not_fewer(name: str, count: int, wanted: int) -> str:
     """Return the reason why a stream of `count` partitions cannot have `wanted`, with a way out."""
     return (
         f"stream {name} has {count} partitions and cannot have fewer: expected {count} or more,"
-        f" got {wanted}. Copy it instead: `cute stream create NEW --partitions {wanted}`,"
-        f" then `cute export {name} | cute import NEW --by-key`"
+        f" got {wanted}. Copy it instead, with its settings and in commit order: see {COPY_RECIPE}"
     )

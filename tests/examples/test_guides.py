@@ -15,6 +15,7 @@ from pathlib import Path
 
 import pytest
 
+from cute_logger import Record
 from cute_logger.testing import CuteCluster
 from support.skips import needs_programs
 from support.waiting import until_blocking, until_replicated
@@ -138,6 +139,38 @@ def test_each_interface_adds_partitions(cluster: CuteCluster) -> None:
     type_session(cluster, section)
     (program,) = programs(section)
     assert python(cluster, program) == "8\n"
+
+
+@needs_programs("jq")
+@pytest.mark.parametrize(
+    "export", ["cute export 'prices@*'", "cute read prices --json --consistency linearizable"]
+)
+def test_copy_with_fewer_partitions_keeps_settings_and_newest_values(
+    cluster: CuteCluster, export: str
+) -> None:
+    log = cluster.client()
+    log.create_stream("prices", {"cleanup.policy": "compact"}, partitions=2)
+    newest = {b"k%d" % number: None if number % 2 else b"new" for number in range(30)}
+    before = {key: log.partition("prices", key) for key in newest}
+    for key in newest:
+        log.produce(before[key], Record(b"old", key))
+    log.alter_stream("prices", partitions=3)
+    after = {key: log.partition("prices", key) for key in newest}
+    for key, value in newest.items():
+        log.produce(after[key], Record(value, key))
+    assert {newest[key] for key in newest if after[key] < before[key]} == {None, b"new"}
+
+    section = text_of("docs/reference/topics.md#Copying to another number of partitions")
+    (script,) = re.findall(r"^```bash\n(.*?)^```$", section, re.MULTILINE | re.DOTALL)
+    assert export in section
+    script = script.replace("cute export 'prices@*'", export)
+    assert run(cluster, ["bash", "-c", script]).split()[-2:] == ["60", "60"]
+
+    copy = log.stream("prices-2")
+    assert (len(copy.partitions), copy.config) == (2, log.stream("prices").config)
+    records = log.read_log("prices-2", consistency="linearizable")
+    assert {each.key: each.value for each in records} == newest
+    assert all(each.stream == log.partition("prices-2", each.key) for each in records)
 
 
 def test_append_recreates_an_idle_stream_with_its_settings(cluster: CuteCluster) -> None:

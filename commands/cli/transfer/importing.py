@@ -19,6 +19,7 @@ from cute_logger.client.protocol.wire import MalformedResponse, decode_record
 from cute_logger.client.record import build_record
 from cute_logger.client.transport.transfer_size import TransferSize
 from cute_logger.common.moments import is_ambiguous_number, moment_text, parse_moment
+from cute_logger.replication.model.partitions import COPY_RECIPE
 
 from ...admin.keys import KeyRouter
 from ...formats.columns import FIELDS
@@ -26,11 +27,16 @@ from ...formats.kcat import parse_kcat_line
 from ..changes import print_note
 from ..output import Counter
 from ..read_command import partitions_of
+from .key_order import KeyOrderCheck, KeysOutOfOrder
 
 BATCH_RECORDS = 1000
 BATCH_BYTES = 1 << 20
 HELD_BYTES_MAX = 16 << 20
 """Maximum total size of the lines buffered for all partitions before they are sent."""
+BY_KEY_ADVICE = (
+    "To send each key to its partition, import into an empty stream with --by-key. These records"
+    " stay where they are, and a rerun here with --by-key stores them again"
+)
 _ORDERED_SOURCES_MAX = 100_000
 """Maximum number of the input's partitions whose order is checked."""
 _PARTITION = re.compile(r"@([0-9]{1,9})\Z")
@@ -78,6 +84,7 @@ class ImportRun:
         """
         self._held_bytes = 0
         self._order = _OrderCheck()
+        self._key_order = KeyOrderCheck()
         self._all_lines = xxhash.xxh3_128()
         """Digest of the input so far, which all targets share if keys choose the partitions."""
         self.has_several_sources = False
@@ -100,9 +107,11 @@ class ImportRun:
 
     @contextmanager
     def report_on_failure(self) -> Iterator[None]:
-        """Report how many records were imported if the import ends early for any reason."""
+        """Report how many records were imported if the import ends early, and can be resumed."""
         try:
             yield
+        except KeysOutOfOrder:
+            raise
         except BaseException:
             if self.count:
                 told = f"at least {self.count} records were imported; to resume, run the"
@@ -128,6 +137,7 @@ class ImportRun:
     async def add_record(self, record: Record, said: bytes, source: str | None, size: int) -> None:
         """Buffer a record of `size` bytes from the partition `source`; `said` identifies it."""
         if self._router is not None:
+            self._key_order.examine(record, source)
             name = self._router.partition_for(record.key)
         else:
             name = self._stream if source is None else await self._partition_for(source)
@@ -172,7 +182,8 @@ class ImportRun:
     def _print_counts(self, text: str) -> None:
         count = len(self._partitions)
         has = "one partition" if count == 1 else f"{count} partitions"
-        click.echo(f"cute: {self._stream} has {has}, and {text}", err=True)
+        advice = f". {BY_KEY_ADVICE} ({COPY_RECIPE})" if count > 1 else ""
+        click.echo(f"cute: {self._stream} has {has}, and {text}{advice}", err=True)
 
 
 class _OrderCheck:
@@ -418,6 +429,7 @@ def parse_record(line: bytes) -> tuple[Record, bytes, str | None]:
     if strange or not shape.keys() & {"value", "value_b64"}:
         raise InvalidRecord(f"unknown field {min(strange)}" if strange else "missing value")
     source = shape["stream"] if isinstance(shape.get("stream"), str) else None
+    index = shape["index"] if isinstance(shape.get("index"), int) else None
     try:
         if isinstance(shape.get("timestamp"), str):
             shape["timestamp"] = parse_moment(shape["timestamp"])
@@ -425,7 +437,8 @@ def parse_record(line: bytes) -> tuple[Record, bytes, str | None]:
             _check_time(shape.get("timestamp"))
         given = decode_record(shape)
         # With its offset it stays a copy, whose headers the client leaves as they are.
-        return msgspec.structs.replace(build_record(given), offset=given.offset), said, source
+        record = msgspec.structs.replace(build_record(given), offset=given.offset, index=index)
+        return record, said, source
     except MalformedResponse as error:
         reasons = {binascii.Error: "invalid base64", AttributeError: "headers must be an object"}
         raise InvalidRecord(reasons.get(type(error.__cause__), str(error.__cause__))) from error

@@ -40,7 +40,7 @@ from ..option_types import LocalPath, Position, PositionType
 from ..output import print_json, progress
 from ..read_command import FORMATS, partitions_of, print_all
 from .from_history import import_history, is_history_location
-from .importing import ImportRun, InvalidKcatMessage, InvalidRecord
+from .importing import BY_KEY_ADVICE, ImportRun, InvalidKcatMessage, InvalidRecord
 from .rows import encoding_option, open_rows
 
 _EXPORTED_BYTES_MAX = 7 * LINE_BYTES_MAX
@@ -49,10 +49,7 @@ _UNDOES = {"gzip": "zcat", "UTF-16": "iconv -f utf-16 -t utf-8"}
 """Shell commands that decode the input encodings which `read_lines` supports, for use in suggested
 pipelines.
 """
-_KEY_ADVICE = (
-    "the input names no partitions. --by-key sends each key to its partition, but does not move"
-    " the records that are already imported"
-)
+_KEY_ADVICE = f"the input names no partitions. {BY_KEY_ADVICE}"
 
 
 @click.command(
@@ -71,7 +68,8 @@ async def export(stream: str, history: str | None, skip_gaps: bool, server: str 
 
     Each line has the offset, key, value, headers and timestamp. Partitions are printed one after
     another, and each line names its partition. A pattern such as 'orders-*' exports several streams
-    in commit order, and each line names its stream and Raft index.
+    in commit order, and each line names its stream and Raft index. 'orders@*' does so for the
+    partitions of one topic.
 
     `cute read --json` prints the same format for a range or a filter.
     """
@@ -190,7 +188,9 @@ async def import_(
     except with --lost.
 
     A line that names a partition goes to the partition of STREAM with the same number, and any
-    other to the first. With --by-key, only the key decides; resume with the same options.
+    other to the first. With --by-key, only the key decides; resume with the same options, or
+    records are stored again. It fails if a key's older record follows a newer one from another
+    partition, so export a topic in commit order, as 'orders@*'.
 
     FILE can also be the output of `kcat -J`; or a location of `cute history`, its folder
     stream=NAME, or one local Parquet file with its columns.

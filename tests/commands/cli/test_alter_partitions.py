@@ -163,7 +163,7 @@ async def test_settings_are_previewed_and_changed_with_the_partitions(client, sh
 @pytest.mark.parametrize(
     ("arguments", "code", "words"),
     [
-        ("orders --partitions 2", 1, "cute export orders | cute import NEW --by-key"),
+        ("orders --partitions 2", 1, "topics.md#copying-to-another-number-of-partitions"),
         ("orders --partitions 0", 2, "--partitions"),
         ("orders --partitions 1001", 2, "--partitions"),
         ("missing --partitions 4", 1, "missing"),

@@ -63,7 +63,7 @@ async def test_smaller_number_is_refused_with_the_way_to_copy(node, log) -> None
     problem = await node.refused("PATCH", ORDERS, "invalid_request", json=body)
     assert problem["field"] == "partitions"
     assert "expected 3 or more, got 2" in problem["detail"]
-    assert "cute export orders | cute import NEW --by-key" in problem["detail"]
+    assert "topics.md#copying-to-another-number-of-partitions" in problem["detail"]
     assert await retention(log) == [-1] * 3
 
 

@@ -6,11 +6,14 @@ import json
 from typing import Any
 
 import pytest
+import xxhash
 
-from cute_logger.client import AsyncClient, partitions
+from cute_logger.client import AsyncClient, Record, partitions
 from support.command import cute_here
 
 KEYS = [f"k{number}" for number in range(12)]
+NOON = 1_769_860_800_000
+NEWLINE = b"\n"
 
 
 @pytest.fixture(autouse=True)
@@ -31,6 +34,7 @@ async def test_plain_export_gets_advice_for_the_shell(node: Any, caplog) -> None
         assert (await log.stream("topic")).high_watermark == 26
     assert (done.code, done.stdout) == (0, b"26 records, 0 of them were in already\n")
     assert ("only the first" in done.stderr, "--by-key" in done.stderr) == (True, True)
+    assert ("empty stream" in done.stderr, "stores them again" in done.stderr) == (True, True)
     assert "log.partition" not in done.stderr + caplog.text
 
 
@@ -59,3 +63,58 @@ async def test_partitioner_needs_by_key(node: Any) -> None:
     words = "import", "topic", "--partitioner", "crc32", "--server", node.config.http_url
     done = await cute_here(*words, stdin=lines())
     assert (done.code, "--partitioner needs --by-key" in done.stderr) == (2, True)
+
+
+def jsonl(*records: dict[str, object]) -> bytes:
+    return "\n".join(map(json.dumps, records)).encode()
+
+
+async def test_line_of_an_earlier_import_is_new_after_other_lines(node: Any) -> None:
+    url = node.config.http_url
+    on, off = {"key": "a", "value": "on"}, {"key": "a", "value": "off"}
+    async with AsyncClient(url) as log:
+        await log.create_stream("flags", partitions=4)
+        assert await log.partition("flags", "a") != await log.partition("flags", "c")
+        for text in jsonl(on), jsonl(off), jsonl({"key": "c", "value": "x"}, on):
+            done = await cute_here("import", "flags", "--by-key", "--server", url, stdin=text)
+        assert done.stdout == b"2 records, 0 of them were in already\n"
+        records = await log.read_log("flags", key="a", consistency="linearizable")
+    assert [each.value for each in records] == [b"on", b"off", b"on"]
+
+
+async def test_without_by_key_each_partition_digests_only_its_lines(node: Any) -> None:
+    """An import that an earlier release began is resumed under the same idempotency keys."""
+    url = node.config.http_url
+    records = [{"stream": name, "value": "v"} for name in ("topic", "topic@1")]
+    async with AsyncClient(url) as log:
+        await log.create_stream("topic", partitions=2)
+        await cute_here("import", "topic", "--server", url, stdin=jsonl(*records))
+        for record in records:
+            key = f"import-{xxhash.xxh3_128_hexdigest(jsonl(record) + NEWLINE)}"
+            assert (await log.idempotency_receipt(record["stream"], key)).count == 1
+
+
+async def test_export_that_would_bring_back_an_old_value_is_refused(node: Any) -> None:
+    url = node.config.http_url
+    async with AsyncClient(url) as log:
+        await log.create_stream("old", partitions=2)
+        await log.create_stream("new")
+        await log.produce("old@1", b"on", key="a", timestamp=NOON)
+        await log.produce("old", Record(None, b"a", timestamp=NOON + 1))
+        export = await cute_here("export", "old", "--server", url)
+        done = await cute_here("import", "new", "--by-key", "--server", url, stdin=export.stdout)
+        assert b"on" not in [each.value for each in await log.read("new")]
+    assert (done.code, done.stdout) == (1, b"")
+    assert "docs/reference/topics.md#copying-to-another-number-of-partitions" in done.stderr
+    assert "to resume" not in done.stderr
+
+
+@pytest.mark.parametrize("source", ["old@1", "old@5"])
+async def test_another_number_of_partitions_names_by_key(node: Any, source: str) -> None:
+    url = node.config.http_url
+    async with AsyncClient(url) as log:
+        await log.create_stream("topic", partitions=3)
+    done = await cute_here("import", "topic", "--server", url, stdin=lines(stream=source))
+    assert (done.code, done.stdout) == (0, b"26 records, 0 of them were in already\n")
+    for words in "--by-key", "empty stream", "stores them again", "docs/reference/topics.md":
+        assert words in done.stderr
