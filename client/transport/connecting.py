@@ -47,21 +47,18 @@ async def connect_protocol(
     host: str,
     port: int,
     trust: ssl.SSLContext | None,
-    on_accepted: Callable[[], None] = lambda: None,
     *,
     waits_for_handshake: bool = False,
 ) -> P:
     """Return a connected `protocol`, with TLS if `trust` is given.
 
-    `on_accepted` is called before the TLS handshake, which has no time limit with
-    `waits_for_handshake`.
-    Raises OSError, including TimeoutError.
+    With `waits_for_handshake`, the TLS handshake has no time limit. Raises OSError, including
+    TimeoutError.
     """
     loop = asyncio.get_running_loop()
     addresses = await _resolve_host(host, port)
     async with asyncio.timeout(CONNECT_TIMEOUT_S) as limit:
         connection = await _connect_to_one(addresses)
-        on_accepted()
         if waits_for_handshake and not limit.expired():
             limit.reschedule(None)
         name = None if trust is None else host

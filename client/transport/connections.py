@@ -80,9 +80,8 @@ class Connections:
         self._session = session
         self._lifetime = lifetime
         self._watch = watch
-        on_accepted = watch.late_probes.record_connection
-        self._http = HttpPool(trust, token, application_name, on_accepted)
-        self.framed = FramedPool(trust, token, application_name, endpoints.may_lead, on_accepted)
+        self._http = HttpPool(trust, token, application_name)
+        self.framed = FramedPool(trust, token, application_name, endpoints.may_lead)
         self._direct = DirectPool(trust, token, DirectConnection, application_name)
         self._direct_reads = DirectReads(trust)
         self._hedging = Hedging(self._responds)

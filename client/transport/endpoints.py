@@ -63,6 +63,8 @@ class Endpoint:
     """True if the node was catching up when last probed."""
     is_cut_off: bool = False
     """True for a learner with `keep_readers` that receives nothing from a reachable leader."""
+    is_direct: bool = False
+    """True if the node has seen this client's own TCP port, so that no proxy is between them."""
     is_probed: bool = False
     """True once a first probe has been sent."""
     probes_s: tuple[float, ...] = ()
@@ -288,6 +290,14 @@ class Endpoints:
         if endpoint := self.by_url.get(url):
             endpoint.unfit = unfit
             endpoint.knows_no_leader |= unfit == "no_leader"
+
+    def record_directness(self, url: str, *, is_direct: bool) -> None:
+        if endpoint := self.by_url.get(url):
+            endpoint.is_direct = is_direct
+
+    def is_direct(self, url: str) -> bool:
+        endpoint = self.by_url.get(url)
+        return endpoint is not None and endpoint.is_direct
 
     def why_unfit(self, url: str) -> str | None:
         """Return the reason that the node at `url` last gave for clients to leave it, or None."""

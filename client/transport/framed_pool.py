@@ -91,14 +91,9 @@ class FramedPool:
         token: str | None = None,
         application_name: str | None = None,
         may_lead: Callable[[str], bool] = lambda _: True,
-        on_accepted: Callable[[str], None] = lambda _: None,
     ) -> None:
-        """`trust` is the TLS context for https; None for the system's CAs.
-
-        `on_accepted` gets the URL of each new connection, before its TLS handshake.
-        """
+        """`trust` is the TLS context for https; None for the system's CAs."""
         self._trust = trust
-        self._on_accepted = on_accepted
         self._may_lead = may_lead
         self._token = token
         self._application_name = application_name
@@ -199,8 +194,7 @@ class FramedPool:
         connection: FramedConnection | None = None
         try:
             made = partial(FramedConnection, self._token, self._application_name)
-            on_accepted = partial(self._on_accepted, node)
-            connection = await connect_protocol(made, url.hostname, port, tls, on_accepted)
+            connection = await connect_protocol(made, url.hostname, port, tls)
             async with asyncio.timeout(CONNECT_TIMEOUT_S):
                 await connection.hello
         except FramesUnsupported as error:

@@ -4,15 +4,15 @@ Ending a request closes its connection, and the next costs the node a TLS handsh
 counts as failed, but stays in flight and holds back the node's further probes. Its response is
 ignored, except that probing resumes on the same connection.
 
-A proxy may have lost that response, although a new connection would get one. Further probes
-therefore continue, at a rate that falls with the length of the silence.
+On a new and direct connection, that response arrives as soon as the node is back, or else TCP's
+keepalive ends the probe. A proxy may lose the response, so there further probes only pause.
 """
 
 from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Awaitable, Callable, Collection, Iterable
+from collections.abc import Awaitable, Callable, Collection
 from dataclasses import dataclass
 from functools import partial
 from math import inf
@@ -20,27 +20,26 @@ from time import monotonic
 from typing import TypeAlias
 
 from ..models.cluster import ClusterInfo
+from . import selection
+from .endpoints import Endpoints
 
 LATE_S = 30.0
 """Time after which a late probe is ended too."""
-PERIOD_S = 2.0
-"""Longest time between a silent node's connections, or later between all silent nodes'."""
+PAUSE_S = 1.0
+"""Longest pause between a failed probe through a proxy and the next."""
 IMMEDIATE_PROBES = 1
 """Number of probes that follow a late one without a pause: its connection may have been dead."""
 IMMEDIATE_PROBES_OF_BALANCER = 3
 """The same for a load balancer, which may pass each connection to another node."""
-PERIODIC_PROBES = 3
-"""Number of further probes, after which the silent nodes take turns."""
-RETRY_MARGIN_S = 0.5
-"""Further wait after a call's connection, whose retry would follow a probe within moments."""
-SLOW_LATENCIES = 2
+SLOW_LATENCIES = 1.5
 """Multiple of a slow node's latency within which its next response is expected."""
-SLOW_S_MAX = 10.0
-"""Upper limit of that time."""
+FORGET_S = 2.0
+"""Time without a probe after which a node's next silence counts as another fault."""
 
-Ask: TypeAlias = Callable[[str, float], Awaitable[ClusterInfo | None]]
-"""A function of a URL and a time limit that returns the node's view of the cluster, or None for
-another response. It raises ConnectionError if there is none.
+PatientAsk: TypeAlias = Callable[[str, float, bool], Awaitable[ClusterInfo | None]]
+"""A function of a URL, a time limit, and whether an idle connection may be used. It returns the
+node's view of the cluster, or None for another response. It keeps waiting after the time limit, and
+raises ConnectionError after `LATE_S`.
 """
 _Request: TypeAlias = "asyncio.Future[ClusterInfo | None]"
 
@@ -56,90 +55,55 @@ class _SlowNode:
 
     request: _Request | None = None
     ended_at: float = inf
-    """Time at which `request` ended; infinite while there is one."""
-    latency_s: float = 0.0
-    """Duration of the last late probe that got a response."""
-    expected_at: float = -inf
-    """Time until which a response to `request` is expected, given `latency_s`."""
+    """Time at which its last probe ended; infinite while one is in flight."""
     failures: int = 0
     """Number of late probes since the last response."""
-    connected_at: float = -inf
-    """Time of the latest probe, or of a call's new connection."""
-    period_s: float = PERIOD_S
+    latencies_s: tuple[float, float] = (0.0, 0.0)
+    """Durations of the last two late probes that got a response. One alone may be a pause."""
+    expected_at: float = -inf
+    """Time until which a response to `request` is expected, given those durations."""
+    paused_until: float = -inf
 
 
 class LateProbes:
-    """The late probes of one client, at most one per node; used on its event loop.
+    """The late probes of one client, at most one per node; used on its event loop."""
 
-    Its function `ask` must keep waiting for a response after the time limit, for up to `LATE_S`.
-    """
-
-    def __init__(self, ask: Ask, may_be_balancer: Callable[[str], bool]) -> None:
+    def __init__(self, endpoints: Endpoints, ask: PatientAsk) -> None:
+        self._endpoints = endpoints
         self._ask = ask
-        self._may_be_balancer = may_be_balancer
         self._slow: dict[str, _SlowNode] = {}
         self._requests: set[_Request] = set()
-        self._turn_at = -inf
-        """Time from which the period until the next turn counts."""
 
-    def record_connection(self, node: str) -> None:
-        """Note a new connection, which shows as well as a probe whether `node` is back.
-
-        It takes the next turn, unless the previous connection went to that node too.
-        """
-        if (slow := self._slow.get(node)) is not None:
-            now = monotonic()
-            if slow.connected_at < max(each.connected_at for each in self._slow.values()):
-                self._turn_at = now + RETRY_MARGIN_S
-            slow.connected_at = now
-
-    def select(self, nodes: Iterable[str], awaited: Collection[str], now: float) -> list[str]:
-        """Return those of `nodes` that may be probed now, and count their probes as sent.
-
-        The `awaited` nodes come last, since only another node's response can end an attempt.
-        """
+    def spared_nodes(self, awaited: Collection[str], now: float) -> set[str]:
+        """Return the nodes whose late probe makes another one needless for now."""
         self._slow = {
-            node: slow for node, slow in self._slow.items() if now < slow.ended_at + PERIOD_S
+            node: slow for node, slow in self._slow.items() if now < slow.ended_at + FORGET_S
         }
-        selected: list[str] = []
-        queued: list[str] = []
-        for node in nodes:
-            slow = self._slow.get(node)
-            if slow is None or slow.request is None:
-                selected.append(node)
-                continue
-            if now < slow.expected_at:
-                continue
-            repeats = slow.failures - self._immediate_probes(node)
-            if repeats <= 0:
-                selected.append(node)
-            elif now >= slow.connected_at + slow.period_s:
-                has_own_period = repeats <= PERIODIC_PROBES and node not in awaited
-                (selected if has_own_period else queued).append(node)
-        self._count_probes(selected, now)
-        if queued:
-            first = min(queued, key=lambda node: (node in awaited, self._slow[node].connected_at))
-            if now >= self._turn_at + self._slow[first].period_s:
-                self._count_probes([first], now)
-                selected.append(first)
-        return selected
+        return {node for node in self._slow if self._is_spared(node, awaited, now)}
 
-    def _immediate_probes(self, node: str) -> int:
-        return IMMEDIATE_PROBES_OF_BALANCER if self._may_be_balancer(node) else IMMEDIATE_PROBES
-
-    def _count_probes(self, nodes: Iterable[str], now: float) -> None:
-        for node in nodes:
-            if (slow := self._slow.get(node)) is not None:
-                slow.connected_at = self._turn_at = now
+    def _is_spared(self, node: str, awaited: Collection[str], now: float) -> bool:
+        slow = self._slow[node]
+        if slow.request is None:
+            return False
+        if now < slow.expected_at:
+            return True
+        if selection.may_be_balancer(self._endpoints, node):
+            return slow.failures > IMMEDIATE_PROBES_OF_BALANCER and now < slow.paused_until
+        if slow.failures <= IMMEDIATE_PROBES:
+            return False
+        can_end_attempt = any(each != node for each in awaited)
+        return self._endpoints.is_direct(node) or not can_end_attempt or now < slow.paused_until
 
     async def ask(self, node: str, timeout_s: float) -> ClusterInfo | None:
-        """Probe `node`; see `Ask`."""
+        """Return the node's view, or None for another response. Raises ConnectionError."""
         began = monotonic()
-        request = asyncio.ensure_future(self._ask(node, timeout_s))
-        self._requests.add(request)
-        request.add_done_callback(partial(self._on_done, node, began))
+        reuses_connection = True
         if (slow := self._slow.get(node)) is not None:
             slow.ended_at = inf
+            reuses_connection = not slow.failures
+        request = asyncio.ensure_future(self._ask(node, timeout_s, reuses_connection))
+        self._requests.add(request)
+        request.add_done_callback(partial(self._on_done, node, began))
         await asyncio.wait([request], timeout=timeout_s)
         if request.done():
             self._forget(node)
@@ -148,9 +112,9 @@ class LateProbes:
         raise ConnectionError(f"no response within {timeout_s:.1f} s")
 
     def _record_late(self, node: str, request: _Request, began: float) -> None:
-        slow = self._slow.setdefault(node, _SlowNode(connected_at=began))
+        slow = self._slow.setdefault(node, _SlowNode())
         slow.failures += 1
-        slow.period_s = with_jitter(PERIOD_S)
+        slow.paused_until = monotonic() + with_jitter(PAUSE_S)
         if slow.request is not None:
             # The second probe replaces the first: on a new connection, lost packets end it soon.
             if slow.failures != 2:
@@ -159,7 +123,7 @@ class LateProbes:
             slow.request.cancel()
         slow.request = request
         slow.ended_at = inf
-        slow.expected_at = began + min(SLOW_S_MAX, SLOW_LATENCIES * slow.latency_s)
+        slow.expected_at = began + SLOW_LATENCIES * min(slow.latencies_s)
 
     def _forget(self, node: str) -> None:
         slow = self._slow.pop(node, None)
@@ -175,9 +139,9 @@ class LateProbes:
         slow.request = None
         slow.ended_at = monotonic()
         if has_failed:
-            slow.latency_s = 0.0
+            slow.latencies_s = (0.0, 0.0)
         else:
-            slow.latency_s = slow.ended_at - began
+            slow.latencies_s = (slow.latencies_s[1], slow.ended_at - began)
             slow.failures = 0
 
     async def close(self) -> None:

@@ -32,19 +32,19 @@ not more connections (`late_probes.py`).
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection
+from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass, field
-from functools import partial
 from itertools import islice
 from time import monotonic
+from typing import TypeAlias
 
 from ..errors import CuteError, NotCaughtUp, ShuttingDown
 from ..loggers import get_logger
 from ..models.cluster import ClusterInfo
 from . import selection, slow_links
 from .endpoints import Endpoints, Probe
-from .late_probes import Ask, LateProbes
+from .late_probes import LateProbes, PatientAsk
 from .lifetime import BackgroundLoop, Lifetime
 from .outage import Outage, round_s
 from .progress import STALL_S, Download, Progress
@@ -99,6 +99,11 @@ ASKED_MAX = 8
 """Maximum number of nodes that are probed at once."""
 RESPONSE_S = 5.0
 """Time limit of a probe while no attempt waits for it."""
+
+Ask: TypeAlias = Callable[[str, float], Awaitable[ClusterInfo | None]]
+"""A function of a URL and a timeout that returns the node's view of the cluster, or None for
+another response. It raises ConnectionError if there is none.
+"""
 
 
 @dataclass(eq=False)  # without slots, the fields that are set later add no work to each call
@@ -198,12 +203,11 @@ class LeaderWatch:
         learn: Callable[[ClusterInfo], None],
         lifetime: Lifetime,
         session: Session,
-        ask_patiently: Ask | None = None,
+        ask_patiently: PatientAsk | None = None,
     ) -> None:
         self._session = session
         self.outage = Outage(lifetime)
-        may_be_balancer = partial(selection.may_be_balancer, endpoints)
-        self.late_probes = LateProbes(ask_patiently or ask, may_be_balancer)
+        self._late = LateProbes(endpoints, ask_patiently or (lambda url, s, _: ask(url, s)))
         self.needs_discovery = endpoints.read_from is not None
         """True while a read should call `discover` first."""
         self._search_ends_at: float | None = None
@@ -412,12 +416,14 @@ class LeaderWatch:
             self._probed_all_at = now
             best = selection.candidates(self._endpoints, leader_first=True)
             everybody = dict.fromkeys([*best, *self._endpoints.urls])
-            spared = self._spared_nodes(now) | self._asking.keys()
-            due = [node for node in islice(everybody, ASKED_MAX) if node not in spared]
-            for node in self.late_probes.select(due, self._awaited_nodes(now), now):
-                usual_s = min(self._probe_durations(node), default=0.0)
-                timeout_s = max(SILENT_S, min(STALL_S, STALL_LATENCIES * usual_s))
-                self._start_probe(node, timeout_s, self.late_probes.ask)
+            spared = self._spared_nodes(now)
+            spared |= self._late.spared_nodes(self._awaited_nodes(now), now)
+            for node in islice(everybody, ASKED_MAX):
+                if node not in spared:
+                    # A timeout costs a slow link a new connection.
+                    usual_s = min(self._probe_durations(node), default=0.0)
+                    timeout_s = max(SILENT_S, min(STALL_S, STALL_LATENCIES * usual_s))
+                    self._start_probe(node, timeout_s, self._late.ask)
         self._schedule_probe(max(late_at, now + PERIOD_S))
 
     def _awaited_nodes(self, now: float) -> set[str]:
@@ -526,7 +532,7 @@ class LeaderWatch:
         for task in asking:
             task.cancel()
         await asyncio.gather(*asking, return_exceptions=True)
-        await self.late_probes.close()
+        await self._late.close()
 
 
 def probe_from(info: ClusterInfo | None, latency_s: float, needed_index: int | None) -> Probe:

@@ -8,6 +8,7 @@ import msgspec
 from aiohttp import web
 from msgspec import UNSET, UnsetType
 
+from ....common.client_names import CLIENT_PORT_HEADER
 from ....common.uploads import UPLOADS_HEADER, format_sizes, parse_sizes
 from ...addresses import Address, is_loopback, parse_address
 from ...requests.nulls import Null, NullAsAbsent
@@ -63,12 +64,23 @@ async def get_cluster(request: Request, query: StatusQuery) -> web.Response:
     status = await request.server.status_rounds.status_for(request.caller)
     if query.probe:
         request.context.live_replica().probe.send()
-    if sizes := parse_sizes(request.headers.get(UPLOADS_HEADER, "")):
-        arriving = filter(request.context.slow_uploads.is_arriving, sizes)
+    if headers := _requested_headers(request):
         response = respond(request, status)
-        response.headers[UPLOADS_HEADER] = format_sizes(arriving) or "none"
+        response.headers.update(headers)
         return response
     return send_encoded(request, bytes(encode_part(request, status)))
+
+
+def _requested_headers(request: Request) -> dict[str, str]:
+    """Return the facts about the client's uploads and connection for which a probe asks."""
+    headers = {}
+    if sizes := parse_sizes(request.headers.get(UPLOADS_HEADER, "")):
+        arriving = filter(request.context.slow_uploads.is_arriving, sizes)
+        headers[UPLOADS_HEADER] = format_sizes(arriving) or "none"
+    if CLIENT_PORT_HEADER in request.headers and request.transport is not None:
+        address = request.transport.get_extra_info("peername")
+        headers[CLIENT_PORT_HEADER] = str(address[1]) if address else "unknown"
+    return headers
 
 
 async def transfer_leadership(

@@ -14,10 +14,8 @@ from cute_logger.client.transport import connecting, diagnosis, late_probes
 from cute_logger.client.transport.caller import ClusterCaller
 from cute_logger.client.transport.endpoints import Endpoints
 from cute_logger.client.transport.late_probes import LateProbes, with_jitter
-from support.routing import BALANCER, N1, N2, N3
+from support.routing import BALANCER, N1, N2, N3, topology
 from support.waiting import DEADLINE_S, until
-
-NODES = [N1, N2, N3]
 
 
 class Silent:
@@ -26,9 +24,12 @@ class Silent:
     def __init__(self) -> None:
         self.now = 0.0
         self.requests: list[asyncio.Future] = []
-        self.probes = LateProbes(self._ask, BALANCER.__eq__)
+        self.reused: list[bool] = []
+        self.endpoints = topology(given=[N1, N2, N3, BALANCER])
+        self.probes = LateProbes(self.endpoints, self._ask)
 
-    def _ask(self, node: str, timeout_s: float) -> asyncio.Future:
+    def _ask(self, node: str, timeout_s: float, reuses_connection: bool) -> asyncio.Future:
+        self.reused.append(reuses_connection)
         self.requests.append(asyncio.get_running_loop().create_future())
         return self.requests[-1]
 
@@ -37,12 +38,12 @@ class Silent:
             with pytest.raises(ConnectionError):
                 await self.probes.ask(node, 0.001)
 
-    async def round(self, after_s: float, nodes=NODES, awaited=()) -> list[str]:
-        """Let time pass, and return the nodes that are probed then, in vain."""
+    async def probe(self, after_s: float, node: str = N1, awaited=(N2,)) -> bool:
+        """Let time pass, and return whether `node` is probed then, in vain."""
         self.now += after_s
-        selected = self.probes.select(nodes, awaited, self.now)
-        await self.miss(*selected)
-        return selected
+        is_due = node not in self.probes.spared_nodes(awaited, self.now)
+        await self.miss(*[node] * is_due)
+        return is_due
 
     async def respond(self, after_s: float) -> None:
         self.now += after_s
@@ -62,31 +63,41 @@ async def silent(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Silent]:
 async def test_only_the_second_late_probe_stays_in_flight(silent: Silent) -> None:
     await silent.miss(N1, N1, N1, N1)
     assert [request.cancelled() for request in silent.requests] == [True, False, True, True]
+    assert silent.reused == [True, False, False, False]
 
 
 @pytest.mark.parametrize(("node", "count"), [(N1, 2), (BALANCER, 4)])
 async def test_first_probes_follow_without_a_pause(silent: Silent, node: str, count: int) -> None:
-    rounds = [await silent.round(1, [node]) for _ in range(count + 1)]
-    assert rounds == [[node]] * count + [[]]
+    probed = [await silent.probe(0, node) for _ in range(count + 1)]
+    assert probed == [True] * count + [False]
 
 
-async def test_silent_nodes_have_their_own_period_and_then_take_turns(silent: Silent) -> None:
-    await silent.miss(*NODES, *NODES)
-    rounds = [await silent.round(1, awaited={N1}) for _ in range(12)]
-    assert rounds[0::2] == [[]] * 6
-    assert rounds[1::2] == [[N2, N3]] * 3 + [[N2], [N3], [N2]]
-
-
-@pytest.mark.parametrize(("connected", "selected"), [(N1, []), (N2, []), (N3, [N1])])
-async def test_connection_to_another_node_replaces_a_turn(
-    silent: Silent, connected: str, selected: list[str]
+@pytest.mark.parametrize(
+    ("node", "is_direct", "awaited", "continues"),
+    [
+        (N1, True, [N2], False),
+        (N1, False, [N2], True),
+        (N1, False, [N1], False),
+        (N1, False, [N1, N2], True),
+        (BALANCER, True, [BALANCER], True),
+    ],
+)
+async def test_further_probes_continue_only_where_a_response_may_be_lost(
+    silent: Silent, node: str, is_direct: bool, awaited: list[str], continues: bool
 ) -> None:
-    for node in NODES:
-        silent.now += 0.1
-        await silent.miss(*[node] * 5)
-    silent.now += 10
-    silent.probes.record_connection(connected)
-    assert await silent.round(1) == selected
+    silent.endpoints.record_directness(node, is_direct=is_direct)
+    await silent.miss(*[node] * 4)
+    probed = [await silent.probe(0.5, node, awaited) for _ in range(20)]
+    assert probed == [False, continues] * 10
+
+
+async def test_node_is_probed_again_once_its_late_probe_has_failed(silent: Silent) -> None:
+    silent.endpoints.record_directness(N1, is_direct=True)
+    await silent.miss(N1, N1)
+    silent.requests[1].set_exception(ConnectionError())
+    await until(lambda: not silent.probes._requests)
+    assert [await silent.probe(0), await silent.probe(1)] == [True, False]
+    assert silent.reused == [True, False, False]
 
 
 async def test_timely_response_ends_the_late_probe(silent: Silent) -> None:
@@ -96,25 +107,26 @@ async def test_timely_response_ends_the_late_probe(silent: Silent) -> None:
     silent.requests[2].set_result(None)
     await asking
     assert silent.requests[1].cancelled()
-    assert await silent.round(0, [N1]) == [N1]
+    assert await silent.probe(0)
 
 
-@pytest.mark.parametrize(("latency_s", "wait_s"), [(3, 6), (20, 10)])
-async def test_slow_node_gets_no_further_probe_while_its_response_is_due(
-    silent: Silent, latency_s: float, wait_s: float
+@pytest.mark.parametrize(
+    ("latencies_s", "idle_s", "wait_s"),
+    [([4, 4], 0, 6), ([20, 2], 0, 3), ([20], 0, 0), ([4, 4], 3, 0)],
+    ids=["slow", "faster again", "one pause", "an earlier fault"],
+)
+async def test_only_a_node_that_stays_slow_gets_time_for_its_response(
+    silent: Silent, latencies_s: list[float], idle_s: float, wait_s: float
 ) -> None:
-    await silent.miss(N1)
-    await silent.respond(after_s=latency_s)
-    assert await silent.round(0, [N1]) == [N1]
-    assert await silent.round(wait_s - 0.5, [N1]) == []
-    assert await silent.round(0.5, [N1]) == [N1]
-
-
-async def test_latency_of_an_earlier_fault_is_forgotten(silent: Silent) -> None:
-    await silent.miss(N1)
-    await silent.respond(after_s=15)
-    assert await silent.round(3, [N1]) == [N1]
-    assert await silent.round(1, [N1]) == [N1]
+    for latency_s in latencies_s:
+        await silent.miss(N1)
+        await silent.respond(after_s=latency_s)
+    assert await silent.probe(idle_s)
+    waited_s = 0
+    while not await silent.probe(0):
+        silent.now += 1
+        waited_s += 1
+    assert waited_s == wait_s
 
 
 def test_jitter_leaves_the_programs_random_numbers_alone() -> None:
@@ -153,7 +165,7 @@ async def test_only_a_patient_probe_outlasts_the_limit_of_a_handshake(
     with socket.create_server(("127.0.0.1", 0)) as node:
         url = f"https://127.0.0.1:{node.getsockname()[1]}"
         caller = ClusterCaller(Endpoints(url), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
-        probes = caller._watch.late_probes
+        probes = caller._watch._late
         while not probes._requests:  # on a busy machine, even TCP can miss the limit
             with pytest.raises(ConnectionError):
                 await probes.ask(url, 0.4)

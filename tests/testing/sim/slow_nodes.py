@@ -10,7 +10,7 @@ from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from itertools import cycle
+from itertools import cycle, product
 from math import inf
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
@@ -44,7 +44,8 @@ def now() -> float:
 class Network:
     """The clients' traffic, and the faults of the nodes' responses to them."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, has_proxy: bool) -> None:
+        self._has_proxy = has_proxy
         self.connections = Counter[str]()
         """The connections that were accepted, and so would cost a TLS handshake."""
         self.requests = Counter[str]()
@@ -68,7 +69,10 @@ class Network:
         return count
 
     def _emit(self, emit: Callable[[Any], None], end: tcp.Endpoint, content: Any) -> None:
-        self.connections[end.target.name] += content is tcp.Flag.SYN_ACK
+        if content is tcp.Flag.SYN_ACK:
+            self.connections[end.target.name] += 1
+            if self._has_proxy:  # the node sees another port than the client's
+                end.remote = (end.remote[0], 1)
         is_data = isinstance(content, bytes) or content is tcp.Flag.FIN
         is_to_client = end.target.name in (*PROGRAMS, "director")
         if not (is_data and is_to_client and end._machine is not end.target):
@@ -133,7 +137,7 @@ class Scenario:
         self.sim = sim
         self.name = [*CASES][sim.seed]
         self.has_balancer = self.name.endswith("behind a balancer")
-        self.network = Network()
+        self.network = Network(has_proxy="proxy" in self.name)
         self.done_at = defaultdict[str, list[float]](list)
         self.failures: list[Exception] = []
         self.steps: set[str] = set()
@@ -223,11 +227,10 @@ class Scenario:
         delays_s = await self.resume_delays(end)
         self.sim.note(f"connections {dict(connections)}, delays {delays_s}")
         assert max(delays_s.values()) <= 0.5
-        if self.has_balancer:
-            assert max(connections["writer"], connections["worker"]) <= 25
+        if "behind" in self.name:
+            assert max(connections["writer"], connections["worker"]) <= 30
         else:
-            for name in PROGRAMS:
-                assert connections[name] <= 20 + RENEWALS.get(name, 0), name
+            assert max(connections[name] for name in PROGRAMS) <= 20
 
     async def drop_packets(self) -> None:
         for outage_s in OUTAGES_S:
@@ -251,12 +254,12 @@ class Scenario:
 
     async def return_one_node(self) -> None:
         """Calls keep starting at the silent leader, and only one follower comes back."""
-        for number in (1, 2):
+        for number, outage_s in product((1, 2), (4.5, 8.5)):
             names = self.names()
             async with AsyncClient([self.sim._cluster.leader().url]) as log:
                 await log.cluster()
                 await asyncio.sleep(1)  # it finds the members
-                end = now() + 4.5
+                end = now() + outage_s
                 self.network.loses_until |= dict.fromkeys(names, inf) | {names[number]: end}
                 reads = []
                 while now() < end + RESUMING_S and not any(each.done() for each in reads):
@@ -281,9 +284,10 @@ class Scenario:
 CASES: dict[str, Callable[[Scenario], Awaitable[None]]] = {
     "delayed responses": Scenario.delay_responses,
     "paused nodes": Scenario.pause,
+    "paused nodes behind a proxy": Scenario.pause,
     "dropped packets": Scenario.drop_packets,
     "responses that a proxy loses": Scenario.lose_responses,
-    "return of one node": Scenario.return_one_node,
+    "return of one node behind a proxy": Scenario.return_one_node,
     "uneven delays": Scenario.delay_unevenly,
     "paused nodes behind a balancer": Scenario.pause,
 }

@@ -12,7 +12,12 @@ from support.scenarios import assert_pass, play
 
 SCENARIO = Path(__file__).with_name("slow_nodes.py")
 NAMES = [*runpy.run_path(str(SCENARIO))["CASES"]]
-SECONDS = {"delayed responses": 60, "dropped packets": 60, "responses that a proxy loses": 60}
+SECONDS = {
+    "delayed responses": 60,
+    "dropped packets": 60,
+    "responses that a proxy loses": 60,
+    "return of one node behind a proxy": 30,
+}
 """The time that the longer cases need before their final check is due."""
 
 
