@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shlex
+import sys
 from collections.abc import Sequence
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING
@@ -13,7 +14,8 @@ from ...client.errors import OutcomeUnknown
 from ...client.internal import caller_of
 from ...client.partitions import replace_partition_warning
 from ...client.transport.urls import mask_passwords
-from .output import can_prompt, escape_controls
+from ..platforms.console import shell_continues_lines
+from .output import can_prompt, escape_controls, stderr_columns
 
 if TYPE_CHECKING:
     from ...client.api.base import Calls
@@ -40,6 +42,30 @@ def advised_command(name: str, arguments: Sequence[str], options: Sequence[str] 
     if any(each.startswith("-") for each in arguments):
         return shlex.join([*words, *options, "--", *arguments])
     return shlex.join([*words, *arguments, *options])
+
+
+def print_advice(text: str, commands: Sequence[str]) -> None:
+    """Print a note that ends with commands; on a terminal, each begins a line of its own."""
+    if not sys.stderr.isatty():
+        print_note(f"{text} {'; '.join(commands)}")
+        return
+    print_note(text)
+    for command in commands:
+        click.echo(_wrapped_command(command, stderr_columns()), err=True)
+
+
+def _wrapped_command(command: str, columns: int) -> str:
+    """Return an indented command, broken between its words so that it can still be pasted."""
+    program, *words = (escape_controls(shlex.quote(each)) for each in shlex.split(command))
+    continuation = " \\"
+    lines = [f"  {program}"]
+    for word in words:
+        longer = f"{lines[-1]} {word}"
+        if len(longer + continuation) > columns and shell_continues_lines():
+            lines.append(f"    {word}")
+        else:
+            lines[-1] = longer
+    return f"{continuation}\n".join(lines)
 
 
 def confirm(client: Calls, question: str) -> None:

@@ -134,6 +134,11 @@ def can_prompt() -> bool:
     return sys.stdin.isatty() and sys.stderr.isatty()
 
 
+def stderr_columns() -> int:
+    """Return the width of the terminal on stderr."""
+    return _console(sys.stderr).width
+
+
 def print_json(value: object) -> None:
     print(json.dumps(value, ensure_ascii=False), flush=True)
 

@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator, Sequence
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 from ...common.units import count_text
 from ...replication.model.partitions import split_partition
-from .changes import advised_command, print_note
+from .changes import advised_command, print_advice, print_note
 from .loss_warnings import GROUPS_SHOWN, note_unchecked
 
 if TYPE_CHECKING:
-    from ..admin.partitions import Effects
+    from ..admin.partitions import Effects, MissingIndex
 
 _PARTITIONS_SHOWN: Final = 5
 
@@ -23,16 +24,30 @@ def warn_of_new_partitions(name: str, effects: Effects) -> None:
         "adding partitions cannot be undone",
         *_key_texts(effects),
         *_group_texts(effects),
+        "Kafka clients notice the new partitions only at their next metadata refresh, within five"
+        " minutes by default; to shorten that, restart them, or lower metadata.max.age.ms"
+        " (librdkafka: topic.metadata.refresh.interval.ms)",
         _kafka_text(effects),
         "event streams (server-sent events of …/records) miss the new partitions without a warning,"
         " as does any reader that names its partitions",
-        *_index_texts(name, effects),
-        "programs that create it with the old number of partitions fail at their next start,"
-        " unless they accept an existing stream",
     ]
     for text in texts:
         print_note(f"warning: {name}: {text}")
+    for index in effects.missing_indexes:
+        text = f"the new partitions lack the index {index.name}; afterwards, run:"
+        print_advice(f"warning: {name}: {text}", [_index_command(name, index)])
+    print_note(
+        f"warning: {name}: programs that create it with the old number of partitions fail at their"
+        " next start, unless they accept an existing stream"
+    )
     note_unchecked(effects.unchecked)
+
+
+def repeat_index_commands(name: str, effects: Effects) -> None:
+    """Print the commands for the missing indexes again on a terminal, where they scroll away."""
+    if effects.missing_indexes and sys.stderr.isatty():
+        commands = [_index_command(name, index) for index in effects.missing_indexes]
+        print_advice("to index the new partitions, run:", commands)
 
 
 def _key_texts(effects: Effects) -> Iterator[str]:
@@ -69,11 +84,9 @@ def _kafka_text(effects: Effects) -> str:
     return text
 
 
-def _index_texts(name: str, effects: Effects) -> Iterator[str]:
-    for index in effects.missing_indexes:
-        options = ["--kind", index.kind, "--all-partitions"]
-        command = advised_command("index create", [name, index.name, index.on], options)
-        yield f"the new partitions lack the index {index.name}; afterwards, run: {command}"
+def _index_command(name: str, index: MissingIndex) -> str:
+    options = ["--kind", index.kind, "--all-partitions"]
+    return advised_command("index create", [name, index.name, index.on], options)
 
 
 def _list_text(names: Sequence[str], limit: int) -> str:

@@ -37,7 +37,7 @@ from .connect import (
 )
 from .loss_warnings import loss_fields, loss_text, note_cut_off, unread_texts, warn_of_losses
 from .output import print_result
-from .partition_warnings import warn_of_new_partitions
+from .partition_warnings import repeat_index_commands, warn_of_new_partitions
 from .stream_views import print_stream
 
 if TYPE_CHECKING:
@@ -234,6 +234,8 @@ async def _add_partitions(
     if effects is not None and not is_sure:
         require_consent(client, f"add {count_text(len(effects.added), 'partition')} to {name}")
     print_stream(await add_partitions(client, plan.partitions[0], total, config), as_json=as_json)
+    if effects is not None:
+        repeat_index_commands(name, effects)
 
 
 async def _alter_all(

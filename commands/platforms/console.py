@@ -68,6 +68,11 @@ def terminal_has_colors() -> bool:
 
 
 @cache
+def shell_continues_lines() -> bool:
+    """Return whether the system's shells continue a command after a backslash at a line's end."""
+    return sys.platform != "win32"
+
+
 def _is_legacy_console() -> bool:
     from rich.console import Console
 

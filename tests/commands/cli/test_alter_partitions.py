@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import re
+import shlex
 
 import click
 import pytest
@@ -12,6 +13,7 @@ from confluent_kafka import Consumer
 
 from cute_logger.client import AsyncClient, Client
 from cute_logger.commands.cli import changes
+from support.terminal import seen
 from support.waiting import until
 
 pytestmark = pytest.mark.slow
@@ -22,6 +24,8 @@ ALWAYS = (
     "`get`",
     "idempotency key",
     "auto.offset.reset=latest",
+    "next metadata refresh",
+    "metadata.max.age.ms",
     "event streams",
     "old number of partitions",
 )
@@ -140,11 +144,29 @@ async def test_advised_commands_give_the_new_partitions_their_indexes(client, sh
     await client.create_index("orders@1", "by-key", "key", kind="bloom")
     done = await shell("stream alter orders --partitions 3 --yes")
     assert "it is compacted" in done.stderr
+    assert done.stderr.count("cute index create") == 2, "only a terminal gets them again"
     assert await client.indexes("orders@2") == []
     for line in re.findall("run: cute (.*)", done.stderr):
         assert (await shell(line)).code == 0
     found = {(each.name, each.on, each.kind) for each in await client.indexes("orders@2")}
     assert found == {("tags", "value:/tags/*", "btree"), ("by-key", "key", "bloom")}
+
+
+async def test_terminal_ends_with_the_index_commands_in_whole_words(
+    client, shell, url, monkeypatch
+) -> None:
+    monkeypatch.setenv("COLUMNS", "50")
+    await client.create_stream("orders")
+    await client.create_index("orders", "tags", "value:/all my tags/*")
+    words = "stream", "alter", "orders", "--partitions", "2", "--yes", "--server", url
+    text = await asyncio.to_thread(seen, *words)
+    before, _, advice = text.rpartition("to index the new partitions, run:\n")
+    assert "retention.ms" in before
+    assert advice in before, "the warning has the command in the same form"
+    assert max(map(len, advice.splitlines())) <= 50
+    program, *arguments = shlex.split(advice.replace("\\\n", ""))
+    assert (program, (await shell(shlex.join(arguments))).code) == ("cute", 0)
+    assert [each.on for each in await client.indexes("orders@1")] == ["value:/all my tags/*"]
 
 
 async def test_settings_are_previewed_and_changed_with_the_partitions(client, shell) -> None:
