@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from ..arguments import checked_items
-from ..errors import Refused
+from ..errors import OutcomeUnknown, Refused
 from ..models.cluster import ClusterInfo, NodeInfo, cluster_from, leader_from, node_from
 from ..protocol import wire
 from ..transport.call import Call
@@ -50,7 +50,16 @@ class ClusterCalls(Calls):
             writes=True,
             repeatable=node is not None,
         )
-        return await self._caller.call(call, self._new_attempts(timeout), leader_from)
+        try:
+            return await self._caller.call(call, self._new_attempts(timeout), leader_from)
+        except OutcomeUnknown as error:
+            if node is not None:  # the error names only the node that was asked
+                error.detail = (
+                    f"the transfer to {node} was not confirmed: check that {node} is running and"
+                    f" has caught up. The leader responds only once {node} leads ({error.detail})"
+                )
+                error.args = (error.detail,)
+            raise
 
     async def add_member(
         self, node: str, raft: str, role: str | None = None, *, timeout: float | None = None

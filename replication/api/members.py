@@ -296,6 +296,8 @@ class Members:
         core = self._core
         self._writes.permits.check()
         if not self._engine.hand_off_leadership(node):
+            if node is not None:
+                raise NotCaughtUp(f"{node} is not a connected voter, so it cannot take over")
             raise NotCaughtUp("no connected node can take over leadership")
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
@@ -303,7 +305,8 @@ class Members:
                     await asyncio.sleep(0.005)
         leader = core.leader_id()
         if core.is_leader or leader is None:
-            raise NotCaughtUp("leadership transfer timed out")
+            target = node or "the chosen follower"
+            raise NotCaughtUp(f"leadership transfer timed out: {target} did not take over")
         return leader
 
     async def _refuse_if_in_other_cluster(self, node: str, timeout_s: float) -> None:

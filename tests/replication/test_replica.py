@@ -23,6 +23,7 @@ from cute_logger.replication.errors import (
 )
 from cute_logger.replication.levels import NEWEST_LEVEL
 from cute_logger.replication.model.types import OffsetCommit, ProducerStamp, Transaction
+from cute_logger.replication.raft.core import RaftCore
 from cute_logger.replication.raft.messages import (
     PROTOCOL,
     AppendEntries,
@@ -166,6 +167,18 @@ async def test_leadership_is_handed_to_the_node_asked_for(make_cluster: MakeClus
     assert await leader.members.transfer_leadership(target, timeout_s=60) == target
     assert (await cluster.leader()).id == target
     assert (await cluster.append(b"a")).first_offset == 0
+
+
+async def test_failed_transfer_names_its_target(
+    make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cluster = await make_cluster(1)
+    members = (await cluster.leader()).members
+    with pytest.raises(NotCaughtUp, match="n4 is not a connected voter"):
+        await members.transfer_leadership("n4", timeout_s=60)
+    monkeypatch.setattr(RaftCore, "transfer_leadership", lambda core, peer: True)
+    with pytest.raises(NotCaughtUp, match="timed out: n4 did not take over"):
+        await members.transfer_leadership("n4", timeout_s=0.01)
 
 
 async def test_follower_serves_acknowledged_records_after_waiting_for_the_index(

@@ -78,6 +78,7 @@ class ScriptedNode:
         app.router.add_get("/v1/cluster", self._cluster)
         app.router.add_post("/v1/cluster/members", self._change_members)
         app.router.add_delete("/v1/cluster/members/{node}", self._change_members)
+        app.router.add_post("/v1/cluster/leader", self._change_members)
         app.router.add_post("/v1/producers", self._register)
         app.router.add_get("/v1/streams", self._streams)
         app.router.add_get("/v1/streams/{s}", self._stream)
@@ -134,7 +135,7 @@ class ScriptedNode:
         return web.json_response(body | self.view)
 
     async def _change_members(self, request: web.Request) -> web.StreamResponse:
-        """Handle a membership change with the next action in `plays`."""
+        """Handle a change of the members or the leader with the next action in `plays`."""
         play = self.plays.pop(0)
         assert play is not None
         return await play(self, request, {})
