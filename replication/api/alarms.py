@@ -36,6 +36,7 @@ _SEEN_HERE = (
     "token_expires",
 )
 """Codes of the findings that the leader, or the node concerned, may not have."""
+_LOGGED_NOTES = (*load.CODES, "cpu_throttled")
 
 _Line: TypeAlias = tuple[str, dict[str, object], str | None]
 """The event, facts and node of an `Alert`."""
@@ -115,7 +116,7 @@ def alerts(status: ClusterInfo, now_ms: int = 0) -> Iterator[Alert]:
     """
     found = status if status.verdict else assess(status, now_ms)
     for note in found.notes:
-        if note.code in load.CODES and note.node == status.node:
+        if note.code in _LOGGED_NOTES and note.node == status.node:
             facts: dict[str, object] = {"reason": note.reason, "code": note.code}
             yield Alert(f"note: {note.code}", note.runbook, facts, note.node, REMIND_RARELY_S)
     for finding in found.findings:

@@ -93,6 +93,15 @@ def test_alarm_logs_its_start_a_reminder_each_minute_and_its_end(
     assert caplog.records[0].runbook == f"docs/runbooks/{runbook}.md"  # type: ignore[attr-defined]
 
 
+def test_throttling_is_logged_by_the_node_concerned() -> None:
+    throttled = replace(N2, cpu_limit_millicores=250, cpu_throttled_percent=99, timer_delay_ms=75)
+    status = replace(WELL, nodes=[N1, throttled, N3])
+    assert not [*alerts(status)]
+    (alert,) = alerts(replace(status, node="n2"))
+    assert (alert.event, alert.runbook) == ("note: cpu_throttled", "slow")
+    assert "throttled in 99% of the periods" in str(alert.facts["reason"])
+
+
 def test_any_other_finding_is_logged_by_the_node_concerned() -> None:
     status = replace(WELL, nodes=[N1, replace(N2, damaged_places=1), N3])
     assert not [*alerts(status)]
