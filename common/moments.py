@@ -21,7 +21,7 @@ from typing import Final
 
 from .platforms import to_local_time
 from .units import normalize_text, parse_span_ms, quote_short
-from .written_dates import hour_of_day, to_iso
+from .written_dates import hour_of_day, to_iso, why_no_such_day
 
 END_MS: Final = 2**63 - 1
 """A timestamp later than any record's, in ms."""
@@ -282,7 +282,11 @@ def _parse_date(short: str, text: str) -> datetime:
     """Parse ISO 8601, or else a date as people write it. Raises ValueError."""
     try:
         return _parse_iso(short, text)
-    except ValueError:
+    except ValueError as error:
+        if reason := why_no_such_day(short):
+            raise ValueError(
+                f"{quote_short(text)} is not a valid time: the day does not exist, since {reason}"
+            ) from error
         if (iso := to_iso(short)) is None:
             raise
     us = timestamp_us(iso)  # it knows more spellings of zones

@@ -58,10 +58,26 @@ def to_iso(text: str) -> str | None:
 
     `text` has single spaces. Its zone is kept as it is, for the parser of the result to check.
     """
-    for pattern in _UNAMBIGUOUS:
-        if found := _compiled(_WEEKDAY + pattern).fullmatch(text):
-            return _iso_text(found["year"], found["month"], found["day"], found["time"])
-    return None
+    found = _match_unambiguous(text)
+    return None if found is None else _iso_text(*found.group("year", "month", "day", "time"))
+
+
+def why_no_such_day(text: str) -> str | None:
+    """Return the length of the month, in words, if a date for `to_iso` has a day outside of it."""
+    found = _match_unambiguous(text)
+    if found is None:
+        return None
+    first_day = _iso_text(found["year"], found["month"], "1", None)
+    if first_day is None:
+        return None
+    from calendar import monthrange  # here, to keep it out of every command's start
+
+    start = date.fromisoformat(first_day)
+    _, days = monthrange(start.year, start.month)
+    if 1 <= int(found["day"]) <= days:
+        return None
+    month = _MONTH_NAMES.split()[start.month - 1].capitalize()
+    return f"{month} {start.year} has {days} days"
 
 
 def is_dotted(text: str) -> bool:
@@ -115,6 +131,13 @@ def hour_of_day(hour: int, half: str) -> int:
 def _compiled(pattern: str) -> re.Pattern[str]:
     """Compile on first use, to keep that out of every command's start."""
     return re.compile(pattern, re.ASCII | re.IGNORECASE)
+
+
+def _match_unambiguous(text: str) -> re.Match[str] | None:
+    for pattern in _UNAMBIGUOUS:
+        if found := _compiled(_WEEKDAY + pattern).fullmatch(text):
+            return found
+    return None
 
 
 def _iso_text(year: str, month: str, day: str, time: str | None) -> str | None:

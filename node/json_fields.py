@@ -75,9 +75,8 @@ def field_ms(text: str, local: LocalTimeMode) -> int:
     try:
         ms = parse_moment(text, local)
     except ValueError as error:
-        if local is LocalTimeMode.NONE and "is not a valid time" in str(
-            error
-        ):  # with relative examples
+        has_relative_examples = "is not a valid time: expected" in str(error)
+        if local is LocalTimeMode.NONE and has_relative_examples:
             raise ValueError(f"{quote_short(text)} is not a valid time: {_EXPECTED}") from error
         raise
     if text.strip().isdigit() and looks_like_seconds(ms):

@@ -62,6 +62,25 @@ def test_ambiguous_or_invalid_date_is_refused(text: str) -> None:
         parse_moment(text, LocalTimeMode.ALL)
 
 
+@pytest.mark.parametrize(
+    ("text", "month"),
+    [
+        ("31.02.2026 13:00", "February 2026 has 28"),
+        ("2024-02-30T13:00:00Z", "February 2024 has 29"),
+        ("31-Apr-26", "April 2026 has 30"),
+    ],
+)
+def test_error_says_that_the_day_does_not_exist(text: str, month: str) -> None:
+    with pytest.raises(ValueError, match=f"the day does not exist, since {month} days$"):
+        parse_moment(text, LocalTimeMode.ALL)
+
+
+@pytest.mark.parametrize("text", ["28.02.2026 25:00", "01.31.2026", "31 Janu 2026", "1.1.0000"])
+def test_other_mistakes_are_not_blamed_on_the_day(text: str) -> None:
+    with pytest.raises(ValueError, match="is not a valid time: expected"):
+        parse_moment(text, LocalTimeMode.ALL)
+
+
 @given(
     st.datetimes(datetime(1971, 1, 1), datetime(2068, 1, 1), timezones=st.just(UTC)),
     st.sampled_from(["%d.%m.%Y", "%d %b %Y", "%A, %B %d, %Y", "%d-%b-%y", "%Y/%m/%d"]),

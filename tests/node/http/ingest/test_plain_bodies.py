@@ -94,6 +94,7 @@ async def test_fields_give_key_and_time_in_a_compacted_stream(node) -> None:
     assert found == [(b"0", 123), (b"1", 123), (b"2", 123), (b"3", 0)]
     for line, reason in [
         (b'{"id": 1, "at": "2026-01-31 12:00"}', "has no time zone"),
+        (b'{"id": 1, "at": "2026-02-31 12:00Z"}', "the day does not exist"),
         (b'{"id": 1, "time": 1769860800}', "unknown field"),
         (b"[1]", "is not a JSON object"),
     ]:
