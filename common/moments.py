@@ -56,7 +56,8 @@ _DATES: Final = (
     r"(?:[A-Z]{3},? )?(?P<month>[A-Z]{3}) (?P<day>\d\d?),? (?P<year>\d{4}) ",
 )
 _SKIPPED_HALF: Final = (
-    r"(?P<hour>0[1-9]|1[0-2])(?P<rest>:?\d\d:?\d\d[.,]\d{6,}) ?(?P<half>[ap])\.? ?m\.?(?= ?[+-])"
+    r"(?P<hour>0[1-9]|1[0-2])(?P<rest>:?\d\d:?\d\d[.,]\d{6,}) ?(?P<half>[ap])\.? ?m\.?"
+    r"(?=(?:UTC|GMT|[ .].*)?[+-])"  # the offset may follow a name, but AMT is a name itself
 )
 """AM or PM between microseconds and a zone, where `fromisoformat` skips any text."""
 _MONTHS: Final = "jan feb mar apr may jun jul aug sep oct nov dec"

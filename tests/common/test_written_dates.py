@@ -85,3 +85,13 @@ def test_half_of_the_day_counts_after_microseconds(start: str, end: str) -> None
 @pytest.mark.parametrize("day", ["2026-01-31", "yesterday"])
 def test_hour_of_a_clock_with_microseconds(day: str, clock: str, hour: int) -> None:
     assert parse_moment(f"{day} {clock} UTC") % 86_400_000 == hour * 3_600_000
+
+
+@pytest.mark.parametrize("zone", [" GMT", " UTC", " CET", "GMT", ". CET "])
+def test_half_of_the_day_counts_before_a_named_offset(zone: str) -> None:
+    text = f"2026-01-31 02:00:00.000000 PM{zone}+01:00"
+    assert parse_moment(text) == due_ms(text) == ONE_PM
+
+
+def test_name_of_a_zone_is_no_half_of_the_day() -> None:
+    assert parse_moment("2026-01-31 12:00:00.000000 AMT-01:00") == ONE_PM
