@@ -27,7 +27,7 @@ from ...formats.kcat import parse_kcat_line
 from ..changes import print_note
 from ..output import Counter
 from ..read_command import partitions_of
-from .key_order import KeyOrderCheck, KeysOutOfOrder
+from .key_order import KeyOrderCheck
 
 BATCH_RECORDS = 1000
 BATCH_BYTES = 1 << 20
@@ -35,8 +35,10 @@ HELD_BYTES_MAX = 16 << 20
 """Maximum total size of the lines buffered for all partitions before they are sent."""
 BY_KEY_ADVICE = (
     "To send each key to its partition, import into an empty stream with --by-key. These records"
-    " stay where they are, and a rerun here with --by-key stores them again"
+    " stay where they are"
 )
+_RESUME_ADVICE = "to resume, run the import again with the same, complete input"
+_RESTART_ADVICE = "--by-key does not resume, so recreate the stream before you repeat an import"
 _ORDERED_SOURCES_MAX = 100_000
 """Maximum number of the input's partitions whose order is checked."""
 _PARTITION = re.compile(r"@([0-9]{1,9})\Z")
@@ -66,7 +68,8 @@ class ImportRun:
     ) -> None:
         """With `is_again`, start over if an earlier import's first record has been removed.
 
-        If it is None, do so only in an empty stream. With `router`, keys choose the partitions.
+        If it is None, do so only in an empty stream. With `router`, keys choose the partitions, and
+        no earlier import is resumed; see `require_empty`.
         """
         self._is_again = is_again
         self._router = router
@@ -85,8 +88,6 @@ class ImportRun:
         self._held_bytes = 0
         self._order = _OrderCheck()
         self._key_order = KeyOrderCheck()
-        self._all_lines = xxhash.xxh3_128()
-        """Digest of the input so far, which all targets share if keys choose the partitions."""
         self.has_several_sources = False
         """Whether the input has records of more than one partition, as a topic's export does."""
 
@@ -107,16 +108,13 @@ class ImportRun:
 
     @contextmanager
     def report_on_failure(self) -> Iterator[None]:
-        """Report how many records were imported if the import ends early, and can be resumed."""
+        """Report how many records were imported if the import ends early for any reason."""
         try:
             yield
-        except KeysOutOfOrder:
-            raise
         except BaseException:
             if self.count:
-                told = f"at least {self.count} records were imported; to resume, run the"
-                told += " import again with the same, complete input"
-                click.echo(f"cute: {told}", err=True)
+                advice = _RESUME_ADVICE if self._router is None else _RESTART_ADVICE
+                click.echo(f"cute: at least {self.count} records were imported; {advice}", err=True)
             raise
         if 0 < self._source_count < len(self._partitions):
             self._print_counts(
@@ -138,14 +136,12 @@ class ImportRun:
         """Buffer a record of `size` bytes from the partition `source`; `said` identifies it."""
         if self._router is not None:
             self._key_order.examine(record, source)
-            name = self._router.partition_for(record.key)
+            name = _partition_by_key(self._router, record.key, source)
         else:
             name = self._stream if source is None else await self._partition_for(source)
         if name not in self._targets:
-            lines = xxhash.xxh3_128() if self._router is None else self._all_lines
-            self._targets[name] = _Target(
-                self._client, name, self._count_more, self._is_again, lines
-            )
+            kind = _Target if self._router is None else _EmptyTarget
+            self._targets[name] = kind(self._client, name, self._count_more, self._is_again)
         target = self._targets[name]
         self._held_bytes -= target.size
         await target.add(record, said, size)
@@ -163,8 +159,7 @@ class ImportRun:
         """Return the target's partition for a record from the stream `source`, such as clicks@2."""
         if not self._partitions:
             self._partitions = [name for name, _ in await partitions_of(self._client, self._stream)]
-        found = _PARTITION.search(source)
-        number, count = int(found[1]) if found else 0, len(self._partitions)
+        number, count = _partition_number(source), len(self._partitions)
         # The remainder keeps the records of a partition, and so those of a key, together.
         name = self._partitions[number % count]
         if number >= count >= self._source_count:
@@ -184,6 +179,33 @@ class ImportRun:
         has = "one partition" if count == 1 else f"{count} partitions"
         advice = f". {BY_KEY_ADVICE} ({COPY_RECIPE})" if count > 1 else ""
         click.echo(f"cute: {self._stream} has {has}, and {text}{advice}", err=True)
+
+
+async def require_empty(client: AsyncClient, router: KeyRouter) -> None:
+    """Raise click.ClickException if one of the router's partitions has records.
+
+    An import by key cannot tell which records an earlier one has appended: a partition's lines are
+    often the same for different inputs, and change in the middle if the source has grown.
+    """
+    for name in router.partitions:
+        info = await client.stream(name)
+        if info.log_start_offset < info.high_watermark:
+            raise click.ClickException(
+                f"expected an empty stream for --by-key, got records in {name}. To add records,"
+                f" use `cute produce --by-key`; {_RESTART_ADVICE}"
+            )
+
+
+def _partition_by_key(router: KeyRouter, key: bytes | None, source: str | None) -> str:
+    """Return the key's partition. A record without a key keeps the number of its source."""
+    if key is not None or source is None:
+        return router.partition_for(key)
+    return router.partitions[_partition_number(source) % len(router.partitions)]
+
+
+def _partition_number(source: str) -> int:
+    found = _PARTITION.search(source)
+    return int(found[1]) if found else 0
 
 
 class _OrderCheck:
@@ -216,8 +238,7 @@ class _Target:
 
     Each batch's idempotency key is a digest of the partition's lines up to its first record. So a
     rerun finds each batch again, even if it ends earlier or later this time: a batch ends when the
-    input pauses or ends. If keys choose the partitions, the digest covers the lines of all of them,
-    because different inputs often have the same lines for one partition.
+    input pauses or ends.
 
     A slow link moves no batch's end: the batch is appended in parts. A rerun recognizes those by
     their keys, even if compaction has removed their records.
@@ -227,12 +248,7 @@ class _Target:
     """
 
     def __init__(
-        self,
-        client: AsyncClient,
-        stream: str,
-        count_more: Counter,
-        is_again: bool | None,
-        lines: xxhash.xxh3_128,
+        self, client: AsyncClient, stream: str, count_more: Counter, is_again: bool | None
     ) -> None:
         self.count = 0
         self.repeated = 0
@@ -246,7 +262,7 @@ class _Target:
         self._part_size = TransferSize(BATCH_BYTES, default_timeout_s(client))
         self._has_appended = False
         """True once this run is past the records of earlier ones."""
-        self._lines = lines
+        self._lines = xxhash.xxh3_128()
         self._keys: list[str] = []
         """The idempotency key for each buffered record: a digest of all lines up to and including
         its own.
@@ -385,6 +401,18 @@ class _Target:
                     return known
                 known += 1
         return known
+
+
+class _EmptyTarget(_Target):
+    """A partition that was empty when the import began, so that there is nothing to resume.
+
+    The client gives each append a random idempotency key, which makes its own retries safe.
+    """
+
+    async def _append(self, batch: list[Record | bytes | str], keys: list[str]) -> None:
+        with self._part_size.measuring():
+            await self._client.produce(self._stream, batch)
+        self._has_appended = True
 
 
 def _content(record: Record | bytes | str) -> tuple[object, ...]:

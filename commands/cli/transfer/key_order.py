@@ -24,7 +24,7 @@ _ADVICE: Final = f"import an export in commit order into an empty stream ({COPY_
 
 
 class KeysOutOfOrder(click.ClickException):
-    """The input has a key's older record after a newer one, so resuming cannot help."""
+    """The input has a key's older record after a newer one."""
 
 
 class _Place(NamedTuple):

@@ -40,7 +40,7 @@ from ..option_types import LocalPath, Position, PositionType
 from ..output import print_json, progress
 from ..read_command import FORMATS, partitions_of, print_all
 from .from_history import import_history, is_history_location
-from .importing import BY_KEY_ADVICE, ImportRun, InvalidKcatMessage, InvalidRecord
+from .importing import BY_KEY_ADVICE, ImportRun, InvalidKcatMessage, InvalidRecord, require_empty
 from .rows import encoding_option, open_rows
 
 _EXPORTED_BYTES_MAX = 7 * LINE_BYTES_MAX
@@ -188,9 +188,9 @@ async def import_(
     except with --lost.
 
     A line that names a partition goes to the partition of STREAM with the same number, and any
-    other to the first. With --by-key, only the key decides; resume with the same options, or
-    records are stored again. It fails if a key's older record follows a newer one from another
-    partition, so export a topic in commit order, as 'orders@*'.
+    other to the first. With --by-key, a line with a key goes to that key's partition. STREAM must
+    then be empty, and an interrupted import cannot be resumed. It fails if a key's older record
+    follows a newer one from another partition, so export a topic in commit order, as 'orders@*'.
 
     FILE can also be the output of `kcat -J`; or a location of `cute history`, its folder
     stream=NAME, or one local Parquet file with its columns.
@@ -203,6 +203,8 @@ async def import_(
         raise click.UsageError("--encoding needs --rows")
     if partitioner is not None and not is_by_key:
         raise click.UsageError("--partitioner needs --by-key")
+    if is_again and is_by_key:
+        raise click.UsageError("--again cannot be used with --by-key, which skips no records")
     if is_history_location(file) and is_rows:
         raise click.UsageError("--rows applies to CSV and JSON, not to history")
     if not is_history_location(file) and (
@@ -227,6 +229,7 @@ async def import_(
             router = None
             if is_by_key:
                 router = await router_for(client, stream, None, partitioner or "murmur2")
+                await require_empty(client, router)
             stack.enter_context(advice_on_partitions(_KEY_ADVICE))
             count_more = stack.enter_context(progress("imported"))
             # Recovered records that a trim has removed are in history, and would be replayed twice.

@@ -9,6 +9,8 @@ import pytest
 import xxhash
 
 from cute_logger.client import AsyncClient, Record, partitions
+from cute_logger.client.transport.http import HttpPool, NoResponse
+from cute_logger.commands.cli.transfer.importing import BATCH_RECORDS
 from support.command import cute_here
 
 KEYS = [f"k{number}" for number in range(12)]
@@ -34,28 +36,30 @@ async def test_plain_export_gets_advice_for_the_shell(node: Any, caplog) -> None
         assert (await log.stream("topic")).high_watermark == 26
     assert (done.code, done.stdout) == (0, b"26 records, 0 of them were in already\n")
     assert ("only the first" in done.stderr, "--by-key" in done.stderr) == (True, True)
-    assert ("empty stream" in done.stderr, "stores them again" in done.stderr) == (True, True)
+    assert ("empty stream" in done.stderr, "stay where they are" in done.stderr) == (True, True)
     assert "log.partition" not in done.stderr + caplog.text
 
 
 @pytest.mark.parametrize("partitioner", ["murmur2", "crc32"])
-@pytest.mark.parametrize("fields", [{}, {"stream": "old@1"}], ids=["plain", "of another topic"])
-async def test_each_key_goes_to_its_partition_once(node: Any, partitioner, fields) -> None:
+@pytest.mark.parametrize(
+    ("fields", "keyless"),
+    [({}, "topic"), ({"stream": "old@4"}, "topic@1")],
+    ids=["plain", "of another topic"],
+)
+async def test_each_key_goes_to_its_partition_once(node: Any, partitioner, fields, keyless) -> None:
     url = node.config.http_url
     option = [] if partitioner == "murmur2" else ["--partitioner", partitioner]
     words = "import", "topic", "--by-key", *option, "--server", url
     async with AsyncClient(url) as log:
         await log.create_stream("topic", partitions=3)
-        first_part = b"\n".join(lines(**fields).splitlines()[:5])
-        assert (await cute_here(*words, stdin=first_part)).code == 0
         done = await cute_here(*words, stdin=lines(**fields))
-        assert (done.stdout, done.stderr) == (b"26 records, 5 of them were in already\n", "")
+        assert (done.stdout, done.stderr) == (b"26 records, 0 of them were in already\n", "")
         records = await log.read_log("topic", consistency="linearizable")
         for key in KEYS:
             expected = await log.partition("topic", key, partitioner=partitioner)
             found = [(each.stream, each.value) for each in records if each.key == key.encode()]
             assert found == [(expected, b"a"), (expected, b"b")]
-    assert [each.stream for each in records if each.key is None] == ["topic"] * 2
+    assert [each.stream for each in records if each.key is None] == [keyless] * 2
     assert len({each.stream for each in records}) == 3
 
 
@@ -69,17 +73,62 @@ def jsonl(*records: dict[str, object]) -> bytes:
     return "\n".join(map(json.dumps, records)).encode()
 
 
-async def test_line_of_an_earlier_import_is_new_after_other_lines(node: Any) -> None:
+async def test_by_key_cannot_be_used_with_again(node: Any) -> None:
+    words = "import", "topic", "--by-key", "--again", "--server", node.config.http_url
+    done = await cute_here(*words, stdin=lines())
+    assert (done.code, "--again cannot be used with --by-key" in done.stderr) == (2, True)
+
+
+@pytest.mark.parametrize("partition", ["topic", "topic@2"])
+async def test_target_with_a_record_is_refused(node: Any, partition: str) -> None:
     url = node.config.http_url
-    on, off = {"key": "a", "value": "on"}, {"key": "a", "value": "off"}
     async with AsyncClient(url) as log:
-        await log.create_stream("flags", partitions=4)
-        assert await log.partition("flags", "a") != await log.partition("flags", "c")
-        for text in jsonl(on), jsonl(off), jsonl({"key": "c", "value": "x"}, on):
-            done = await cute_here("import", "flags", "--by-key", "--server", url, stdin=text)
-        assert done.stdout == b"2 records, 0 of them were in already\n"
-        records = await log.read_log("flags", key="a", consistency="linearizable")
-    assert [each.value for each in records] == [b"on", b"off", b"on"]
+        await log.create_stream("topic", partitions=3)
+        await log.produce(partition, b"there")
+        done = await cute_here("import", "topic", "--by-key", "--server", url, stdin=lines())
+        records = await log.read_log("topic", consistency="linearizable")
+    assert (done.code, done.stdout, len(records)) == (1, b"", 1)
+    for words in f"records in {partition}.", "cute produce --by-key", "recreate":
+        assert words in done.stderr
+
+
+async def test_emptied_target_gets_all_records_again(node: Any) -> None:
+    url = node.config.http_url
+    async with AsyncClient(url) as log:
+        await log.create_stream("topic")
+        for end in 26, 52:
+            done = await cute_here("import", "topic", "--by-key", "--server", url, stdin=lines())
+            assert (done.stdout, done.stderr) == (b"26 records, 0 of them were in already\n", "")
+            assert (await log.stream("topic")).high_watermark == end
+            await log.trim("topic", end)
+
+
+async def test_retry_after_a_lost_response_adds_no_duplicates(
+    node: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    request, losses = HttpPool.request, [NoResponse("the connection was closed")]
+
+    async def lose_response(pool, method, address, target, **options):
+        response = await request(pool, method, address, target, **options)
+        if method == "POST" and "/records" in target and losses:
+            raise losses.pop()
+        return response
+
+    monkeypatch.setattr(HttpPool, "request", lose_response)
+    url = node.config.http_url
+    done = await cute_here("import", "t", "--create", "--by-key", "--server", url, stdin=lines())
+    assert (done.code, done.stdout, losses) == (0, b"26 records, 0 of them were in already\n", [])
+    async with AsyncClient(url) as log:
+        assert (await log.stream("t")).high_watermark == 26
+
+
+async def test_interrupted_import_is_not_told_to_resume(node: Any) -> None:
+    url = node.config.http_url
+    text = jsonl(*[{"key": "a", "value": "v"}] * BATCH_RECORDS, {"unknown": 1})
+    words = "import", "topic", "--create", "--by-key", "--server", url
+    done = await cute_here(*words, stdin=text)
+    assert (done.code, f"at least {BATCH_RECORDS} records" in done.stderr) == (1, True)
+    assert ("recreate" in done.stderr, "to resume" in done.stderr) == (True, False)
 
 
 async def test_without_by_key_each_partition_digests_only_its_lines(node: Any) -> None:
@@ -116,5 +165,5 @@ async def test_another_number_of_partitions_names_by_key(node: Any, source: str)
         await log.create_stream("topic", partitions=3)
     done = await cute_here("import", "topic", "--server", url, stdin=lines(stream=source))
     assert (done.code, done.stdout) == (0, b"26 records, 0 of them were in already\n")
-    for words in "--by-key", "empty stream", "stores them again", "docs/reference/topics.md":
+    for words in "--by-key", "empty stream", "stay where they are", "docs/reference/topics.md":
         assert words in done.stderr
