@@ -27,7 +27,7 @@ from ...formats.kcat import parse_kcat_line
 from ..changes import print_note
 from ..output import Counter
 from ..read_command import partitions_of
-from .key_order import KeyOrderCheck
+from .key_order import EXPORT_ADVICE, KeyOrderCheck
 
 BATCH_RECORDS = 1000
 BATCH_BYTES = 1 << 20
@@ -65,11 +65,12 @@ class ImportRun:
         *,
         is_again: bool | None = None,
         router: KeyRouter | None = None,
+        order_advice: str = EXPORT_ADVICE,
     ) -> None:
         """With `is_again`, start over if an earlier import's first record has been removed.
 
         If it is None, do so only in an empty stream. With `router`, keys choose the partitions, and
-        no earlier import is resumed; see `require_empty`.
+        no earlier import is resumed; see `require_empty`. `order_advice` is for `KeyOrderCheck`.
         """
         self._is_again = is_again
         self._router = router
@@ -87,7 +88,7 @@ class ImportRun:
         """
         self._held_bytes = 0
         self._order = _OrderCheck()
-        self._key_order = KeyOrderCheck()
+        self._key_order = KeyOrderCheck(order_advice)
         self.has_several_sources = False
         """Whether the input has records of more than one partition, as a topic's export does."""
 

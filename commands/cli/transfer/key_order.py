@@ -20,7 +20,12 @@ from ..changes import print_note
 KEYS_MAX: Final = 100_000
 """Maximum number of keys whose last record is remembered."""
 _RISK: Final = "old values can replace newer ones, and deleted keys can return"
-_ADVICE: Final = f"import an export in commit order into an empty stream ({COPY_RECIPE})"
+EXPORT_ADVICE: Final = f"import an export in commit order into an empty stream ({COPY_RECIPE})"
+HISTORY_ADVICE: Final = (
+    "history is read one partition after another. Import it without --by-key into a new topic TEMP"
+    " with the source's number of partitions. Then merge those by time into an empty stream NEW:"
+    " `cute read TEMP --json --consistency linearizable | cute import NEW --by-key`"
+)
 
 
 class KeysOutOfOrder(click.ClickException):
@@ -57,7 +62,9 @@ class KeyOrderCheck:
     Keys beyond the first `KEYS_MAX` are compared as if they were one, which only earns a warning.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, advice: str = EXPORT_ADVICE) -> None:
+        """`advice` tells the user how to get the input in order."""
+        self._advice = advice
         self._places: dict[int, _Place] = {}
         """The place of each key's last record, by the key's hash."""
         self._last_of_others: _Place | None = None
@@ -81,7 +88,7 @@ class KeyOrderCheck:
             raise KeysOutOfOrder(
                 f"expected each key's records from oldest to newest, got an older one of {key}"
                 f" after a newer one from another partition. With --by-key, {_RISK}. Earlier"
-                f" lines may have been imported; {_ADVICE}"
+                f" lines may have been imported; {self._advice}"
             )
         self._warn_once(
             f"the key {key} has records in several of the input's partitions, and their timestamps"

@@ -41,6 +41,7 @@ from ..output import print_json, progress
 from ..read_command import FORMATS, partitions_of, print_all
 from .from_history import import_history, is_history_location
 from .importing import BY_KEY_ADVICE, ImportRun, InvalidKcatMessage, InvalidRecord, require_empty
+from .key_order import EXPORT_ADVICE, HISTORY_ADVICE
 from .rows import encoding_option, open_rows
 
 _EXPORTED_BYTES_MAX = 7 * LINE_BYTES_MAX
@@ -234,7 +235,10 @@ async def import_(
             count_more = stack.enter_context(progress("imported"))
             # Recovered records that a trim has removed are in history, and would be replayed twice.
             again = is_again if is_again or is_lost_only else None
-            importing = ImportRun(client, stream, count_more, is_again=again, router=router)
+            advice = HISTORY_ADVICE if is_history_location(file) else EXPORT_ADVICE
+            importing = ImportRun(
+                client, stream, count_more, is_again=again, router=router, order_advice=advice
+            )
             with importing.report_on_failure():
                 if is_history_location(file):
                     await import_history(

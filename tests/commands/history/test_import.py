@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import shutil
 
 import pyarrow as pa
@@ -11,6 +12,7 @@ import pytest
 
 from cute_logger.client import Record
 from support.awkward import ODD_JSON, ODD_MSGPACK
+from support.command import cute_here
 
 from .conftest import DAY_MS, OLD_MS, Site
 
@@ -52,6 +54,27 @@ async def test_import_returns_equal_records_to_their_partitions_once(site: Site)
         assert [await contents(site, name) for name in ("replay", "replay@1")] == expected
     done = await site.cute("import", "replay", site.path / "stream=logs", "--from", "1", code=1)
     assert "several partitions" in done.stderr
+
+
+async def test_advice_on_moved_keys_works_without_the_topic(site: Site) -> None:
+    await site.log.create_stream("logs", partitions=2)
+    await site.append("a", stream="logs@1")
+    await site.append("b", at=OLD_MS + 1)
+    await site.copy()
+    await site.log.delete_stream("logs")
+    history = site.path / "stream=logs"
+    refused = await site.cute("import", "replay", history, "--create", "--by-key", code=1)
+    assert "export" not in refused.stderr
+    assert "without --by-key" in refused.stderr
+
+    await site.log.create_stream("TEMP", partitions=2)
+    await site.cute("import", "TEMP", history)
+    read, import_ = re.findall(r"`cute (read .*) \| cute (import .*)`", refused.stderr)[0]
+    merged = await site.cute(*read.split())
+    await site.log.create_stream("NEW")
+    done = await cute_here(*import_.split(), stdin=merged.stdout, CUTE_SERVER=site.server)
+    assert done.code == 0, done.stderr
+    assert await values(site, "NEW") == "ab"
 
 
 async def test_import_selects_by_time_and_needs_only_those_files(site: Site) -> None:
