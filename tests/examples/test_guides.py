@@ -141,6 +141,34 @@ def test_each_interface_adds_partitions(cluster: CuteCluster) -> None:
     assert python(cluster, program) == "8\n"
 
 
+COPY_SECTION = "docs/reference/topics.md#Copying to another number of partitions"
+
+
+def copy_command(export: str = "cute export 'prices@*'") -> list[str]:
+    (script,) = re.findall(r"^```bash\n(.*?)^```$", text_of(COPY_SECTION), re.MULTILINE | re.DOTALL)
+    return ["bash", "-c", script.replace("cute export 'prices@*'", export)]
+
+
+@needs_programs("jq")
+def test_copy_leaves_out_the_limits_of_each_partition(cluster: CuteCluster) -> None:
+    log = cluster.client()
+    limits = {"retention.records": 600, "retention.bytes": 10**6, "retention.ms": 10**9}
+    log.create_stream("prices", limits, partitions=8)
+    log.produce("prices@7", [Record("a", timestamp=10**12), Record("b")])
+    assert "copied all 2 records" in run(cluster, copy_command())
+    config = log.stream("prices-2").config
+    assert [config[name] for name in limits] == [-1, -1, 10**9]
+
+
+@needs_programs("jq")
+def test_copy_that_lacks_a_record_fails(cluster: CuteCluster) -> None:
+    cluster.client().produce("prices", ["a", "b"], create=True)
+    with pytest.raises(subprocess.CalledProcessError) as failure:
+        run(cluster, copy_command("cute export 'prices@*' | sed 1d"))
+    assert "expected 2 records, got 1" in failure.value.stdout
+    assert "copied all" not in failure.value.stdout
+
+
 @needs_programs("jq")
 @pytest.mark.parametrize(
     "export", ["cute export 'prices@*'", "cute read prices --json --consistency linearizable"]
@@ -160,11 +188,8 @@ def test_copy_with_fewer_partitions_keeps_settings_and_newest_values(
         log.produce(after[key], Record(value, key))
     assert {newest[key] for key in newest if after[key] < before[key]} == {None, b"new"}
 
-    section = text_of("docs/reference/topics.md#Copying to another number of partitions")
-    (script,) = re.findall(r"^```bash\n(.*?)^```$", section, re.MULTILINE | re.DOTALL)
-    assert export in section
-    script = script.replace("cute export 'prices@*'", export)
-    assert run(cluster, ["bash", "-c", script]).split()[-2:] == ["60", "60"]
+    assert export in text_of(COPY_SECTION)
+    assert "copied all 60 records" in run(cluster, copy_command(export))
 
     copy = log.stream("prices-2")
     assert (len(copy.partitions), copy.config) == (2, log.stream("prices").config)
