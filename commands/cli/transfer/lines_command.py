@@ -202,10 +202,7 @@ async def import_(
     times = range(-(2**63) if since is None else since, 2**63 if until is None else until)
     if encoding is not None and not is_rows:
         raise click.UsageError("--encoding needs --rows")
-    if partitioner is not None and not is_by_key:
-        raise click.UsageError("--partitioner needs --by-key")
-    if is_again and is_by_key:
-        raise click.UsageError("--again cannot be used with --by-key, which skips no records")
+    _check_key_options(partitioner, is_by_key=is_by_key, is_again=is_again)
     if is_history_location(file) and is_rows:
         raise click.UsageError("--rows applies to CSV and JSON, not to history")
     if not is_history_location(file) and (
@@ -254,6 +251,13 @@ async def import_(
                 else:
                     await _import_lines(importing, source, file, is_rows)
     _print_totals(importing, stream, as_json=as_json)
+
+
+def _check_key_options(partitioner: Partitioner | None, *, is_by_key: bool, is_again: bool) -> None:
+    if partitioner is not None and not is_by_key:
+        raise click.UsageError("--partitioner needs --by-key")
+    if is_again and is_by_key:
+        raise click.UsageError("--again cannot be used with --by-key, which skips no records")
 
 
 def _print_totals(importing: ImportRun, stream: str, *, as_json: bool) -> None:
