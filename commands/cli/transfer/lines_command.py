@@ -40,7 +40,8 @@ from ..option_types import LocalPath, Position, PositionType
 from ..output import print_json, progress
 from ..read_command import FORMATS, partitions_of, print_all
 from .from_history import import_history, is_history_location
-from .importing import BY_KEY_ADVICE, ImportRun, InvalidKcatMessage, InvalidRecord
+from .importing import BY_KEY_ADVICE, ImportRun, InvalidKcatMessage, InvalidRecord, require_empty
+from .key_order import EXPORT_ADVICE, HISTORY_ADVICE
 from .rows import encoding_option, open_rows
 
 _EXPORTED_BYTES_MAX = 7 * LINE_BYTES_MAX
@@ -188,9 +189,9 @@ async def import_(
     except with --lost.
 
     A line that names a partition goes to the partition of STREAM with the same number, and any
-    other to the first. With --by-key, only the key decides; resume with the same options, or
-    records are stored again. It fails if a key's older record follows a newer one from another
-    partition, so export a topic in commit order, as 'orders@*'.
+    other to the first. With --by-key, a line with a key goes to that key's partition. STREAM must
+    then be empty, and an interrupted import cannot be resumed. It fails if a key's older record
+    follows a newer one from another partition, so export a topic in commit order, as 'orders@*'.
 
     FILE can also be the output of `kcat -J`; or a location of `cute history`, its folder
     stream=NAME, or one local Parquet file with its columns.
@@ -201,8 +202,7 @@ async def import_(
     times = range(-(2**63) if since is None else since, 2**63 if until is None else until)
     if encoding is not None and not is_rows:
         raise click.UsageError("--encoding needs --rows")
-    if partitioner is not None and not is_by_key:
-        raise click.UsageError("--partitioner needs --by-key")
+    _check_key_options(partitioner, is_by_key=is_by_key, is_again=is_again)
     if is_history_location(file) and is_rows:
         raise click.UsageError("--rows applies to CSV and JSON, not to history")
     if not is_history_location(file) and (
@@ -227,11 +227,15 @@ async def import_(
             router = None
             if is_by_key:
                 router = await router_for(client, stream, None, partitioner or "murmur2")
+                await require_empty(client, router)
             stack.enter_context(advice_on_partitions(_KEY_ADVICE))
             count_more = stack.enter_context(progress("imported"))
             # Recovered records that a trim has removed are in history, and would be replayed twice.
             again = is_again if is_again or is_lost_only else None
-            importing = ImportRun(client, stream, count_more, is_again=again, router=router)
+            advice = HISTORY_ADVICE if is_history_location(file) else EXPORT_ADVICE
+            importing = ImportRun(
+                client, stream, count_more, is_again=again, router=router, order_advice=advice
+            )
             with importing.report_on_failure():
                 if is_history_location(file):
                     await import_history(
@@ -247,6 +251,13 @@ async def import_(
                 else:
                     await _import_lines(importing, source, file, is_rows)
     _print_totals(importing, stream, as_json=as_json)
+
+
+def _check_key_options(partitioner: Partitioner | None, *, is_by_key: bool, is_again: bool) -> None:
+    if partitioner is not None and not is_by_key:
+        raise click.UsageError("--partitioner needs --by-key")
+    if is_again and is_by_key:
+        raise click.UsageError("--again cannot be used with --by-key, which skips no records")
 
 
 def _print_totals(importing: ImportRun, stream: str, *, as_json: bool) -> None:
