@@ -129,7 +129,7 @@ class ImportRun:
 
     async def add(self, line: bytes) -> None:
         """Buffer a line's record until `send` or a full batch. Raises InvalidRecord."""
-        record, normalized, source = parse_record(line)
+        record, normalized, source = parse_record(line, keeps_index=self._router is not None)
         self._order.examine(source, record.offset)
         await self.add_record(record, normalized, source, len(line))
 
@@ -443,10 +443,11 @@ def _parse_object(line: bytes) -> tuple[dict[str, Any], bytes]:
     return shape, encoded
 
 
-def parse_record(line: bytes) -> tuple[Record, bytes, str | None]:
+def parse_record(line: bytes, *, keeps_index: bool = False) -> tuple[Record, bytes, str | None]:
     """Parse a JSON line into its record, its `cute export` form, and the partition it names.
 
-    The partition is None if the line names none. Raises InvalidRecord.
+    The partition is None if the line names none. With `keeps_index`, the record has the Raft index
+    from the line, for `KeyOrderCheck`. Raises InvalidRecord.
     """
     try:
         if parsed := parse_kcat_line(line):
@@ -458,7 +459,7 @@ def parse_record(line: bytes) -> tuple[Record, bytes, str | None]:
     if strange or not shape.keys() & {"value", "value_b64"}:
         raise InvalidRecord(f"unknown field {min(strange)}" if strange else "missing value")
     source = shape["stream"] if isinstance(shape.get("stream"), str) else None
-    index = shape["index"] if isinstance(shape.get("index"), int) else None
+    index = shape["index"] if keeps_index and isinstance(shape.get("index"), int) else None
     try:
         if isinstance(shape.get("timestamp"), str):
             shape["timestamp"] = parse_moment(shape["timestamp"])

@@ -17,7 +17,8 @@ def examine(*lines: Line) -> None:
     check = key_order.KeyOrderCheck()
     for line in lines:
         fields = dict(zip(("key", "stream", "index", "timestamp"), line, strict=True))
-        record, _, source = parse_record(json.dumps(fields | {"value": "v"}).encode())
+        line = json.dumps(fields | {"value": "v"}).encode()
+        record, _, source = parse_record(line, keeps_index=True)
         check.examine(record, source)
 
 
