@@ -57,10 +57,10 @@ async def connect_protocol(
     """
     loop = asyncio.get_running_loop()
     addresses = await _resolve_host(host, port)
-    async with asyncio.timeout(CONNECT_TIMEOUT_S) as limit:
+    deadline = loop.time() + CONNECT_TIMEOUT_S
+    async with asyncio.timeout_at(deadline):
         connection = await _connect_to_one(addresses)
-        if waits_for_handshake and not limit.expired():
-            limit.reschedule(None)
+    async with asyncio.timeout_at(None if waits_for_handshake else deadline):
         name = None if trust is None else host
         try:
             _, made = await loop.create_connection(

@@ -105,11 +105,14 @@ class LateProbes:
         self._requests.add(request)
         request.add_done_callback(partial(self._on_done, node, began))
         await asyncio.wait([request], timeout=timeout_s)
-        if request.done():
-            self._forget(node)
+        if not request.done():
+            self._record_late(node, request, began)
+            raise ConnectionError(f"no response within {timeout_s:.1f} s")
+        self._forget(node)
+        try:
             return request.result()
-        self._record_late(node, request, began)
-        raise ConnectionError(f"no response within {timeout_s:.1f} s")
+        finally:
+            del request  # a failure's traceback holds this frame: a cycle
 
     def _record_late(self, node: str, request: _Request, began: float) -> None:
         slow = self._slow.setdefault(node, _SlowNode())
