@@ -68,8 +68,8 @@ async def test_client_waits_only_once_for_silent_nodes(
 ) -> None:
     probe, find_fitter, searches = LeaderWatch._probe_node, LeaderWatch.find_fitter, []
 
-    async def probe_forever(watch: LeaderWatch, node: str, timeout_s: float) -> None:
-        await (probe(watch, node, timeout_s) if node == unfit else asyncio.Event().wait())
+    async def probe_forever(watch: LeaderWatch, node: str, *rest: object) -> None:
+        await (probe(watch, node, *rest) if node == unfit else asyncio.Event().wait())
 
     async def count_search(watch: LeaderWatch, node: str, timeout_s: float) -> None:
         searches.append(node)
