@@ -13,12 +13,14 @@ from weakref import WeakSet
 
 from aiohappyeyeballs import AddrInfoType, start_connection
 
-from ...common.platforms import enable_keepalive
+from ...common.platforms import enable_keepalive, set_tcp_options, tcp_option
 from ..forks import after_fork
 from ..native import is_patched, unpatched_attribute
 from ..platforms import has_hung_up
 
 CONNECT_TIMEOUT_S: Final = 2.0
+UNACKNOWLEDGED_MS: Final = 2_000
+"""Time after which unacknowledged bytes end a patient request. They suspend TCP's keepalive."""
 NEXT_ADDRESS_S: Final = 0.25
 """Delay before the next address of a host name is tried in parallel (Happy Eyeballs)."""
 QUIET_S: Final = 0.002
@@ -52,14 +54,18 @@ async def connect_protocol(
 ) -> P:
     """Return a connected `protocol`, with TLS if `trust` is given.
 
-    With `waits_for_handshake`, the TLS handshake has no time limit. Raises OSError, including
-    TimeoutError.
+    With `waits_for_handshake`, the time limit covers resolving the host instead of the TLS
+    handshake, and lost packets end the connection until `allow_lost_packets`. Raises OSError,
+    including TimeoutError.
     """
     loop = asyncio.get_running_loop()
-    addresses = await _resolve_host(host, port)
+    async with asyncio.timeout(CONNECT_TIMEOUT_S if waits_for_handshake else None):
+        addresses = await _resolve_host(host, port)
     deadline = loop.time() + CONNECT_TIMEOUT_S
     async with asyncio.timeout_at(deadline):
         connection = await _connect_to_one(addresses)
+    if waits_for_handshake:
+        set_tcp_options(connection, TCP_USER_TIMEOUT=UNACKNOWLEDGED_MS)
     async with asyncio.timeout_at(None if waits_for_handshake else deadline):
         name = None if trust is None else host
         try:
@@ -72,6 +78,17 @@ async def connect_protocol(
                 connection.shutdown(socket.SHUT_RDWR)
             raise
     return made
+
+
+def notices_lost_packets() -> bool:
+    """Return whether this system can limit the time for which bytes stay unacknowledged."""
+    return tcp_option("TCP_USER_TIMEOUT") is not None
+
+
+def allow_lost_packets(transport: asyncio.Transport) -> None:
+    """Lift that limit, which is too short for an upload on a bad link."""
+    if not transport.is_closing() and (connection := transport.get_extra_info("socket")):
+        set_tcp_options(connection, TCP_USER_TIMEOUT=0)
 
 
 async def connected_socket(host: str, port: int, trust: ssl.SSLContext | None) -> socket.socket:

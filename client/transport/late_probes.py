@@ -1,11 +1,11 @@
 """Probes that outlast their time limit, so that a slow node gets no new connection for each one.
 
 Ending a request closes its connection, and the next costs the node a TLS handshake. So a late probe
-counts as failed, but stays in flight and holds back the node's further probes. Its response is
-ignored, except that probing resumes on the same connection.
+counts as failed, but stays in flight and holds back the node's further probes. The view in its
+response is ignored, and probing resumes on the same connection.
 
-On a new and direct connection, that response arrives as soon as the node is back, or else TCP's
-keepalive ends the probe. A proxy may lose the response, so there further probes only pause.
+On a new and direct connection, that response arrives as soon as the node is back, or else lost
+packets end the probe. A proxy may lose the response, so there further probes only pause.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from typing import TypeAlias
 
 from ..models.cluster import ClusterInfo
 from . import selection
+from .connecting import notices_lost_packets
 from .endpoints import Endpoints
 
 LATE_S = 30.0
@@ -91,8 +92,10 @@ class LateProbes:
             return slow.failures > IMMEDIATE_PROBES_OF_BALANCER and now < slow.paused_until
         if slow.failures <= IMMEDIATE_PROBES:
             return False
+        if self._endpoints.is_direct(node) and notices_lost_packets():
+            return True
         can_end_attempt = any(each != node for each in awaited)
-        return self._endpoints.is_direct(node) or not can_end_attempt or now < slow.paused_until
+        return not can_end_attempt or now < slow.paused_until
 
     async def ask(self, node: str, timeout_s: float) -> ClusterInfo | None:
         """Return the node's view, or None for another response. Raises ConnectionError."""
@@ -124,6 +127,7 @@ class LateProbes:
                 request.cancel()
                 return
             slow.request.cancel()
+            slow.latencies_s = (0.0, 0.0)
         slow.request = request
         slow.ended_at = inf
         slow.expected_at = began + SLOW_LATENCIES * min(slow.latencies_s)

@@ -13,8 +13,10 @@ import pytest
 from cute_logger.client.transport import connecting, diagnosis, late_probes
 from cute_logger.client.transport.caller import ClusterCaller
 from cute_logger.client.transport.endpoints import Endpoints
+from cute_logger.client.transport.http import HttpPool
 from cute_logger.client.transport.late_probes import LateProbes, with_jitter
 from support.routing import BALANCER, N1, N2, N3, topology
+from support.scripted_node import ScriptedNode
 from support.waiting import DEADLINE_S, until
 
 
@@ -175,3 +177,41 @@ async def test_only_a_patient_probe_outlasts_the_limit_of_a_handshake(
         assert len(probes._requests) == 1
         await caller.close()
         assert not probes._requests
+
+
+async def test_patient_probe_does_not_wait_for_a_silent_resolver(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(connecting, "CONNECT_TIMEOUT_S", 0.01)
+    monkeypatch.setattr(connecting, "_resolve_host", lambda *_: asyncio.Event().wait())
+    opening = asyncio.create_task(
+        connecting.connect_protocol(asyncio.Protocol, "n1", 1, None, waits_for_handshake=True)
+    )
+    await until(opening.done)
+    assert isinstance(opening.exception(), TimeoutError)
+
+
+@pytest.mark.skipif(not hasattr(socket, "TCP_USER_TIMEOUT"), reason="needs TCP_USER_TIMEOUT")
+async def test_unacknowledged_bytes_end_only_a_patient_probe(node: ScriptedNode) -> None:
+    pool = HttpPool()
+
+    def limits_ms() -> list[int]:
+        sockets = [each._transport.get_extra_info("socket") for each in pool._open]
+        return [each.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) for each in sockets]
+
+    node.freeze()
+    options = {"headers": {}, "body": None, "timeout_s": DEADLINE_S, "waits_for_handshake": True}
+    probe = asyncio.create_task(pool.request("GET", node.url, "/v1/cluster", **options))
+    await until(limits_ms)
+    assert limits_ms() == [connecting.UNACKNOWLEDGED_MS]
+    node.thaw()
+    await probe
+    assert limits_ms() == [0]  # an upload may get the connection next
+    await pool.close()
+
+
+async def test_slow_node_gets_its_time_only_once_in_a_fault(silent: Silent) -> None:
+    for _ in range(2):
+        await silent.miss(N1)
+        await silent.respond(after_s=4)
+    assert [await silent.probe(after_s) for after_s in (0, 5, 1, 1)] == [True, False, True, True]
