@@ -127,10 +127,10 @@ class LateProbes:
                 request.cancel()
                 return
             slow.request.cancel()
-            slow.latencies_s = (0.0, 0.0)
         slow.request = request
         slow.ended_at = inf
-        slow.expected_at = began + SLOW_LATENCIES * min(slow.latencies_s)
+        if slow.failures == 1:
+            slow.expected_at = began + SLOW_LATENCIES * min(slow.latencies_s)
 
     def _forget(self, node: str) -> None:
         slow = self._slow.pop(node, None)
@@ -145,6 +145,7 @@ class LateProbes:
             return
         slow.request = None
         slow.ended_at = monotonic()
+        slow.expected_at = -inf
         if has_failed:
             slow.latencies_s = (0.0, 0.0)
         else:
