@@ -14,7 +14,9 @@ from pathlib import Path
 import pytest
 
 from campaigns.explorer.bugs import BUGS, planted
+from campaigns.explorer.checks.exemptions import Exemption
 from campaigns.explorer.checks.members import MemberChecks
+from campaigns.explorer.cluster import Cluster
 from campaigns.explorer.environment import controlled_environment
 from campaigns.explorer.schedule import Outcome, format_schedule, parse_schedule, replay
 from campaigns.explorer.search import Search
@@ -234,6 +236,49 @@ def test_member_gets_time_for_a_paced_catch_up() -> None:
     """
     backlog = "C propose\n" * 21 + "C disconnect A 0\nC propose\n"
     assert rule_broken_by(election + backlog + "A settle") is None
+
+
+def test_founders_do_not_bootstrap_again_while_one_has_the_first_member_list() -> None:
+    """Nothing is committed, but A cannot know that: the two lost disks were a majority."""
+    text = """
+        nodes=3 founders=3
+        A quiesce
+        B timer own
+        A deliver B
+        C deliver B
+        B deliver A
+        B deliver C
+        B fsync
+        A deliver B
+        C deliver B
+        A fsync
+        C fsync
+        B deliver A
+        B deliver C     # B leads
+        B fsync
+        C crash
+        A deliver B
+        A deliver B
+        A fsync
+        A fsync
+        A crash         # its reply is lost
+        A replace_disk
+        A start
+        B quiesce
+        B timer own
+        B quiesce       # A gets the list, which names its first disk
+        B crash
+        B replace_disk
+        A settle
+    """
+    schedule = parse_schedule(text)
+    cluster = Cluster(schedule.shape)
+    for event in schedule.events:
+        assert cluster.run(event), event
+    assert cluster.counts[Exemption.BOOTSTRAP_IS_REFUSED] == 1
+    assert not cluster.leaders()
+    for name in "BC":
+        assert cluster.nodes[name].process.core.bootstrap.awaited_voters() == {"A": "has data"}
 
 
 def test_target_of_a_failed_transfer_follows_the_next_leader() -> None:
