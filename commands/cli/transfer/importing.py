@@ -5,15 +5,22 @@ from __future__ import annotations
 import binascii
 import json
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, NamedTuple
 
 import click
 import msgspec
 import xxhash
 
-from cute_logger.client import AsyncClient, IdempotencyConflict, Record, UnknownIdempotencyKey
+from cute_logger.client import (
+    AsyncClient,
+    ConditionFailed,
+    IdempotencyConflict,
+    Record,
+    StreamInfo,
+    UnknownIdempotencyKey,
+)
 from cute_logger.client.internal import default_timeout_s, treat_trace_headers_as_data
 from cute_logger.client.protocol.wire import MalformedResponse, decode_record
 from cute_logger.client.record import build_record
@@ -52,6 +59,13 @@ class InvalidKcatMessage(InvalidRecord):
     """A line of `kcat -J` cannot be imported, and no conversion would help."""
 
 
+class EmptyTopic(NamedTuple):
+    """The target of an import by key, as `require_empty` has found it."""
+
+    router: KeyRouter
+    partitions: Mapping[str, StreamInfo]
+
+
 class ImportRun:
     """One run of `cute import`. A line that names a source partition is appended to the target
     stream's partition with the same number.
@@ -64,16 +78,16 @@ class ImportRun:
         count_more: Counter,
         *,
         is_again: bool | None = None,
-        router: KeyRouter | None = None,
+        by_key: EmptyTopic | None = None,
         order_advice: str = EXPORT_ADVICE,
     ) -> None:
         """With `is_again`, start over if an earlier import's first record has been removed.
 
-        If it is None, do so only in an empty stream. With `router`, keys choose the partitions, and
-        no earlier import is resumed; see `require_empty`. `order_advice` is for `KeyOrderCheck`.
+        If it is None, do so only in an empty stream. With `by_key`, keys choose the partitions, and
+        no earlier import is resumed. `order_advice` is for `KeyOrderCheck`.
         """
         self._is_again = is_again
-        self._router = router
+        self._by_key = by_key
         self._client = client
         treat_trace_headers_as_data(client)  # in a file they tell records apart
         self._stream = stream
@@ -114,7 +128,7 @@ class ImportRun:
             yield
         except BaseException:
             if self.count:
-                advice = _RESUME_ADVICE if self._router is None else _RESTART_ADVICE
+                advice = _RESUME_ADVICE if self._by_key is None else _RESTART_ADVICE
                 click.echo(f"cute: at least {self.count} records were imported; {advice}", err=True)
             raise
         if 0 < self._source_count < len(self._partitions):
@@ -129,20 +143,19 @@ class ImportRun:
 
     async def add(self, line: bytes) -> None:
         """Buffer a line's record until `send` or a full batch. Raises InvalidRecord."""
-        record, normalized, source = parse_record(line, keeps_index=self._router is not None)
+        record, normalized, source = parse_record(line, keeps_index=self._by_key is not None)
         self._order.examine(source, record.offset)
         await self.add_record(record, normalized, source, len(line))
 
     async def add_record(self, record: Record, said: bytes, source: str | None, size: int) -> None:
         """Buffer a record of `size` bytes from the partition `source`; `said` identifies it."""
-        if self._router is not None:
+        if self._by_key is not None:
             self._key_order.examine(record, source)
-            name = _partition_by_key(self._router, record.key, source)
+            name = _partition_by_key(self._by_key.router, record.key, source)
         else:
             name = self._stream if source is None else await self._partition_for(source)
         if name not in self._targets:
-            kind = _Target if self._router is None else _EmptyTarget
-            self._targets[name] = kind(self._client, name, self._count_more, self._is_again)
+            self._targets[name] = self._new_target(name)
         target = self._targets[name]
         self._held_bytes -= target.size
         await target.add(record, said, size)
@@ -155,6 +168,11 @@ class ImportRun:
         for target in self._targets.values():
             await target.send()
         self._held_bytes = 0
+
+    def _new_target(self, name: str) -> _Target:
+        if self._by_key is None:
+            return _Target(self._client, name, self._count_more, self._is_again)
+        return _EmptyTarget(self._client, self._by_key.partitions[name], self._count_more)
 
     async def _partition_for(self, source: str) -> str:
         """Return the target's partition for a record from the stream `source`, such as clicks@2."""
@@ -182,19 +200,21 @@ class ImportRun:
         click.echo(f"cute: {self._stream} has {has}, and {text}{advice}", err=True)
 
 
-async def require_empty(client: AsyncClient, router: KeyRouter) -> None:
-    """Raise click.ClickException if one of the router's partitions has records.
+async def require_empty(client: AsyncClient, router: KeyRouter) -> EmptyTopic:
+    """Look up the router's partitions. Raises click.ClickException if one has records.
 
     An import by key cannot tell which records an earlier one has appended: a partition's lines are
     often the same for different inputs, and change in the middle if the source has grown.
     """
+    partitions = {}
     for name in router.partitions:
-        info = await client.stream(name)
+        info = partitions[name] = await client.stream(name)
         if info.log_start_offset < info.high_watermark:
             raise click.ClickException(
                 f"expected an empty stream for --by-key, got records in {name}. To add records,"
                 f" use `cute produce --by-key`; {_RESTART_ADVICE}"
             )
+    return EmptyTopic(router, partitions)
 
 
 def _partition_by_key(router: KeyRouter, key: bytes | None, source: str | None) -> str:
@@ -407,12 +427,28 @@ class _Target:
 class _EmptyTarget(_Target):
     """A partition that was empty when the import began, so that there is nothing to resume.
 
-    The client gives each append a random idempotency key, which makes its own retries safe.
+    The client gives each append a random idempotency key, which makes its own retries safe. Each
+    append must directly follow the last, or it could replace another writer's newer values, or
+    repeat the records of an import that began at the same time.
     """
 
+    def __init__(self, client: AsyncClient, found: StreamInfo, count_more: Counter) -> None:
+        super().__init__(client, found.name, count_more, is_again=None)
+        self._stream_id = found.id
+        self._next_offset = found.high_watermark
+
     async def _append(self, batch: list[Record | bytes | str], keys: list[str]) -> None:
-        with self._part_size.measuring():
-            await self._client.produce(self._stream, batch)
+        try:
+            with self._part_size.measuring():
+                receipt = await self._client.produce(
+                    self._stream, batch, if_offset=self._next_offset, stream_id=self._stream_id
+                )
+        except ConditionFailed as error:
+            raise click.ClickException(
+                f"another writer has changed {self._stream} during the import. Stop it:"
+                f" {_RESTART_ADVICE}"
+            ) from error
+        self._next_offset = receipt.last_offset + 1
         self._has_appended = True
 
 

@@ -190,8 +190,9 @@ async def import_(
 
     A line that names a partition goes to the partition of STREAM with the same number, and any
     other to the first. With --by-key, a line with a key goes to that key's partition. STREAM must
-    then be empty, and an interrupted import cannot be resumed. It fails if a key's older record
-    follows a newer one from another partition, so export a topic in commit order, as 'orders@*'.
+    then be empty and have no other writer, and an interrupted import cannot be resumed. It fails if
+    a key's older record follows a newer one from another partition, so export a topic in commit
+    order, as 'orders@*'.
 
     FILE can also be the output of `kcat -J`; or a location of `cute history`, its folder
     stream=NAME, or one local Parquet file with its columns.
@@ -224,17 +225,17 @@ async def import_(
             if create:
                 with suppress(StreamExists):  # with other settings
                     await client.create_stream(stream)
-            router = None
+            by_key = None
             if is_by_key:
                 router = await router_for(client, stream, None, partitioner or "murmur2")
-                await require_empty(client, router)
+                by_key = await require_empty(client, router)
             stack.enter_context(advice_on_partitions(_KEY_ADVICE))
             count_more = stack.enter_context(progress("imported"))
             # Recovered records that a trim has removed are in history, and would be replayed twice.
             again = is_again if is_again or is_lost_only else None
             advice = HISTORY_ADVICE if is_history_location(file) else EXPORT_ADVICE
             importing = ImportRun(
-                client, stream, count_more, is_again=again, router=router, order_advice=advice
+                client, stream, count_more, is_again=again, by_key=by_key, order_advice=advice
             )
             with importing.report_on_failure():
                 if is_history_location(file):

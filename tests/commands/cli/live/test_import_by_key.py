@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from itertools import count
 from typing import Any
 
 import pytest
@@ -90,6 +91,31 @@ async def test_target_with_a_record_is_refused(node: Any, partition: str) -> Non
     assert (done.code, done.stdout, len(records)) == (1, b"", 1)
     for words in f"records in {partition}.", "cute produce --by-key", "recreate":
         assert words in done.stderr
+
+
+@pytest.mark.parametrize("batches_before", [0, 1])
+@pytest.mark.parametrize("partition", ["topic", "topic@1"])
+async def test_import_stops_at_another_writers_record(
+    node: Any, monkeypatch: pytest.MonkeyPatch, partition: str, batches_before: int
+) -> None:
+    """The other writer may be a second import, which has found the topic empty too."""
+    url = node.config.http_url
+    produce, batches = AsyncClient.produce, count()
+
+    async def produce_after_another(log, stream, *arguments, **options):
+        if next(batches) == batches_before:
+            await produce(log, stream, b"newer")
+        return await produce(log, stream, *arguments, **options)
+
+    async with AsyncClient(url) as log:
+        await log.create_stream("topic", partitions=2)
+        text = jsonl(*[{"stream": partition, "value": "v"}] * 2500)
+        monkeypatch.setattr(AsyncClient, "produce", produce_after_another)
+        done = await cute_here("import", "topic", "--by-key", "--server", url, stdin=text)
+        records = await log.read_log("topic", consistency="linearizable")
+    assert (done.code, done.stdout) == (1, b"")
+    assert f"another writer has changed {partition} " in done.stderr
+    assert [each.value for each in records] == [b"v"] * BATCH_RECORDS * batches_before + [b"newer"]
 
 
 async def test_emptied_target_gets_all_records_again(node: Any) -> None:
