@@ -52,8 +52,8 @@ class Call:
     """
     is_optional: bool = False
     """True to fail after one round if gateways lack the route, without waiting for their start."""
-    waits_for_handshake: bool = False
-    """True if a TLS handshake may take the attempt's whole time, instead of `CONNECT_TIMEOUT_S`."""
+    is_patient: bool = False
+    """True to wait for a slow node, even in a TLS handshake, but not for an unreachable one."""
     leader_first: bool = False
     """True to ask the leader first, although any node can serve it."""
     tells_timeout: bool = False

@@ -50,23 +50,23 @@ async def connect_protocol(
     port: int,
     trust: ssl.SSLContext | None,
     *,
-    waits_for_handshake: bool = False,
+    is_patient: bool = False,
 ) -> P:
     """Return a connected `protocol`, with TLS if `trust` is given.
 
-    With `waits_for_handshake`, the time limit covers resolving the host instead of the TLS
+    With `is_patient`, the time limit covers resolving the host instead of the TLS
     handshake, and lost packets end the connection until `allow_lost_packets`. Raises OSError,
     including TimeoutError.
     """
     loop = asyncio.get_running_loop()
-    async with asyncio.timeout(CONNECT_TIMEOUT_S if waits_for_handshake else None):
+    async with asyncio.timeout(CONNECT_TIMEOUT_S if is_patient else None):
         addresses = await _resolve_host(host, port)
     deadline = loop.time() + CONNECT_TIMEOUT_S
     async with asyncio.timeout_at(deadline):
         connection = await _connect_to_one(addresses)
-    if waits_for_handshake:
+    if is_patient:
         set_tcp_options(connection, TCP_USER_TIMEOUT=UNACKNOWLEDGED_MS)
-    async with asyncio.timeout_at(None if waits_for_handshake else deadline):
+    async with asyncio.timeout_at(None if is_patient else deadline):
         name = None if trust is None else host
         try:
             _, made = await loop.create_connection(

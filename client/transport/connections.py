@@ -53,7 +53,8 @@ GUESSED_BYTES_MAX = 256 * 1024
 after all of it has arrived.
 """
 
-_PROBE = Call("GET", wire.build_path("v1", "cluster"))
+PROBE = Call("GET", wire.build_path("v1", "cluster"))
+"""The request for a node's view of the cluster."""
 
 T = TypeVar("T")
 Response: TypeAlias = HttpResponse | FramedResponse
@@ -223,14 +224,14 @@ class Connections:
         return len(self._http.transfers(attempts)) > 1
 
     async def _responds(self, node: str, timeout_s: float) -> bool:
-        return await self._send_copy(_PROBE, node, Attempts(monotonic() + timeout_s)) is not None
+        return await self._send_copy(PROBE, node, Attempts(monotonic() + timeout_s)) is not None
 
     async def _fetch_view(
         self, node: str, timeout_s: float, uploads: Mapping[int, Arrival]
     ) -> ClusterInfo | None:
         """Probe a URL on a new connection; see `diagnosis.FetchView`."""
         attempts = Attempts(monotonic() + timeout_s)
-        probe = replace(_PROBE, headers={UPLOADS_HEADER: format_sizes(uploads)} if uploads else {})
+        probe = replace(PROBE, headers={UPLOADS_HEADER: format_sizes(uploads)} if uploads else {})
         try:
             response = await self.send_http(probe, node, attempts, reuses_connection=False)
             if response.status != 200:
@@ -467,7 +468,7 @@ class Connections:
             reuses_connection=reuses_connection,
             owner=attempts,
             extra_time=Overtime(self.overtime, node, attempts, timeout_s).extra_s,
-            waits_for_handshake=call.waits_for_handshake,
+            is_patient=call.is_patient,
         )
         self._endpoints.record_fitness(node, response.headers.get(wire.UNFIT_HEADER))
         return response

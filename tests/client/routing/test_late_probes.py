@@ -185,7 +185,7 @@ async def test_patient_probe_does_not_wait_for_a_silent_resolver(
     monkeypatch.setattr(connecting, "CONNECT_TIMEOUT_S", 0.01)
     monkeypatch.setattr(connecting, "_resolve_host", lambda *_: asyncio.Event().wait())
     opening = asyncio.create_task(
-        connecting.connect_protocol(asyncio.Protocol, "n1", 1, None, waits_for_handshake=True)
+        connecting.connect_protocol(asyncio.Protocol, "n1", 1, None, is_patient=True)
     )
     await until(opening.done)
     assert isinstance(opening.exception(), TimeoutError)
@@ -200,7 +200,7 @@ async def test_unacknowledged_bytes_end_only_a_patient_probe(node: ScriptedNode)
         return [each.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) for each in sockets]
 
     node.freeze()
-    options = {"headers": {}, "body": None, "timeout_s": DEADLINE_S, "waits_for_handshake": True}
+    options = {"headers": {}, "body": None, "timeout_s": DEADLINE_S, "is_patient": True}
     probe = asyncio.create_task(pool.request("GET", node.url, "/v1/cluster", **options))
     await until(limits_ms)
     assert limits_ms() == [connecting.UNACKNOWLEDGED_MS]
