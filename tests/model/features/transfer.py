@@ -5,6 +5,7 @@ from __future__ import annotations
 import csv
 import io
 import json
+from zlib import crc32
 
 from support.command import cute, cute_here
 
@@ -56,6 +57,25 @@ async def import_kcat_dump(run: Run) -> None:
     dump = "".join(json.dumps(message, ensure_ascii=False) + "\n" for message in messages)
     await run.cute("import", partition.topic, stdin=dump.encode(errors="surrogateescape"))
     run.model.write(each_to(partition, contents))
+
+
+@operation(weight=0.5)
+async def import_by_key(run: Run) -> None:
+    """Fill a new topic by librdkafka's hash. A second import must add nothing."""
+    topic = f"keyed-{len(run.model.history)}"
+    await run.create(topic, {"segment.bytes": 16_384}, partitions=3)
+    partitions = run.model.topic(topic)
+    contents = [
+        stamped(run.random, content)._replace(key=b"c%d" % run.random.randrange(9))
+        for content in run.some(partitions[0])
+    ]
+    lines = "".join(json.dumps(json_of(content)) + "\n" for content in contents).encode()
+    words = "import", topic, "--by-key", "--partitioner=crc32"
+    await run.cute(*words, stdin=lines)
+    run.model.write((partitions[crc32(content.key) % 3], content) for content in contents)
+    again = await cute(*words, "--server", run.cluster.url(run.node()), stdin=lines)
+    require("expected an empty stream" in again.stderr, f"second import: {again.stderr}")
+    expect("exit code of the second import", again.code, 1)
 
 
 @operation()
