@@ -122,6 +122,8 @@ def force(
         old_id = recovered.members.cluster_id
         if recovered.folder.is_repairing:
             raise NotConfirmed(f"{path} is incomplete: its damaged data was set aside")
+        if old_id is None:
+            raise NotConfirmed(f"{path} has no cluster's data, expected that of {confirmed}")
         if old_id != confirmed:
             raise NotConfirmed(f"{path} has data of cluster {old_id}, expected {confirmed}")
         kept_in = f"replaced-{old_id}"

@@ -11,6 +11,8 @@ from typing import Any
 import pytest
 
 from cute_logger.commands.cli.main import run
+from cute_logger.replication.config import ReplicaConfig
+from cute_logger.replication.engine.recovery import open_folder
 from cute_logger.storage import DataFolder
 from cute_logger.storage.filesystem import OsFile, OsFileSystem
 from cute_logger.storage.inspection.stopped_folder import StoppedFolder
@@ -48,6 +50,23 @@ def test_folders_are_shown_side_by_side(tmp_path: Path, capsys: pytest.CaptureFi
     assert lines["ahead"] == "yes\tyes"
     assert " records, " in lines[next(iter(found["folders"][0]["streams"]))]
     assert contents(folder) == before
+
+
+def test_folder_without_entries_is_not_ahead(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """Its node has started with an empty disk, and found no leader."""
+    folder, empty = copied("v1-clean", tmp_path), tmp_path / "empty"
+    config = ReplicaConfig(id="n2", data=str(empty), raft_address=("127.0.0.1", 9102), peers={})
+    open_folder(config, OsFileSystem()).close()
+    found = looked_at(capsys, empty, folder)
+    assert found["ahead"] == [str(folder)]
+    assert cute("inspect", str(empty), str(folder)) == 0
+    assert capsys.readouterr().out.endswith("ahead\tno\tyes\n")
+    words = "force", str(empty), "--id", "n2", "--cluster", CLUSTER
+    for options, code in ((), 2), (("--confirm", found["folders"][1]["cluster_id"]), 1):
+        assert cute(*words, *options) == code
+        assert "has no cluster's data" in capsys.readouterr().err
 
 
 def test_force_changes_nothing_without_the_cluster_id_confirmation(
