@@ -45,7 +45,10 @@ BY_KEY_ADVICE = (
     " stay where they are"
 )
 _RESUME_ADVICE = "to resume, run the import again with the same, complete input"
-_RESTART_ADVICE = "--by-key does not resume, so recreate the stream before you repeat an import"
+_RESTART_ADVICE = (
+    "--by-key does not resume. To start again, use a new stream; or recreate this one, if it has no"
+    " records that you need"
+)
 _ORDERED_SOURCES_MAX = 100_000
 """Maximum number of the input's partitions whose order is checked."""
 _PARTITION = re.compile(r"@([0-9]{1,9})\Z")
@@ -445,8 +448,8 @@ class _EmptyTarget(_Target):
                 )
         except ConditionFailed as error:
             raise click.ClickException(
-                f"another writer has changed {self._stream} during the import. Stop it:"
-                f" {_RESTART_ADVICE}"
+                f"another writer has changed {self._stream} during the import. If that is another"
+                f" import, it may still succeed; {_RESTART_ADVICE}"
             ) from error
         self._next_offset = receipt.last_offset + 1
         self._has_appended = True
