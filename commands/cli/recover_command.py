@@ -98,8 +98,8 @@ def force_(
     addresses = parse_cluster_option(cluster, node)
     if confirm is None:
         found = _survey(path)
-        if not found.last_index:
-            raise click.UsageError(f"{path} has no cluster's data: use a folder that is ahead")
+        if found.cluster_id is None:
+            raise click.UsageError(f"{path} has no cluster's data: use another node's folder")
         newest = f"the newest record in {path}: {_newest_text(found) or 'none'}"
         raise click.UsageError(f"{newest}\nconfirm the lost cluster: --confirm {found.cluster_id}")
 

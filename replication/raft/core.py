@@ -23,6 +23,7 @@ Invariants:
   no-op are applied.
 - A learner gets a config only once that is committed, and durable on the leader.
 - A learner gets only committed entries until this term's no-op is committed.
+- For both rules, a voter's node is a learner unless it has the disk that the config names.
 - A fenced node ignores all messages, and commits nothing more (`fence.py`).
 - Apply never passes the durable index; a client gets its response only after the entry is applied.
 - A node that serves reads applies a leader's commits only once that leader's term is durable here.

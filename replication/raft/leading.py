@@ -399,12 +399,13 @@ class Replicator:
     def _sendable_entries(self, node: Peer, start: int, progress: Progress) -> list[Entry]:
         journal = self._journal
         end = self._wal.last_index + 1
-        if node in self._roster.learners and not self._is_config_committed():
+        is_learner = node not in self._roster.counted  # or a voter's node with another disk
+        if is_learner and not self._is_config_committed():
             # That config may demote the node, and then be lost elsewhere. The node would not
             # campaign, and with its longer log would deny its vote to those that still need it.
             end = self._members.index
             self._withholds_entries = True
-        if node in self._roster.learners and not self._is_noop_committed():
+        if is_learner and not self._is_noop_committed():
             # An earlier leader may have begun to promote the node, and then needs its vote. With
             # entries that no running voter has, the node would deny it, and would not campaign.
             end = min(end, self._raft.commit_index + 1, self._noop_index)

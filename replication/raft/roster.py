@@ -52,6 +52,5 @@ class Roster:
 
     def _update_counted(self) -> None:
         expected = self._members.newest.voters()
-        self.counted = {
-            node for node in self.voters if expected[node.id] == self.disk_ids.get(node.id)
-        }
+        heard = (node for node in self.voters if node.id in self.disk_ids)
+        self.counted = {node for node in heard if expected[node.id] == self.disk_ids[node.id]}

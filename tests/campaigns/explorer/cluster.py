@@ -46,7 +46,7 @@ class Shape(NamedTuple):
     old_builds: str = ""
     """The nodes that send the messages of 0.14.0."""
     lost_founders: str = ""
-    """The nodes that the bootstrap does not wait for. They start only after it."""
+    """The nodes that the bootstrap does not wait for. They start only after an election."""
 
     @property
     def node_ids(self) -> str:
@@ -102,6 +102,8 @@ class Cluster:
         self.counts: Counter[str] = Counter()
         self.strays = Strays()
         self.starts = 0
+        self.lost_founders = frozenset(shape.lost_founders)
+        """The nodes that a bootstrap does not wait for, until one of them has appeared."""
         self.moment = 0
         """A logical clock, by which the checks order sends and reads on all nodes."""
         self.last_delivery: tuple | None = None
@@ -352,12 +354,16 @@ class Cluster:
         node.links = None
 
     def _may_start(self, node: Node) -> bool:
-        return node.id not in self.shape.lost_founders or bool(self.histories[0].committed)
+        return node.id not in self.lost_founders or bool(self.histories[0].newest_term)
 
     @while_down
     def start(self, node: Node) -> bool | None:
         if not self._may_start(node):
             return False
+        if node.id in self.lost_founders:
+            self.lost_founders = frozenset()
+            for other in self.running():
+                other.process.core.bootstrap.exclude_lost(self.lost_founders)
         self._recover(node)
         node.links = Links(node.process.members, node.process)
         return None

@@ -70,7 +70,7 @@ class Process:
         journal = RaftJournal(self.wal)
         gate = Gate(journal, self.send, lambda: node.links.reconnect())
         self.core = RaftCore(self.members, timing=TIMING, journal=journal, gate=gate, machine=self)
-        self.core.bootstrap.exclude_lost(frozenset(shape.lost_founders) - {self.id})
+        self.core.bootstrap.exclude_lost(cluster.lost_founders)
         if shape.has_subscribers:
             self.core.watch_subscribers(["a reader"])
         self.barrier = ReadBarrier(self.core, gate, token=f"{cluster.starts:06x}000000")

@@ -30,7 +30,8 @@ def settle(cluster: Cluster, absent: str) -> None:
         if steady_rounds == STEADY_ROUNDS:
             _check_service(cluster, absent)
             return
-        if fault and number % REPORT_ROUNDS == 0 and _is_exempt(cluster):
+        if fault and number % REPORT_ROUNDS == 0 and not _has_majority(cluster):
+            cluster.counts[Exemption.MAJORITY_IS_GONE] += 1
             return
     raise fault or Violation("no steady leader", "leaders or members keep changing")
 
@@ -84,27 +85,17 @@ def _find_fault(cluster: Cluster) -> Violation | None:
     return None
 
 
-def _is_exempt(cluster: Cluster) -> bool:
-    """Return whether the running nodes lack the disks that an election needs, and count that."""
+def _has_majority(cluster: Cluster) -> bool:
+    """Return whether the running nodes have the disks that an election needs.
+
+    A bootstrap needs all founders.
+    """
+    running = cluster.running()
     membership = _deciding_membership(cluster)
-    if membership is None:
-        exemption = Exemption.BOOTSTRAP_IS_REFUSED
-        can_elect = _are_all_founders_empty(cluster)
-    else:
-        exemption = Exemption.MAJORITY_IS_GONE
-        can_elect = membership.is_majority({node.disk.id for node in cluster.running()})
-    cluster.counts[exemption] += not can_elect
-    return not can_elect
-
-
-def _are_all_founders_empty(cluster: Cluster) -> bool:
-    """Return whether every founder runs, without `--join` and without a member list."""
-    empty = {
-        node.id
-        for node in cluster.running()
-        if not node.disk.joins and node.process.wal.membership is None
-    }
-    return empty >= set(cluster.shape.founder_ids) - set(cluster.shape.lost_founders)
+    if membership is not None:
+        return membership.is_majority({node.disk.id for node in running})
+    willing = {node.id for node in running if not node.disk.joins}
+    return willing >= set(cluster.shape.founder_ids) - cluster.lost_founders
 
 
 def _deciding_membership(cluster: Cluster) -> Membership | None:
@@ -159,5 +150,5 @@ def _check_service(cluster: Cluster, absent: str) -> None:
         ]
         if not waiting:
             return
-    if not _is_exempt(cluster):
+    if _has_majority(cluster):
         raise Violation("member does not serve", f"{waiting} lack entry {index} or a read index")

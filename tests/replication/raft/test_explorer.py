@@ -14,9 +14,7 @@ from pathlib import Path
 import pytest
 
 from campaigns.explorer.bugs import BUGS, planted
-from campaigns.explorer.checks.exemptions import Exemption
 from campaigns.explorer.checks.members import MemberChecks
-from campaigns.explorer.cluster import Cluster
 from campaigns.explorer.environment import controlled_environment
 from campaigns.explorer.schedule import Outcome, format_schedule, parse_schedule, replay
 from campaigns.explorer.search import Search
@@ -180,6 +178,79 @@ def test_promotion_that_only_the_old_leader_has_leaves_a_leader(
         assert rule_broken_by(text) == "no leader"
 
 
+FIRST_LIST_AT_A_NEW_DISK = """
+    nodes=3 founders=3
+    A quiesce
+    B timer own
+    A deliver B
+    C deliver B
+    B deliver A
+    B deliver C
+    B fsync
+    A deliver B
+    C deliver B
+    A fsync
+    C fsync
+    B deliver A
+    B deliver C     # B leads
+    B fsync
+    C crash
+    A deliver B
+    A deliver B
+    A fsync
+    A fsync
+    A crash         # its reply is lost
+    A replace_disk
+    A start
+    B quiesce
+    B timer own
+    B quiesce       # the list names A's first disk
+    B crash
+    B replace_disk
+    A settle
+"""
+FIRST_LIST_AT_A_LOST_FOUNDER = """
+    nodes=3 founders=3 lost_founders=C
+    A quiesce
+    B timer own
+    A deliver B
+    B deliver A
+    B fsync
+    A deliver B
+    A fsync
+    B deliver A     # B leads, and its list is not durable
+    A crash
+    C start
+    B dial C
+    C dial B
+    B deliver C
+    C deliver B
+    B timer own
+    C deliver B
+    C fsync
+    B deliver C
+    B deliver C
+    C deliver B
+    C fsync
+    B crash
+    C settle
+"""
+
+
+@pytest.mark.parametrize(
+    "text", [FIRST_LIST_AT_A_NEW_DISK, FIRST_LIST_AT_A_LOST_FOUNDER], ids=["new disk", "lost"]
+)
+def test_first_list_that_the_founders_lose_does_not_block_a_new_bootstrap(
+    text: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A disk that has the list refuses a bootstrap, and does not campaign unless it is in it."""
+    assert rule_broken_by(text) is None
+    with planted(BUGS["other-disk-gets-entries-at-once"]):
+        assert rule_broken_by(text) == "learner gets an uncommitted list"
+        monkeypatch.setattr(MemberChecks, "on_entries_sent", lambda *_: None)
+        assert rule_broken_by(text) == "no leader"
+
+
 def test_leader_may_step_down_a_heartbeat_after_it_demotes_the_voter_that_it_hears() -> None:
     text = """
         nodes=3 founders=3 entry_bytes=64
@@ -236,49 +307,6 @@ def test_member_gets_time_for_a_paced_catch_up() -> None:
     """
     backlog = "C propose\n" * 21 + "C disconnect A 0\nC propose\n"
     assert rule_broken_by(election + backlog + "A settle") is None
-
-
-def test_founders_do_not_bootstrap_again_while_one_has_the_first_member_list() -> None:
-    """Nothing is committed, but A cannot know that: the two lost disks were a majority."""
-    text = """
-        nodes=3 founders=3
-        A quiesce
-        B timer own
-        A deliver B
-        C deliver B
-        B deliver A
-        B deliver C
-        B fsync
-        A deliver B
-        C deliver B
-        A fsync
-        C fsync
-        B deliver A
-        B deliver C     # B leads
-        B fsync
-        C crash
-        A deliver B
-        A deliver B
-        A fsync
-        A fsync
-        A crash         # its reply is lost
-        A replace_disk
-        A start
-        B quiesce
-        B timer own
-        B quiesce       # A gets the list, which names its first disk
-        B crash
-        B replace_disk
-        A settle
-    """
-    schedule = parse_schedule(text)
-    cluster = Cluster(schedule.shape)
-    for event in schedule.events:
-        assert cluster.run(event), event
-    assert cluster.counts[Exemption.BOOTSTRAP_IS_REFUSED] == 1
-    assert not cluster.leaders()
-    for name in "BC":
-        assert cluster.nodes[name].process.core.bootstrap.awaited_voters() == {"A": "has data"}
 
 
 def test_target_of_a_failed_transfer_follows_the_next_leader() -> None:

@@ -13,5 +13,3 @@ class Exemption(StrEnum):
     RECOVERY_LOSES_ENTRIES = "a forced recovery loses the entries that its node lacks"
     """The new cluster's history begins with that node's log, whatever was committed."""
     MAJORITY_IS_GONE = "no leader is required without a majority of the voters' disks"
-    BOOTSTRAP_IS_REFUSED = "no bootstrap is required unless all founders run, with empty disks"
-    """A founder's new disk may have a first member list that no disk in that list has any more."""

@@ -37,7 +37,9 @@ class MemberChecks(Checks):
 
     def before_change(self, entry: Entry) -> None:
         old, new, tenure = self.wal.membership, membership_in(entry), self.observer.tenure
-        if old is not None:
+        if old is None:
+            self._check_first_list(new)
+        else:
             if self.process.applied_index < max(old.index, tenure.noop_index):
                 self.fail("change is too early", "has not applied its no-op and the last change")
             if self.core.is_transferring:
@@ -51,6 +53,11 @@ class MemberChecks(Checks):
         has_grown = old is None or len(new.config.members) > len(old.config.members)
         if has_grown or len(new.voters) > len(old.voters):
             tenure.grace_at = self.process.node.now
+
+    def _check_first_list(self, first: Membership) -> None:
+        for name, hello in self.observer.hellos.items():
+            if name in first.voters and first.voters[name] != hello.disk_id:
+                self.fail("first list lacks a disk", f"has heard {hello.disk_id}: {first.voters}")
 
     def _check_one_step(self, old: Membership, new: Membership) -> None:
         """A voter is a disk: a new disk under an old name is one voter less, and one more."""
@@ -73,8 +80,12 @@ class MemberChecks(Checks):
             self.fail("change without a live majority", f"hears {sorted(heard)} of {new.voters}")
 
     def on_entries_sent(self, peer: str, packet: Packet) -> None:
+        """Check what a learner gets. A disk that the list does not name as a voter is one too."""
         message, membership = packet.message, self.wal.membership
-        if membership is None or peer in membership.voters or not message.entries:
+        if membership is None or not message.entries:
+            return
+        hello = self.observer.hellos.get(peer)
+        if hello is not None and membership.voters.get(peer) == hello.disk_id:
             return
         is_included = message.prev_index < membership.index <= message.entries[-1].index
         if is_included and message.commit_index < membership.index:
