@@ -29,6 +29,7 @@ USUAL_ACTIONS = {"timer": 3.0, "elect": 4.0, "propose": 2.0, "read": 2.0, "heal"
 """The weights of the actions that every run has. Each is a method of `Sampler`."""
 OPTIONAL_ACTIONS = {
     "crash": 1.5,
+    "blackout": 0.15,
     "disconnect": 0.7,
     "cut": 1.5,
     "stray": 2.0,
@@ -57,7 +58,9 @@ MESSAGE_KINDS = (
     *(wire.ReadIndexRequest, wire.ReadIndexReply),
 )
 CHANGES = ("voter",) * 4 + ("learner",) * 2 + ("remove",) * 2 + ("drain", "undrain")
-SETTLE_SHARE = 0.15
+SETTLE_SHARE = 0.4
+LAST_BLACKOUT_SHARE = 0.25
+"""The share of the settling runs in which all nodes restart first."""
 
 Holds = dict[tuple, int]
 """The step until which a pending event is held back."""
@@ -70,7 +73,7 @@ def draw_shape(rng: Random) -> Shape:
     if rng.random() < 0.2:
         old_builds = "".join(name for name in shape.node_ids if rng.random() < 0.5)
         shape = shape._replace(old_builds=old_builds)
-    if founders >= 3 and rng.random() < 0.05:
+    if founders >= 3 and rng.random() < 0.1:
         shape = shape._replace(lost_founders=shape.founder_ids[-1])
     return shape
 
@@ -138,9 +141,15 @@ class Sampler:
                 self._meet_change(changed)
             if rng.random() < self._action_share or not self._run_pending():
                 self._act()
-        running = self.cluster.running()
-        if running and rng.random() < SETTLE_SHARE:
-            absent = (rng.choice(self._nodes).id,) if rng.random() < 0.3 else ()
+        if rng.random() < SETTLE_SHARE:
+            self._settle()
+
+    def _settle(self) -> None:
+        rng = self._rng
+        if rng.random() < LAST_BLACKOUT_SHARE:
+            self.blackout(rng.choice(self._nodes))
+        if running := self.cluster.running():
+            absent = (rng.choice(self._nodes).id,) if rng.random() < 0.4 else ()
             self.events.append(Event(running[0].id, "settle", absent))
             self.cluster.run(self.events[-1])
 
@@ -374,6 +383,12 @@ class Sampler:
             self._hold([(node.id, "start", ())])
         if rng.random() < 0.5:
             self._holds.pop((node.id, "fsync", ()), None)
+
+    def blackout(self, first: Node) -> None:
+        """Cut the power of all nodes, and start the `first` again."""
+        for node in self._nodes:
+            self._do(node, "crash", self._rng.choice((0, 1, ALL)), 0)
+        self._do(first, "start")
 
     def change_disk(self, node: Node) -> None:
         self.crash(node)

@@ -251,6 +251,26 @@ def test_first_list_that_the_founders_lose_does_not_block_a_new_bootstrap(
         assert rule_broken_by(text) == "no leader"
 
 
+def test_lost_founder_gets_no_uncommitted_entry_before_its_hello() -> None:
+    text = """
+        nodes=3 founders=3 lost_founders=C
+        A quiesce
+        A timer own
+        A quiesce
+        C start
+        B dial C
+        A transfer B
+        B deliver A     # TimeoutNow
+        B fsync
+        A deliver B
+        A fsync
+        B deliver A     # B leads
+    """
+    assert rule_broken_by(text) is None
+    with planted(BUGS["unknown-disk-is-counted"]):
+        assert rule_broken_by(text) == "learner is ahead of the voters"
+
+
 def test_leader_may_step_down_a_heartbeat_after_it_demotes_the_voter_that_it_hears() -> None:
     text = """
         nodes=3 founders=3 entry_bytes=64

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from math import inf
+
 from cute_logger.replication.raft.messages import AppendEntries, AppendReply
 from cute_logger.storage.wal.wal import Entry
 
@@ -13,6 +15,10 @@ class ReplicationChecks(Checks):
     def __init__(self, observer) -> None:
         super().__init__(observer)
         self._sequence = 0
+        self._provable: dict[tuple[int, int], int] = {}
+        """The last index that a reply may acknowledge, by the term and number of its message."""
+        self._previous_indexes: dict[tuple[int, int], int] = {}
+        """The `prev_index` of each `AppendEntries` that has arrived, by its term and number."""
 
     # ---- the leader's log and messages
 
@@ -88,8 +94,25 @@ class ReplicationChecks(Checks):
         if self.history.durable.setdefault((entry.index, entry.term), content) != content:
             self.fail("logs do not match", f"stores another {entry}")
 
+    def before_entries(self, packet: Packet) -> None:
+        message = packet.message
+        self._provable[message.term, message.sequence] = message.prev_index + len(message.entries)
+        self._previous_indexes[message.term, message.sequence] = message.prev_index
+
+    def before_offer(self, packet: Packet) -> None:
+        """An offer verifies no entry, but those that are committed here are the leader's too."""
+        self._provable[packet.message.term, packet.message.sequence] = self.core.commit_index()
+
+    def _check_next_index(self, reply: AppendReply) -> None:
+        key = reply.term, reply.sequence
+        if reply.success and reply.next_index - 1 > self._provable[key]:
+            self.fail("acknowledged entry is not verified", f"sends {reply}")
+        if not reply.success and reply.next_index > self._previous_indexes.get(key, inf):
+            self.fail("rejection does not lead back", f"sends {reply}")
+
     def on_reply_sent(self, peer: str, packet: Packet) -> None:
         reply = packet.message
+        self._check_next_index(reply)
         # A later leader may have replaced the entries, while the reply waited for the same fsync.
         if not reply.success or self.disk.term > reply.term:
             return
