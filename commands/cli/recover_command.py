@@ -99,7 +99,8 @@ def force_(
     if confirm is None:
         found = _survey(path)
         if found.cluster_id is None:
-            raise click.UsageError(f"{path} has no cluster's data: use another node's folder")
+            damage = "" if found.damage is None else f" ({found.damage})"
+            raise click.UsageError(f"{path} has no readable cluster id{damage}: try another folder")
         newest = f"the newest record in {path}: {_newest_text(found) or 'none'}"
         raise click.UsageError(f"{newest}\nconfirm the lost cluster: --confirm {found.cluster_id}")
 
@@ -227,11 +228,11 @@ def _error_text(path: str, error: Exception) -> str:
 
 def _most_advanced(found: Sequence[Survey]) -> list[str]:
     """Return the paths of the data folders that have the most advanced log of their cluster."""
-    with_entries = [each for each in found if each.last_index]
+    identified = [each for each in found if each.cluster_id is not None]
     reach: dict[str | None, tuple[int, int]] = {}
-    for each in with_entries:
+    for each in identified:
         reach[each.cluster_id] = max(each.reach, reach.get(each.cluster_id, each.reach))
-    return [each.path for each in with_entries if each.reach == reach[each.cluster_id]]
+    return [each.path for each in identified if each.reach == reach[each.cluster_id]]
 
 
 def _print_surveys(found: Sequence[Survey], ahead: Sequence[str]) -> None:
@@ -249,7 +250,7 @@ def _print_surveys(found: Sequence[Survey], ahead: Sequence[str]) -> None:
     facts["ahead"] = ["yes" if each.path in ahead else "no" for each in found]
     columns = ("", *(each.path for each in found))
     print_table(columns, [(name, *cells) for name, cells in facts.items()])
-    if len({each.cluster_id for each in found if each.last_index}) > 1:
+    if len({each.cluster_id for each in found} - {None}) > 1:
         print("they are of different clusters")
 
 

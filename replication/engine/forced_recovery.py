@@ -123,7 +123,7 @@ def force(
         if recovered.folder.is_repairing:
             raise NotConfirmed(f"{path} is incomplete: its damaged data was set aside")
         if old_id is None:
-            raise NotConfirmed(f"{path} has no cluster's data, expected that of {confirmed}")
+            raise NotConfirmed(f"{path} has no readable cluster id, expected {confirmed}")
         if old_id != confirmed:
             raise NotConfirmed(f"{path} has data of cluster {old_id}, expected {confirmed}")
         kept_in = f"replaced-{old_id}"

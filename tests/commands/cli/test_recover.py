@@ -5,6 +5,7 @@ import json
 import re
 import shutil
 import time
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +14,7 @@ import pytest
 from cute_logger.commands.cli.main import run
 from cute_logger.replication.config import ReplicaConfig
 from cute_logger.replication.engine.recovery import open_folder
+from cute_logger.replication.raft.upstream import NOOP
 from cute_logger.storage import DataFolder
 from cute_logger.storage.filesystem import OsFile, OsFileSystem
 from cute_logger.storage.inspection.stopped_folder import StoppedFolder
@@ -52,21 +54,28 @@ def test_folders_are_shown_side_by_side(tmp_path: Path, capsys: pytest.CaptureFi
     assert contents(folder) == before
 
 
-def test_folder_without_entries_is_not_ahead(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+@pytest.mark.parametrize("has_noop", [False, True])
+def test_folder_without_a_cluster_id_is_not_ahead(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], has_noop: bool
 ) -> None:
-    """Its node has started with an empty disk, and found no leader."""
+    """Its node has started with an empty disk, and has at most begun a bootstrap."""
     folder, empty = copied("v1-clean", tmp_path), tmp_path / "empty"
     config = ReplicaConfig(id="n2", data=str(empty), raft_address=("127.0.0.1", 9102), peers={})
-    open_folder(config, OsFileSystem()).close()
+    with closing(open_folder(config, OsFileSystem())) as opened:
+        if has_noop:
+            opened.wal.append(1, 1, NOOP)
+            flush = opened.wal.begin_flush()
+            flush.run()
+            opened.wal.end_flush(flush)
     found = looked_at(capsys, empty, folder)
+    assert found["folders"][0]["last_index"] == has_noop
     assert found["ahead"] == [str(folder)]
     assert cute("inspect", str(empty), str(folder)) == 0
     assert capsys.readouterr().out.endswith("ahead\tno\tyes\n")
     words = "force", str(empty), "--id", "n2", "--cluster", CLUSTER
     for options, code in ((), 2), (("--confirm", found["folders"][1]["cluster_id"]), 1):
         assert cute(*words, *options) == code
-        assert "has no cluster's data" in capsys.readouterr().err
+        assert "has no readable cluster id" in capsys.readouterr().err
 
 
 def test_force_changes_nothing_without_the_cluster_id_confirmation(
