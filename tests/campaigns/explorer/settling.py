@@ -30,8 +30,8 @@ def settle(cluster: Cluster, absent: str) -> None:
         if steady_rounds == STEADY_ROUNDS:
             _check_service(cluster, absent)
             return
-        if fault and number % REPORT_ROUNDS == 0 and not _has_majority(cluster):
-            cluster.counts[Exemption.MAJORITY_IS_GONE] += 1
+        if fault and number % REPORT_ROUNDS == 0 and (exemption := _find_exemption(cluster)):
+            cluster.counts[exemption] += 1
             return
     raise fault or Violation("no steady leader", "leaders or members keep changing")
 
@@ -82,6 +82,16 @@ def _find_fault(cluster: Cluster) -> Violation | None:
         member = leader.process.members.newest.get(node.id)
         if member.becomes_voter or member.disk_id != node.disk.id:
             return Violation("member is not promoted", f"{leader.id} lists {member}")
+    return None
+
+
+def _find_exemption(cluster: Cluster) -> Exemption | None:
+    if not _has_majority(cluster):
+        return Exemption.MAJORITY_IS_GONE
+    listing = [node.disk for node in cluster.running() if node.disk.membership is not None]
+    needs_bootstrap = _deciding_membership(cluster) is None
+    if needs_bootstrap and cluster.histories[-1].mistaken_disks.intersection(listing):
+        return Exemption.MISTAKEN_DISK
     return None
 
 

@@ -14,7 +14,9 @@ from pathlib import Path
 import pytest
 
 from campaigns.explorer.bugs import BUGS, planted
+from campaigns.explorer.checks.exemptions import Exemption
 from campaigns.explorer.checks.members import MemberChecks
+from campaigns.explorer.cluster import Cluster
 from campaigns.explorer.environment import controlled_environment
 from campaigns.explorer.schedule import Outcome, format_schedule, parse_schedule, replay
 from campaigns.explorer.search import Search
@@ -249,6 +251,53 @@ def test_first_list_that_the_founders_lose_does_not_block_a_new_bootstrap(
         assert rule_broken_by(text) == "learner gets an uncommitted list"
         monkeypatch.setattr(MemberChecks, "on_entries_sent", lambda *_: None)
         assert rule_broken_by(text) == "no leader"
+
+
+def test_disk_that_the_leader_takes_for_the_listed_one_may_block_a_bootstrap() -> None:
+    text = """
+        nodes=3 founders=3
+        A quiesce
+        B timer own
+        A deliver B
+        C deliver B
+        B deliver A
+        B deliver C
+        B fsync
+        A deliver B
+        C deliver B
+        A fsync
+        C fsync
+        B deliver A
+        B deliver C     # B leads
+        B disconnect A 0
+        B fsync
+        C crash
+        B dial A
+        B timer own
+        A deliver B
+        A deliver B     # A rejects the heartbeat
+        A stray B AppendEntries 1
+        A fsync
+        A crash 0 99
+        A replace_disk
+        A start
+        B disconnect A
+        B dial A
+        B deliver_late A    # the first disk's rejection, before the second disk's Hello
+        A deliver B
+        A deliver B
+        A fsync
+        A fsync
+        B crash
+        B replace_disk
+        A settle
+    """
+    schedule = parse_schedule(text)
+    cluster = Cluster(schedule.shape)
+    for event in schedule.events:
+        cluster.run(event)
+    assert cluster.counts[Exemption.MISTAKEN_DISK] == 1
+    assert not cluster.leaders()
 
 
 def test_lost_founder_gets_no_uncommitted_entry_before_its_hello() -> None:

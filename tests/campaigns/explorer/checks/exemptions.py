@@ -13,3 +13,5 @@ class Exemption(StrEnum):
     RECOVERY_LOSES_ENTRIES = "a forced recovery loses the entries that its node lacks"
     """The new cluster's history begins with that node's log, whatever was committed."""
     MAJORITY_IS_GONE = "no leader is required without a majority of the voters' disks"
+    MISTAKEN_DISK = "a disk that the leader took for its predecessor blocks a new bootstrap"
+    """That disk has the first member list, which the disks in the list have lost."""

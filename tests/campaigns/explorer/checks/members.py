@@ -86,6 +86,9 @@ class MemberChecks(Checks):
             return
         hello = self.observer.hellos.get(peer)
         if hello is not None and membership.voters.get(peer) == hello.disk_id:
+            target = self.observer.cluster.nodes[peer].disk
+            if target.id != hello.disk_id:
+                self.history.mistaken_disks.add(target)
             return
         is_included = message.prev_index < membership.index <= message.entries[-1].index
         if is_included and message.commit_index < membership.index:

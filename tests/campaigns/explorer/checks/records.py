@@ -80,6 +80,8 @@ class History:
     """The payload and the previous term of each entry that reached a disk, by index and term."""
     served: dict[str, int] = field(default_factory=dict)
     """The highest Raft index that local reads have seen, by disk id."""
+    mistaken_disks: set[Disk] = field(default_factory=set)
+    """The disks to which a leader has sent entries while its last `Hello` named another disk."""
 
     @classmethod
     def recovered_from(cls, disk: Disk) -> History:
