@@ -122,10 +122,9 @@ def force(
         old_id = recovered.members.cluster_id
         if recovered.folder.is_repairing:
             raise NotConfirmed(f"{path} is incomplete: its damaged data was set aside")
-        if old_id is None:
-            raise NotConfirmed(f"{path} has no readable cluster id, expected {confirmed}")
         if old_id != confirmed:
-            raise NotConfirmed(f"{path} has data of cluster {old_id}, expected {confirmed}")
+            has = "no readable cluster id" if old_id is None else f"data of cluster {old_id}"
+            raise NotConfirmed(f"{path} has {has}, expected {confirmed}")
         kept_in = f"replaced-{old_id}"
         _back_up_files(files, recovered.folder.path, kept_in)
         committed = recovered.machine.applied_index
