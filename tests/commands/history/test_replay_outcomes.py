@@ -122,7 +122,7 @@ async def test_dropped_tombstone_is_replayed_or_reported(
 
         async def is_dropped() -> bool:
             await log.produce("logs", "v", key=str(log.session_token))  # for another pass
-            return not (await log.read_page("logs", key="k")).records
+            return not await log.read("logs", key="k")  # an empty page need not be the last
 
         await until(is_dropped, "the compaction")
         expected = [b"old", None] if is_copied else [b"old"]
