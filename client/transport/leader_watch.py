@@ -9,8 +9,8 @@ attempt is abandoned, and retried elsewhere, when
 
 - another node names another leader, of a newer term than was known when the attempt was sent: the
   node asked is no longer the leader, or forwarded the attempt to a former leader;
-- the node asked is silent for a while, and another node responds. A write waits longer for a node
-  that is still the leader: any other node would forward it there;
+- the node asked is silent for a while, and another node responds in less time. A write waits longer
+  for a node that is still the leader: any other node would forward it there;
 - a page or a long poll is overdue, and the leader has lost contact with that node too;
 - with `read_from`, a read waits for a Raft index that was committed `LAG_S` ago, and that the node
   has not applied;
@@ -170,6 +170,7 @@ def reason_to_abandon(waiting: Waiting, view: View, heard_at: float, now: float)
         return "the leader has lost contact with it too"
     silent_s = now - max(waiting.since, heard_at)
     patience_s = SILENT_S if other_leads or not waiting.writes else LEADER_SILENT_S
+    patience_s = max(patience_s, view.latency_s)  # or equally slow nodes would take turns
     return f"no response for {silent_s:.1f} s" if silent_s >= patience_s else None
 
 
