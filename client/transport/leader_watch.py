@@ -151,6 +151,11 @@ class View:
     latency_s: float = 0.0
     """Duration of the probe."""
 
+    @property
+    def response_s(self) -> float:
+        """The silence after which a probe that an attempt has started would bring this view."""
+        return WAITED_S + self.latency_s
+
     def has_lost(self, node: str) -> bool:
         """Return whether this is the leader's view, and it has no contact with `node`."""
         return self.node == self.leader and node in self.unheard
@@ -170,7 +175,7 @@ def reason_to_abandon(waiting: Waiting, view: View, heard_at: float, now: float)
         return "the leader has lost contact with it too"
     silent_s = now - max(waiting.since, heard_at)
     patience_s = SILENT_S if other_leads or not waiting.writes else LEADER_SILENT_S
-    patience_s = max(patience_s, view.latency_s)  # or equally slow nodes would take turns
+    patience_s = max(patience_s, view.response_s)  # or equally slow nodes would take turns
     return f"no response for {silent_s:.1f} s" if silent_s >= patience_s else None
 
 
@@ -488,9 +493,18 @@ class LeaderWatch:
 
     def _abandon_stalled(self, view: View, now: float) -> None:
         for waiting in list(self._waiting):
-            if reason := self._reason_to_leave(waiting, view, now):
-                del self._waiting[waiting]
-                waiting.give_up(reason)
+            self._abandon_if_stalled(waiting, view, now)
+            silent_s = now - max(waiting.since, self._heard_at.get(waiting.node, 0.0))
+            if SILENT_S <= silent_s < view.response_s and view.node != waiting.node:
+                # The node may be as slow. If not, the next probe would take too long to tell.
+                delay_s = view.response_s - silent_s + TIMER_SLACK_S
+                loop = asyncio.get_running_loop()
+                loop.call_later(delay_s, self._abandon_if_stalled, waiting, view, now + delay_s)
+
+    def _abandon_if_stalled(self, waiting: Waiting, view: View, now: float) -> None:
+        if waiting in self._waiting and (reason := self._reason_to_leave(waiting, view, now)):
+            del self._waiting[waiting]
+            waiting.give_up(reason)
 
     def _reason_to_leave(self, waiting: Waiting, view: View, now: float) -> str | None:
         if view.node == waiting.node or now < waiting.since:

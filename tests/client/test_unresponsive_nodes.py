@@ -66,8 +66,8 @@ def test_a_write_waits_longer_for_the_leader_than_a_read() -> None:
 
 def test_silent_node_is_not_abandoned_for_one_that_is_as_slow() -> None:
     slow = View(B, 3, A, latency_s=1.5)
-    assert not leaves(slow, now=101.3, writes=False)
-    assert leaves(slow, now=101.5, writes=False)
+    assert not leaves(slow, now=101.6, writes=False)
+    assert leaves(slow, now=101.75, writes=False)
 
 
 def test_node_may_delay_a_long_poll() -> None:

@@ -163,3 +163,12 @@ async def test_first_read_waits_for_discovery(monkeypatch: pytest.MonkeyPatch) -
     await caller.close()
     assert pool.nodes in ([N2], [N3])
     assert not caller._watch.needs_discovery
+
+
+async def test_slow_view_ends_a_silent_attempt_without_another_probe(probed: Probed) -> None:
+    probed.views.clear()
+    now = monotonic()
+    probed.watch.begin(Waiting(N2, now - 1.5, 1, False, probed.reasons.append))
+    probed.watch._abandon_stalled(leader_watch.View(N1, 1, N1, latency_s=1.3), now)
+    assert not probed.reasons
+    await until(lambda: probed.reasons)
