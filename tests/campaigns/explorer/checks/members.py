@@ -25,6 +25,8 @@ class MemberChecks(Checks):
             self.fail("wrong members", f"uses the list at {members.index}, and has {membership}")
         if membership is not None and members.newest != membership.config:
             self.fail("wrong members", f"uses {members.newest}, and has {membership}")
+        if membership is not None and members.may_bootstrap:
+            self.fail("second bootstrap", "has a member list, but would take part in a bootstrap")
 
     @contextmanager
     def requested_change(self) -> Iterator[None]:

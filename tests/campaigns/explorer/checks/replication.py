@@ -138,6 +138,17 @@ class ReplicationChecks(Checks):
     def after_response(self, packet: Packet) -> None:
         if self.observer.tenure is not None:
             self.check_match_index(packet.sender, packet.disk_id)
+            self._check_only_voters_count()
+
+    def _check_only_voters_count(self) -> None:
+        """Check the input of the commit rule: another disk would do harm only in a rare window."""
+        for peer, index in self.core._raft.match_index.items():
+            hello = self.observer.hellos.get(peer.id)
+            is_voter = (
+                hello is not None and self.wal.membership.voters.get(peer.id) == hello.disk_id
+            )
+            if index and not is_voter and self.wal.membership.config.get(peer.id) is not None:
+                self.fail("disk counts that is no voter", f"counts {index} for {peer.id}")
 
     def check_match_index(self, peer: str, disk_id: str) -> None:
         believed = self.core.match_index(peer) or 0
