@@ -68,7 +68,7 @@ Holds = dict[tuple, int]
 
 def draw_shape(rng: Random) -> Shape:
     nodes, founders = rng.choice(SIZES)
-    shape = Shape(nodes, founders, rng.choice(ENTRY_BYTES), is_cold=rng.random() < 0.15)
+    shape = Shape(nodes, founders, rng.choice(ENTRY_BYTES), is_cold=rng.random() < 0.25)
     shape = shape._replace(has_subscribers=rng.random() < 0.4)
     if rng.random() < 0.2:
         old_builds = "".join(name for name in shape.node_ids if rng.random() < 0.5)
@@ -113,6 +113,7 @@ class Sampler:
         self._strike_share = rng.choice((0.0, 0.05, 0.15, 0.35))
         self._late_tick_share = rng.choice((0.0, 0.1, 0.4))
         self._read_share = rng.choice((0.0, 0.0, 0.05, 0.2))
+        self._slow_load_share = rng.choice((0.0, 0.6))
         self._hold_steps = rng.choice((15, 50, 150, 1000))
         self._clocks = rng.choice(("all", "followers", "followers", "own"))
         self._focus = rng.sample(MESSAGE_KINDS, rng.choice((0, 1, 2, 3)))
@@ -182,6 +183,8 @@ class Sampler:
             node = self.cluster.nodes[node_id]
             if self._focus and name == "deliver" and self._is_in_focus(node, *arguments):
                 self._disturb_delivery(node, *arguments)
+            elif name == "load" and rng.random() < self._slow_load_share:
+                self._hold([(node_id, name, arguments)])
             else:
                 self._do(node, name, *arguments)
             if self._read_share and rng.random() < self._read_share:

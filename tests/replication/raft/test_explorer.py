@@ -320,6 +320,62 @@ def test_lost_founder_gets_no_uncommitted_entry_before_its_hello() -> None:
         assert rule_broken_by(text) == "learner is ahead of the voters"
 
 
+def test_fenced_leader_gives_no_read_index_before_its_next_tick() -> None:
+    text = """
+        nodes=3 founders=3 entry_bytes=64
+        C timer own
+        C quiesce
+        A read
+        B timer all
+        A deliver B
+        A quiesce
+        C crash 99 1
+        C force_recovery fence
+        C start
+        A disconnect C
+        A dial C
+        A read
+        C deliver A
+        A read_refusal C
+        B disconnect A
+        B dial A
+        A deliver B
+        B read_refusal A
+        B deliver A
+    """
+    assert rule_broken_by(text) is None
+    with planted(BUGS["fenced-leader-confirms-a-request"]):
+        assert rule_broken_by(text) == "fence does not hold"
+
+
+def test_target_of_a_transfer_follows_the_leader_that_has_demoted_it() -> None:
+    text = """
+        nodes=3 founders=3 entry_bytes=64
+        B timer own
+        B quiesce
+        A timer followers
+        B deliver A
+        C deliver A
+        A deliver C
+        A fsync
+        B deliver A
+        A deliver C
+        A timer followers
+        B timer all 1200
+        B deliver C
+        C deliver B
+        A crash 99 99
+        A replace_disk
+        A start
+        A quiesce
+        C transfer A
+        A settle
+    """
+    assert rule_broken_by(text) is None
+    with planted(BUGS["transfer-outlives-a-demotion"]):
+        assert rule_broken_by(text) == "election timer is not restarted"
+
+
 def test_leader_may_step_down_a_heartbeat_after_it_demotes_the_voter_that_it_hears() -> None:
     text = """
         nodes=3 founders=3 entry_bytes=64

@@ -23,6 +23,8 @@ class ElectionChecks(Checks):
         """The last term whose leader has asked this node to take over."""
         self._is_transfer_new = False
         """True from a `TimeoutNow` until the next tick."""
+        self._is_timer_spent = False
+        """True if the last tick left the election timer expired, and no `TimeoutNow` came since."""
         self._pre_vote = (0, 0)
         """The term and the round of the last pre-vote."""
         self._pre_votes: set[str] = set()
@@ -120,6 +122,7 @@ class ElectionChecks(Checks):
         if packet.message.term == self.wal.term:
             self._transfer_term = self.wal.term
             self._is_transfer_new = True
+            self._is_timer_spent = False
             self._heard = (-math.inf, "")
 
     def on_pre_vote_request_sent(self, peer: str, packet: Packet) -> None:
@@ -249,10 +252,16 @@ class ElectionChecks(Checks):
         if packet.message.term == self.wal.term:
             if self.core.state_name() != "follower" or self.core.leader_id() != packet.sender:
                 self.fail("leader is not followed", f"has received {packet.message}")
+            if self._is_timer_spent and self._is_timer_expired():
+                self.fail("election timer is not restarted", f"has received {packet.message}")
             self._heard = (self.process.node.now, packet.sender)
+
+    def _is_timer_expired(self) -> bool:
+        return self.core._raft.election_deadline < self.process.node.now
 
     def check_still_follows(self) -> None:
         """Check after a tick that the node has not forgotten a leader that it hears."""
+        self._is_timer_spent = self._is_timer_expired()
         if self._is_transfer_new:
             self._is_transfer_new = False
             self._heard = (-math.inf, "")

@@ -170,6 +170,7 @@ class Observer:
         self._sends = 0
         self.commits.check_commit_index()
         self.commits.check_local_reads()
+        self.replication.check_loaded_entries()
         self.elections.check_role()
         self.members.check_members()
         if self.tenure is not None and not self.process.core.is_leader:

@@ -88,6 +88,12 @@ class ReplicationChecks(Checks):
         if not any(entry.index == index and entry.term != own_term for entry in message.entries):
             self.fail("truncation without a conflict", f"truncates from {index} on {message}")
 
+    def check_loaded_entries(self) -> None:
+        """Check that the entries which were loaded from the disk are still those of the log."""
+        for start, entries in self.core.journal._loaded.items():
+            if entries != self.wal.entries[start - 1 : start - 1 + len(entries)]:
+                self.fail("loaded entries are stale", f"keeps {entries}")
+
     def before_persist(self, entry: Entry) -> None:
         """Check log matching: an index and a term identify an entry, and all before it."""
         content = entry.payload, self.disk.last_term
