@@ -9,8 +9,8 @@ attempt is abandoned, and retried elsewhere, when
 
 - another node names another leader, of a newer term than was known when the attempt was sent: the
   node asked is no longer the leader, or forwarded the attempt to a former leader;
-- the node asked is silent for a while, and another node responds in less time. A write waits longer
-  for a node that is still the leader: any other node would forward it there;
+- the node asked is silent for a while, and `WAITED_S` longer than another node takes to respond. A
+  write waits longer for a node that is still the leader: any other node would forward it there;
 - a page or a long poll is overdue, and the leader has lost contact with that node too;
 - with `read_from`, a read waits for a Raft index that was committed `LAG_S` ago, and that the node
   has not applied;
@@ -129,6 +129,7 @@ class Waiting:
     needs_leader_index: bool = field(default=False, init=False)
     """True for a linearizable read under `read_from`, until a probe of the leader sets `index`."""
     lag_timer: asyncio.TimerHandle | None = field(default=None, init=False)
+    silence_timer: asyncio.TimerHandle | None = field(default=None, init=False)
     progress: Callable[[], Progress | None] | None = None
     """A function that returns the progress of the attempt's transfer."""
     is_bound: bool = False
@@ -263,6 +264,8 @@ class LeaderWatch:
         self._waiting.pop(waiting, None)
         if waiting.lag_timer is not None:
             waiting.lag_timer.cancel()
+        if waiting.silence_timer is not None:
+            waiting.silence_timer.cancel()
         if self._timer and not self._waiting and isinstance(self._lifetime.loop, BackgroundLoop):
             self._timer.cancel()
             self._timer = None
@@ -494,12 +497,20 @@ class LeaderWatch:
     def _abandon_stalled(self, view: View, now: float) -> None:
         for waiting in list(self._waiting):
             self._abandon_if_stalled(waiting, view, now)
-            silent_s = now - max(waiting.since, self._heard_at.get(waiting.node, 0.0))
-            if SILENT_S <= silent_s < view.response_s and view.node != waiting.node:
-                # The node may be as slow. If not, the next probe would take too long to tell.
-                delay_s = view.response_s - silent_s + TIMER_SLACK_S
-                loop = asyncio.get_running_loop()
-                loop.call_later(delay_s, self._abandon_if_stalled, waiting, view, now + delay_s)
+            if view.response_s > SILENT_S and view.node != waiting.node:
+                self._keep_slow_view(waiting, view, now)
+
+    def _keep_slow_view(self, waiting: Waiting, view: View, now: float) -> None:
+        """Use `view` again once the silence is as long: the next one would come much later."""
+        silent_s = now - max(waiting.since, self._heard_at.get(waiting.node, 0.0))
+        if not 0 <= silent_s < view.response_s:
+            return
+        if waiting.silence_timer is not None:
+            waiting.silence_timer.cancel()
+        delay_s = view.response_s - silent_s + TIMER_SLACK_S
+        waiting.silence_timer = asyncio.get_running_loop().call_later(
+            delay_s, self._abandon_if_stalled, waiting, view, now + delay_s
+        )
 
     def _abandon_if_stalled(self, waiting: Waiting, view: View, now: float) -> None:
         if waiting in self._waiting and (reason := self._reason_to_leave(waiting, view, now)):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import weakref
 from collections.abc import AsyncIterator
 from time import monotonic
 
@@ -165,10 +166,44 @@ async def test_first_read_waits_for_discovery(monkeypatch: pytest.MonkeyPatch) -
     assert not caller._watch.needs_discovery
 
 
-async def test_slow_view_ends_a_silent_attempt_without_another_probe(probed: Probed) -> None:
+def silent_read(probed: Probed, silent_s: float, latency_s: float) -> Waiting:
+    """Begin a read at n2, which gets a slow view of n1 after `silent_s`, and then no other."""
     probed.views.clear()
     now = monotonic()
-    probed.watch.begin(Waiting(N2, now - 1.5, 1, False, probed.reasons.append))
-    probed.watch._abandon_stalled(leader_watch.View(N1, 1, N1, latency_s=1.3), now)
-    assert not probed.reasons
+    waiting = Waiting(N2, now - silent_s, 1, False, probed.reasons.append)
+    probed.watch.begin(waiting)
+    probed.watch._abandon_stalled(leader_watch.View(N1, 1, N1, latency_s=latency_s), now)
+    return waiting
+
+
+@pytest.mark.parametrize("silent_s", [0.9, 1.2])
+async def test_slow_view_ends_a_silent_attempt_without_another_probe(
+    probed: Probed, silent_s: float
+) -> None:
+    waiting = silent_read(probed, silent_s, latency_s=1.05)
     await until(lambda: probed.reasons)
+    assert probed.reasons == ["no response for 1.3 s"]
+    assert monotonic() - waiting.since >= 1.3
+
+
+async def test_slow_view_counts_when_the_silence_is_as_long(probed: Probed) -> None:
+    loop = asyncio.get_running_loop()
+    before = loop.time()
+    waiting = silent_read(probed, silent_s=1000, latency_s=3000)
+    assert before + 2000.25 < waiting.silence_timer.when() < loop.time() + 2000.3
+
+
+async def test_slow_view_spares_an_attempt_whose_node_has_responded(probed: Probed) -> None:
+    waiting = silent_read(probed, silent_s=1.2, latency_s=1.05)
+    probed.watch._heard_at[N2] = monotonic()
+    await until(lambda: asyncio.get_running_loop().time() > waiting.silence_timer.when() + 0.05)
+    assert probed.reasons == []
+
+
+async def test_ended_attempt_is_not_kept_by_a_timer(probed: Probed) -> None:
+    waiting = silent_read(probed, silent_s=1000, latency_s=3000)
+    probed.watch._abandon_stalled(leader_watch.View(N3, 1, N1, latency_s=2000), monotonic())
+    probed.watch.end(waiting)
+    reference = weakref.ref(waiting)
+    del waiting
+    assert reference() is None
