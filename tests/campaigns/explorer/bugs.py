@@ -22,7 +22,7 @@ class Bug:
     """The file, a text that occurs once in it, and its replacement, which has no more lines."""
     is_calibration: bool = False
     unnoticed: str = ""
-    """Why the explorer cannot notice it: the condition is redundant, out of reach, or too rare."""
+    """Why the explorer misses it: the condition is redundant, out of reach, or too rare."""
 
     def sources(self) -> dict[Path, str]:
         """Return the changed files' text. Raises ValueError if an edit no longer fits."""

@@ -348,7 +348,7 @@ def test_fenced_leader_gives_no_read_index_before_its_next_tick() -> None:
         assert rule_broken_by(text) == "fence does not hold"
 
 
-def test_target_of_a_transfer_follows_the_leader_that_has_demoted_it() -> None:
+def test_target_of_a_transfer_that_may_not_campaign_keeps_following() -> None:
     text = """
         nodes=3 founders=3 entry_bytes=64
         B timer own

@@ -153,6 +153,7 @@ class ReplicationChecks(Checks):
             is_voter = (
                 hello is not None and self.wal.membership.voters.get(peer.id) == hello.disk_id
             )
+            # A removed member keeps its index, but pysyncobj no longer counts it.
             if index and not is_voter and self.wal.membership.config.get(peer.id) is not None:
                 self.fail("disk counts that is no voter", f"counts {index} for {peer.id}")
 
