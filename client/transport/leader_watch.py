@@ -497,18 +497,24 @@ class LeaderWatch:
     def _abandon_stalled(self, view: View, now: float) -> None:
         for waiting in list(self._waiting):
             self._abandon_if_stalled(waiting, view, now)
-            if view.response_s > SILENT_S and view.node != waiting.node:
+            if view.node != waiting.node:
                 self._keep_slow_view(waiting, view, now)
 
     def _keep_slow_view(self, waiting: Waiting, view: View, now: float) -> None:
-        """Use `view` again once the silence is as long: the next one would come much later."""
+        """Use `view` again once the silence is as long: the next one would come much later.
+
+        A silence below `SILENT_S` is no reason: a healthy node has one between any two probes.
+        """
         silent_s = now - max(waiting.since, self._heard_at.get(waiting.node, 0.0))
-        if not 0 <= silent_s < view.response_s:
+        if not SILENT_S <= silent_s < view.response_s:
             return
-        if waiting.silence_timer is not None:
-            waiting.silence_timer.cancel()
+        loop = asyncio.get_running_loop()
         delay_s = view.response_s - silent_s + TIMER_SLACK_S
-        waiting.silence_timer = asyncio.get_running_loop().call_later(
+        if waiting.silence_timer is not None:
+            if 0 < waiting.silence_timer.when() - loop.time() <= delay_s:
+                return
+            waiting.silence_timer.cancel()
+        waiting.silence_timer = loop.call_later(
             delay_s, self._abandon_if_stalled, waiting, view, now + delay_s
         )
 

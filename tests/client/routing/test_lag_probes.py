@@ -176,11 +176,8 @@ def silent_read(probed: Probed, silent_s: float, latency_s: float) -> Waiting:
     return waiting
 
 
-@pytest.mark.parametrize("silent_s", [0.9, 1.2])
-async def test_slow_view_ends_a_silent_attempt_without_another_probe(
-    probed: Probed, silent_s: float
-) -> None:
-    waiting = silent_read(probed, silent_s, latency_s=1.05)
+async def test_slow_view_ends_a_silent_attempt_without_another_probe(probed: Probed) -> None:
+    waiting = silent_read(probed, silent_s=1.2, latency_s=1.05)
     await until(lambda: probed.reasons)
     assert probed.reasons == ["no response for 1.3 s"]
     assert monotonic() - waiting.since >= 1.3
@@ -189,8 +186,13 @@ async def test_slow_view_ends_a_silent_attempt_without_another_probe(
 async def test_slow_view_counts_when_the_silence_is_as_long(probed: Probed) -> None:
     loop = asyncio.get_running_loop()
     before = loop.time()
-    waiting = silent_read(probed, silent_s=1000, latency_s=3000)
-    assert before + 2000.25 < waiting.silence_timer.when() < loop.time() + 2000.3
+    waiting = silent_read(probed, silent_s=2, latency_s=3002)
+    probed.watch._abandon_stalled(leader_watch.View(N3, 1, N1, latency_s=9000), monotonic())
+    assert before + 3000.25 < waiting.silence_timer.when() < loop.time() + 3000.3
+
+
+async def test_slow_view_is_not_kept_early_in_a_silence(probed: Probed) -> None:
+    assert silent_read(probed, silent_s=0.9, latency_s=1.05).silence_timer is None
 
 
 async def test_slow_view_spares_an_attempt_whose_node_has_responded(probed: Probed) -> None:
@@ -201,7 +203,7 @@ async def test_slow_view_spares_an_attempt_whose_node_has_responded(probed: Prob
 
 
 async def test_ended_attempt_is_not_kept_by_a_timer(probed: Probed) -> None:
-    waiting = silent_read(probed, silent_s=1000, latency_s=3000)
+    waiting = silent_read(probed, silent_s=2, latency_s=3000)
     probed.watch._abandon_stalled(leader_watch.View(N3, 1, N1, latency_s=2000), monotonic())
     probed.watch.end(waiting)
     reference = weakref.ref(waiting)
