@@ -6,6 +6,7 @@ import logging
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
+from random import Random
 from types import SimpleNamespace
 
 import pytest
@@ -17,6 +18,8 @@ from cute_logger.replication.runtime import clock
 TIMING = Timing()
 CLOCK = SimpleNamespace(now=0.0)
 """The time of the node whose event is running. Each node has its own clock."""
+JITTER = SimpleNamespace(random=lambda: 0.5)
+"""The randomness of election timeouts. A schedule needs none: it says whose timer fires first."""
 
 
 @contextmanager
@@ -26,8 +29,7 @@ def controlled_environment() -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(clock, "now", read_clock)
         patch.setattr(*upstream.CLOCK, read_clock)
-        # The schedule decides whose timer fires first, so timeouts need no jitter.
-        patch.setattr(*upstream.RANDOM, SimpleNamespace(random=lambda: 0.5))
+        patch.setattr(*upstream.RANDOM, JITTER)
         patch.setattr(upstream.Peer, "__hash__", lambda peer: ord(peer.id))
         # These two only save time: messages are not encoded, and no method is `@replicated`.
         patch.setattr(leading, "pack_entries", list)
@@ -38,3 +40,11 @@ def controlled_environment() -> Iterator[None]:
             yield
         finally:
             logging.disable(disabled_level)
+
+
+@contextmanager
+def random_timeouts() -> Iterator[None]:
+    """Give timeouts their jitter, which ends split votes while all clocks run together."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(JITTER, "random", Random(0).random)
+        yield

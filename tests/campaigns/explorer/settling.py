@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from .checks.exemptions import Exemption
 from .checks.records import Violation
 from .disk import Log, Membership
-from .environment import TIMING
+from .environment import TIMING, random_timeouts
 
 if TYPE_CHECKING:
     from .cluster import Cluster, Node
@@ -18,8 +18,11 @@ PATIENCE_ROUNDS = 250
 STEADY_ROUNDS = int(TIMING.election_timeout_s_max / ROUND_S) + 2
 """The rounds for which all must follow: longer than any election timeout."""
 REPORT_ROUNDS = 10
+ELECTION_STEPS = 4
+"""The steps of a round without a leader. Timeouts differ by less than a round, and must not tie."""
 
 
+@random_timeouts()
 def settle(cluster: Cluster, absent: str) -> None:
     _end_faults(cluster, absent)
     steady_rounds = 0
@@ -48,8 +51,14 @@ def _end_faults(cluster: Cluster, absent: str) -> None:
 
 def _run_round(cluster: Cluster, absent: str, *, has_reports: bool = False) -> None:
     """Let one heartbeat period pass, in which all messages arrive and all fsyncs end."""
+    steps = 1 if cluster.leaders() else ELECTION_STEPS
+    for step in range(steps):
+        _run_step(cluster, absent, ROUND_S / steps, has_reports=has_reports and step == 0)
+
+
+def _run_step(cluster: Cluster, absent: str, step_s: float, *, has_reports: bool) -> None:
     for node in cluster.nodes.values():
-        node.now += ROUND_S
+        node.now += step_s
     for node in cluster.nodes.values():
         if node.id != absent:
             cluster.do(node, "start")

@@ -21,6 +21,7 @@ from campaigns.explorer.environment import controlled_environment
 from campaigns.explorer.schedule import Outcome, format_schedule, parse_schedule, replay
 from campaigns.explorer.search import Search
 from campaigns.explorer.shrinking import shrink
+from cute_logger.replication.raft.elections import ElectionTimeout
 from support.seeds import seeds
 
 pytestmark = pytest.mark.slow
@@ -451,3 +452,29 @@ def test_target_of_a_failed_transfer_follows_the_next_leader() -> None:
     assert rule_broken_by(text) is None
     with planted(BUGS["transfer-outlives-its-term"]):
         assert rule_broken_by(text) == "live leader is disrupted"
+
+
+@pytest.mark.parametrize("shares_slot", [False, True], ids=["adjacent slots", "one slot"])
+def test_voters_with_close_timeouts_do_not_split_the_vote_forever(
+    shares_slot: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Only D and E have the last entry, and each needs the votes of both B and C."""
+    if shares_slot:  # as voters with different member lists can
+        monkeypatch.setattr(ElectionTimeout, "_rank", lambda self, leader: 0)
+    text = """
+        nodes=5 founders=5 entry_bytes=3145728
+        E dial C
+        E timer own
+        C quiesce
+        E propose
+        E propose
+        E propose       # no follower may have more in flight
+        D deliver E
+        D fsync
+        E deliver D
+        E propose
+        E timer all 1200
+        C quiesce
+        A settle A
+    """
+    assert rule_broken_by(text) is None
