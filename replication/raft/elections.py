@@ -33,7 +33,7 @@ from .messages import PreVoteReply, PreVoteRequest, TimeoutNow, Vote, VoteReques
 from .upstream import CANDIDATE, FOLLOWER, Peer
 
 RANKS = 4
-"""The number of slots that the election timeout range is divided into."""
+"""The smallest number of slots that the election timeout range is divided into."""
 RANK_JITTER = 0.8
 """The fraction of its slot over which a node's election timeout is randomized."""
 HEAD_START_S = 0.01
@@ -71,9 +71,10 @@ class ElectionTimeout:
         shortest_s = self._timing.election_timeout_s_min
         range_s = self._timing.election_timeout_s_max - shortest_s
         jitter = (random_s - shortest_s) / range_s
-        rank = self._rank(leader.id if leader is not None else "")
-        share = (rank + RANK_JITTER * jitter) / RANKS
-        timeout_s = shortest_s + range_s * min(1.0, share)
+        leader_id = leader.id if leader is not None else ""
+        slots = max(RANKS, len(self._members.newest.voters().keys() - {leader_id}))
+        share = (self._rank(leader_id) + RANK_JITTER * jitter) / slots
+        timeout_s = shortest_s + range_s * min(1.0, share)  # a learner or the leader has no slot
         return 2 * timeout_s if self.is_doubled else timeout_s
 
     def _rank(self, leader: str) -> int:

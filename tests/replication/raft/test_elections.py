@@ -23,6 +23,7 @@ from cute_logger.replication.raft.messages import (
     Vote,
     VoteRequest,
 )
+from cute_logger.replication.raft.upstream import Peer
 from cute_logger.storage.wal.wal import Wal
 from support.raft_rules import PEERS, SOON_S, TIMEOUT_S, RaftNode, broken_by
 
@@ -349,3 +350,21 @@ def test_election_waits_for_round_trips_longer_than_its_timeout(node: RaftNode) 
     node.follow(term=2, log=[1, 2])
     node.wait(Timing().election_timeout_s_max)
     assert node.take(PreVoteRequest), "the next failover has the configured timeout"
+
+
+@pytest.mark.parametrize("voters", range(2, 10))
+@pytest.mark.parametrize("leader", [None, Peer("n0")])
+def test_each_voter_has_its_own_range_of_election_timeouts(
+    voters: int, leader: Peer | None
+) -> None:
+    timing = Timing()
+    config = Config.of(Member(f"n{number}", "host", number) for number in range(voters))
+    bounds_s = [
+        ElectionTimeout(Members(member.id, "", config), timing).choose_s(random_s, leader)
+        for member in config.members
+        if leader is None or member.id != leader.id
+        for random_s in (timing.election_timeout_s_min, timing.election_timeout_s_max)
+    ]
+    assert bounds_s == sorted(set(bounds_s))
+    assert timing.election_timeout_s_min <= bounds_s[0]
+    assert bounds_s[-1] <= timing.election_timeout_s_max

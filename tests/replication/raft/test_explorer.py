@@ -478,3 +478,25 @@ def test_voters_with_close_timeouts_do_not_split_the_vote_forever(
         A settle A
     """
     assert rule_broken_by(text) is None
+
+
+def test_last_of_seven_voters_do_not_split_the_vote_forever() -> None:
+    """Only F and G have the last entry, and each needs the votes of all other running voters."""
+    blackout = "".join(f"{node} crash\n" for node in "ABCDEFG")
+    text = f"""
+        nodes=7 founders=7
+        G timer own
+        G quiesce
+        G timer all
+        G quiesce
+        G propose
+        F deliver G
+        F fsync
+        G fsync
+        {blackout}
+        B replace_disk
+        C replace_disk
+        G start
+        G settle A
+    """
+    assert rule_broken_by(text) is None
