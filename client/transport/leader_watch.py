@@ -503,7 +503,7 @@ class LeaderWatch:
     def _keep_slow_view(self, waiting: Waiting, view: View, now: float) -> None:
         """Use `view` again once the silence is as long: the next one would come much later.
 
-        A silence below `SILENT_S` is no reason: a healthy node has one between any two probes.
+        A silence below `SILENT_S` is no reason: even a fast node has one between two probes.
         """
         silent_s = now - max(waiting.since, self._heard_at.get(waiting.node, 0.0))
         if not SILENT_S <= silent_s < view.response_s:
