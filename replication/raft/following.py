@@ -128,7 +128,7 @@ class Follower:
             logger.info("discarding entries that the leader does not have", extra=facts)
             journal.truncate(first)
         journal.extend(new)
-        self._update_members(first, new)
+        self._update_members(node, first, new)
 
     def _check_committed(self, node: Peer, index: int, term: int) -> None:
         """Raise CommitConflict if the leader's entry `index` of `term` contradicts a committed one.
@@ -145,12 +145,12 @@ class Follower:
         if is_conflict:
             raise CommitConflict(node.id, index)
 
-    def _update_members(self, first: int, new: list[Entry]) -> None:
+    def _update_members(self, node: Peer, first: int, new: list[Entry]) -> None:
         """Update the members after the log has changed from Raft index `first` on."""
         changed = self._members.truncate(first)
         for entry in new:
             if entry.payload[:1] == MEMBERS:
-                self._members.add(entry.index, decode_config(entry.payload[1:]))
+                self._members.add(entry.index, decode_config(entry.payload[1:]), sender=node.id)
                 changed = True
         if changed:
             self._roster.adopt_config()

@@ -249,6 +249,8 @@ class Members:
         """A counter that is incremented whenever a config is added or dropped."""
         self._reported: dict[str, tuple[int, tuple[str, ...]]] = {}
         """Raft index and member ids of each peer's newest config, by peer."""
+        self._newest_sender: str | None = None
+        """The leader from which this process has received the newest config, if any."""
         self.is_leaderless = False
         """True if this node has not heard from a leader for a long time."""
         self.fenced_by: Succession | None = None
@@ -337,7 +339,13 @@ class Members:
         The newest one here may be outdated, or never be committed, so every reported config counts
         that is not older than the applied one. Without a leader so do those in this node's log:
         the only node that can win may be one that an uncommitted config leaves out.
+
+        The leader that sent the newest config counts too. No leader removes itself, so a config
+        that leaves it out is an old one, which this node has received while it catches up. After a
+        long silence, that leader may have been removed.
         """
+        if node == self._newest_sender and not self.is_leaderless:
+            return True
         if self.is_leaderless and any(config.get(node) is not None for _, config in self._history):
             return True
         applied = self._history[0][0] if self._history else 1
@@ -349,7 +357,8 @@ class Members:
         """Record that the newest config of `peer`, at Raft index `index`, has the members `ids`."""
         self._reported[peer] = index, ids
 
-    def add(self, index: int, config: Config) -> None:
+    def add(self, index: int, config: Config, *, sender: str | None = None) -> None:
+        self._newest_sender = sender
         self.bootstrap_index = self.bootstrap_index or index
         self._history.append((index, config))
         self.changes += 1
@@ -359,6 +368,7 @@ class Members:
         if not self._history or self._history[-1][0] < from_index:
             return False
         self._history = [each for each in self._history if each[0] < from_index]
+        self._newest_sender = None
         self.changes += 1
         return True
 

@@ -418,6 +418,29 @@ async def test_nodes_absent_together_find_their_cluster(
     assert await cluster.values(voter) == await cluster.values("n4") == [b"a"]
 
 
+async def test_empty_disk_catches_up_past_the_removal_of_nodes_that_were_added_again(
+    make_cluster: MakeCluster,
+) -> None:
+    """On its way, it has a member list that has removed all of the other current members."""
+    cluster = await make_cluster()
+    kept = (await cluster.leader()).id
+    others = [name for name in cluster.initial_members if name != kept]
+    for name in others:
+        await remove(cluster, name)
+        await cluster.stop(name)
+    values = [bytes([number]) * 500_000 for number in range(20)]  # more than is in flight at once
+    for value in values:
+        await cluster.append(value)
+    for name in others:
+        await cluster.start(name)
+        await add(cluster, name)
+    await cluster.stop(kept)
+    shutil.rmtree(cluster.folder_of(kept))
+    await cluster.leader()
+    await cluster.start(kept, joins=True)
+    assert await cluster.values(kept) == values
+
+
 async def test_node_never_joins_another_cluster(make_cluster: MakeCluster) -> None:
     """A node that knows its cluster exchanges no messages with another cluster."""
     cluster = await make_cluster(1)

@@ -88,3 +88,30 @@ def test_leaderless_node_rejects_a_removed_node(members: Members) -> None:
     assert admission_refusal(hello("n0", 8), members) is not None
     members.add(8, members.newest.put(Member("n0", "n0", 0)))
     assert admission_refusal(hello("n0", 8), members) is None, "it was added again"
+
+
+def test_sender_of_the_newest_list_is_accepted_until_there_is_another(members: Members) -> None:
+    """A list that leaves out the leader that sent it is an old one."""
+    removed = ALL.without("n0").without("n2")
+    members.add(8, removed, sender="n0")
+    members.mark_applied(8)
+    assert admission_refusal(hello("n0", 20), members) is None
+    assert admission_refusal(hello("n2", 20), members) is not None
+    members.add(9, removed, sender="n9")
+    assert admission_refusal(hello("n0", 20), members) is not None
+    members.truncate(9)
+    assert admission_refusal(hello("n9", 8), members) is not None
+
+
+def test_sender_of_the_newest_list_is_refused_after_a_long_silence(members: Members) -> None:
+    """That leader may have been removed meanwhile."""
+    members.add(8, ALL.without("n0"), sender="n0")
+    members.mark_applied(8)
+    members.is_leaderless = True
+    assert admission_refusal(hello("n0", 20), members) is not None
+
+
+def test_leader_refuses_the_node_that_it_followed_and_has_removed(members: Members) -> None:
+    members.add(8, ALL, sender="n0")
+    members.add(9, ALL.without("n0"))
+    assert admission_refusal(hello("n0", 20), members) is not None

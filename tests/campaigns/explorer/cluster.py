@@ -199,7 +199,7 @@ class Cluster:
 
     @while_running
     def settle(self, _: Node, absent: str = "") -> None:
-        """End all faults, except that the node `absent` stays down."""
+        """End all faults, except that the nodes in `absent` stay down."""
         settle(self, absent)
 
     # ---- time

@@ -36,13 +36,17 @@ def settle(cluster: Cluster, absent: str) -> None:
         if fault and number % REPORT_ROUNDS == 0 and (exemption := _find_exemption(cluster)):
             cluster.counts[exemption] += 1
             return
+    if stranded := _find_stranded(cluster):
+        cluster.counts[Exemption.ONLY_FORMER_MEMBERS] += 1
+        settle(cluster, absent + stranded)
+        return
     raise fault or Violation("no steady leader", "leaders or members keep changing")
 
 
 def _end_faults(cluster: Cluster, absent: str) -> None:
     for node in cluster.nodes.values():
         is_replaced = node.disk not in cluster.histories[-1].disks
-        if is_replaced or node.id == absent:
+        if is_replaced or node.id in absent:
             cluster.do(node, "crash")
         if is_replaced:
             cluster.do(node, "replace_disk")
@@ -60,7 +64,7 @@ def _run_step(cluster: Cluster, absent: str, step_s: float, *, has_reports: bool
     for node in cluster.nodes.values():
         node.now += step_s
     for node in cluster.nodes.values():
-        if node.id != absent:
+        if node.id not in absent:
             cluster.do(node, "start")
         if has_reports:
             cluster.do(node, "report")
@@ -102,6 +106,20 @@ def _find_exemption(cluster: Cluster) -> Exemption | None:
     if needs_bootstrap and cluster.histories[-1].mistaken_disks.intersection(listing):
         return Exemption.MISTAKEN_DISK
     return None
+
+
+def _find_stranded(cluster: Cluster) -> str:
+    """Return the ids of the members that have applied the removal of all other running members."""
+    current = _deciding_membership(cluster)
+    members = [node for node in cluster.running() if current and current.config.get(node.id)]
+    stranded = ""
+    for node in members:
+        own = node.process.wal.membership
+        others = {member.id for member in members} - {node.id}
+        is_applied = own is not None and own.index <= node.process.applied_index
+        if is_applied and others and others <= set(own.config.former):
+            stranded += node.id
+    return stranded
 
 
 def _has_majority(cluster: Cluster) -> bool:

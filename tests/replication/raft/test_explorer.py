@@ -16,7 +16,7 @@ import pytest
 from campaigns.explorer.bugs import BUGS, planted
 from campaigns.explorer.checks.exemptions import Exemption
 from campaigns.explorer.checks.members import MemberChecks
-from campaigns.explorer.cluster import Cluster
+from campaigns.explorer.cluster import Cluster, Event
 from campaigns.explorer.environment import controlled_environment
 from campaigns.explorer.schedule import Outcome, format_schedule, parse_schedule, replay
 from campaigns.explorer.search import Search
@@ -500,3 +500,49 @@ def test_last_of_seven_voters_do_not_split_the_vote_forever() -> None:
         G settle A
     """
     assert rule_broken_by(text) is None
+
+
+LEADER_THAT_WAS_ONCE_REMOVED = """
+    nodes=2 founders=2 entry_bytes=1048576
+    B timer own
+    B quiesce
+    B change remove A
+    B quiesce
+    B change voter A
+    B dial A
+    A quiesce
+    A timer followers
+    B resign
+    B quiesce       # A leads
+    B crash 99 0
+    B replace_disk
+"""
+
+
+def test_new_disk_follows_a_leader_that_an_earlier_list_has_removed() -> None:
+    schedule = parse_schedule(LEADER_THAT_WAS_ONCE_REMOVED + "A settle")
+    cluster = Cluster(schedule.shape)
+    for event in schedule.events:
+        cluster.run(event)
+    assert cluster.nodes["B"].process.core.leader_id() == "A"
+    assert not cluster.counts[Exemption.ONLY_FORMER_MEMBERS]
+
+
+@pytest.mark.parametrize("is_checkpointed", [False, True])
+def test_node_that_restarts_with_the_leaders_removal_refuses_it_if_that_is_checkpointed(
+    is_checkpointed: bool,
+) -> None:
+    schedule = parse_schedule(LEADER_THAT_WAS_ONCE_REMOVED + "B start")
+    cluster = Cluster(schedule.shape)
+    for event in schedule.events:
+        cluster.run(event)
+    leader, node = cluster.nodes.values()
+    cluster.do(leader, "timer", "own")
+    while node.process.applied_index < 3:  # the removal
+        cluster.run(Event(*cluster.pending()[-1]))
+    if is_checkpointed:
+        cluster.do(node, "checkpoint", 0)
+    cluster.do(node, "crash")
+    cluster.do(leader, "settle")
+    assert cluster.counts[Exemption.ONLY_FORMER_MEMBERS] == is_checkpointed
+    assert (node in cluster.running()) != is_checkpointed

@@ -15,3 +15,5 @@ class Exemption(StrEnum):
     MAJORITY_IS_GONE = "no leader is required without a majority of the voters' disks"
     MISTAKEN_DISK = "a disk that the leader took for its predecessor blocks a new bootstrap"
     """That disk has the first member list, which the disks in the list have lost."""
+    ONLY_FORMER_MEMBERS = "a node refuses the other members if its list has removed them all"
+    """They were added again, but it cannot tell them from removed nodes with their keys."""
